@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
+use glommio::{CpuSet, ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement};
 
 use super::error::{CoreError, StartError};
 use super::nudge::nudge;
@@ -17,6 +17,7 @@ use super::warm_up::warm_up;
 use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES};
 use crate::panic_exit::mark_core;
 use crate::stall::Heartbeat;
+use crate::topology::control_cpus;
 
 /// How often the heartbeat timer of every core fires. It bounds a known fault: an executor that is
 /// preempted before it ran anything goes to sleep with work queued, until any event arrives.
@@ -210,11 +211,16 @@ fn require_locked_memory(core: usize) -> Result<(), StartError> {
 
 fn builder(spec: &CoreSpec) -> LocalExecutorBuilder {
     let placement = spec.cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let builder = LocalExecutorBuilder::new(placement)
+    let mut builder = LocalExecutorBuilder::new(placement)
         .name(&spec.name)
         .io_memory(spec.io_memory_bytes)
         .ring_depth(spec.ring_depth)
         .preempt_timer(Duration::from_millis(spec.preempt_ms));
+    // glommio would put its thread for blocking calls on the executor's own CPU.
+    if let Some((control, Ok(online))) = control_cpus().map(|cpus| (cpus, CpuSet::online())) {
+        let cpus = online.filter(|location| control.contains(&location.cpu));
+        builder = builder.blocking_thread_pool_placement(PoolPlacement::Fenced(1, cpus));
+    }
     if spec.spin_us == 0 {
         builder
     } else {

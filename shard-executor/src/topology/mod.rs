@@ -1,16 +1,18 @@
 //! Which CPUs there are, which of them we may use, and which a data core gets.
 //!
 //! Duty: read the machine ([`Topology::read`]), understand `--cores` ([`CoreRequest`]) and choose
-//! ([`place`]). Choosing is pure. It does not start anything; [`pin_current_thread`] is the only
-//! function with an effect.
+//! ([`place`]). Choosing is pure. It starts no thread; it only pins them.
 //!
 //! Invariants of a [`Placement`]: data CPUs are online, allowed and distinct; there is at least one
 //! control CPU; control CPUs avoid the data CPUs whenever another one is allowed.
 
+mod control;
 mod place;
 mod request;
 mod sys;
 
+pub(crate) use control::control_cpus;
+pub use control::{leave_data_cpus, use_control_cpus};
 pub use place::{place, Placement, PlacementError};
 pub use request::{parse_cpu_list, CoreRequest, CoreRequestError};
 pub use sys::{allowed_cpus, pin_current_thread, Topology};

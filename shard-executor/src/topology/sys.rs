@@ -99,17 +99,8 @@ fn read_nodes(dir: &Path) -> Vec<(usize, Vec<usize>)> {
 /// # Errors
 /// When the kernel does not tell.
 pub fn allowed_cpus() -> io::Result<Vec<usize>> {
-    // SAFETY: an all-zero set is a valid value of this plain bit array.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: `set` is live and of the size given.
-    let result = unsafe { libc::sched_getaffinity(0, size_of_val(&set), &raw mut set) };
-    if result != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: every number is below the size of the set.
-    Ok((0..libc::CPU_SETSIZE as usize)
-        .filter(|&cpu| unsafe { libc::CPU_ISSET(cpu, &set) })
-        .collect())
+    let cpus = core_affinity::get_core_ids().ok_or_else(io::Error::last_os_error)?;
+    Ok(cpus.into_iter().map(|cpu| cpu.id).collect())
 }
 
 /// Lets the calling thread, and threads it starts later, run on these CPUs only.
@@ -117,14 +108,25 @@ pub fn allowed_cpus() -> io::Result<Vec<usize>> {
 /// # Errors
 /// When no CPU of the list exists or may be used.
 pub fn pin_current_thread(cpus: &[usize]) -> io::Result<()> {
-    // SAFETY: as in `allowed_cpus`.
+    match *cpus {
+        [id] if id < libc::CPU_SETSIZE as usize => {
+            let pinned = core_affinity::set_for_current(core_affinity::CoreId { id });
+            pinned.then_some(()).ok_or_else(io::Error::last_os_error)
+        }
+        _ => pin_thread(0, cpus),
+    }
+}
+
+/// What `core_affinity` does not offer: a set of CPUs, or another thread (0 is the calling one).
+pub(super) fn pin_thread(thread: libc::pid_t, cpus: &[usize]) -> io::Result<()> {
+    // SAFETY: an all-zero set is a valid value of this plain bit array.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for &cpu in cpus.iter().filter(|&&cpu| cpu < libc::CPU_SETSIZE as usize) {
         // SAFETY: the number is below the size of the set.
         unsafe { libc::CPU_SET(cpu, &mut set) };
     }
     // SAFETY: `set` is live and of the size given.
-    match unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) } {
+    match unsafe { libc::sched_setaffinity(thread, size_of_val(&set), &raw const set) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
