@@ -4,8 +4,10 @@
 use felix_uring::cli::Exit;
 use felix_uring::metrics;
 
-fn manual() -> (std::path::PathBuf, String) {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md");
+fn manual(page: &str) -> (std::path::PathBuf, String) {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("docs")
+        .join(page);
     let text = std::fs::read_to_string(&path).expect("the manual is readable");
     (path, text)
 }
@@ -15,7 +17,7 @@ const MARK: &str = "<!-- metrics: made by `metrics::reference`; a test compares 
 /// With `UPDATE_DOCS=1` the table is written instead of compared.
 #[test]
 fn every_metric_is_in_the_manual() {
-    let (path, text) = manual();
+    let (path, text) = manual("metrics.md");
     let (before, table) = text.split_once(MARK).expect("the manual has the mark");
     let wanted = metrics::reference();
     if std::env::var_os("UPDATE_DOCS").is_some() {
@@ -30,7 +32,7 @@ fn every_metric_is_in_the_manual() {
 
 #[test]
 fn every_exit_status_is_in_the_manual() {
-    let (_, text) = manual();
+    let (_, text) = manual("operations.md");
     for exit in [
         Exit::Done,
         Exit::Failed,
@@ -49,8 +51,8 @@ fn every_exit_status_is_in_the_manual() {
 
 #[test]
 fn metrics_the_manual_speaks_of_exist() {
-    let (_, text) = manual();
-    let (prose, table) = text.split_once(MARK).expect("the manual has the mark");
+    let (_, prose) = manual("operations.md");
+    let (_, table) = manual("metrics.md");
     let known = format!("{table}`felix_ready``felix_build_info`");
     for word in prose.split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
         if word.starts_with("felix_") {
