@@ -98,6 +98,20 @@ fn a_good_file_says_what_it_says() {
     assert_eq!(catalog.max_replicas(), 2);
 }
 
+#[test]
+fn an_assignment_may_name_fewer_or_more_replicas_than_its_stream_has() {
+    for (from, to, holders) in [
+        ("[\"a\", \"b.felix\"]", "[\"b.felix\"]", [2, 2, 1, 2]),
+        ("replicas = 2", "replicas = 1", [1, 1, 2, 1]),
+    ] {
+        let catalog = parse(&good().replace(from, to)).expect("valid");
+        let shards = catalog.sharded()[0].assignments.iter();
+        let found: Vec<usize> = shards.map(|shard| shard.replicas.len()).collect();
+        assert_eq!(found, holders);
+        assert_eq!(catalog.max_replicas(), 2);
+    }
+}
+
 /// The lines and causes of what is wrong with the good file after one replacement.
 fn faults(from: &str, to: &str) -> Vec<(u32, String)> {
     let text = good();
@@ -146,7 +160,7 @@ fn each_mistake_has_its_line_and_a_remedy() {
         ("shards = 4", "shards = 2", 37, "has no shard 2"),
         ("shards = 4", "shard = 4", 24, "did you mean shards?"),
         ("replicas = 2", "replicas = 3", 20, "use at most 2"),
-        ("replicas = 2", "replicas = 1", 37, "2 nodes hold shard 2"),
+        ("[\"a\", \"b.felix\"]", "[]", 37, "is empty"),
         (
             "routing = \"jump_hash\"",
             "routing = \"jump\"",

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use crate::ids::{Generation, Namespace, NodeId, ShardKind, StreamName, TenantId};
 
-use super::declared::{choice, title, Declared, FullName, MAX_GENERATION, MAX_SHARDS};
+use super::declared::{
+    choice, title, Declared, FullName, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS,
+};
 use super::fault::Faults;
 use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
@@ -15,6 +17,8 @@ use super::section::{Located, Section};
 /// What an [[assignment]] fixes: the leader first, then followers if they were named.
 pub(super) struct ByHand {
     pub nodes: Vec<NodeIdx>,
+    /// `nodes` is the whole replica set, whatever `replicas` of the stream says.
+    pub names_replicas: bool,
     pub generation: Option<u64>,
     pub line: u32,
 }
@@ -66,11 +70,12 @@ pub(super) fn read_assignments(
             spec,
             shard,
             holders.as_deref(),
-            replicas.is_some(),
+            replicas.as_ref().is_some_and(Vec::is_empty),
         );
         let Some(nodes) = holders else { continue };
         let entry = ByHand {
             nodes,
+            names_replicas: replicas.is_some(),
             generation: generation.map(|found| found.value),
             line,
         };
@@ -89,7 +94,7 @@ fn check_assignment(
     spec: &Declared,
     shard: u32,
     holders: Option<&[NodeIdx]>,
-    replicas_named: bool,
+    is_list_empty: bool,
 ) {
     if shard >= spec.shards {
         let cause = format!("{} has no shard {shard}", spec.title());
@@ -97,10 +102,13 @@ fn check_assignment(
         faults.at(line, cause, remedy);
     }
     let count = holders.map_or(0, <[NodeIdx]>::len);
-    if replicas_named && holders.is_some() && count != usize::from(spec.replicas) {
-        let want = spec.replicas;
+    if count as u64 > MAX_REPLICAS {
         let cause = format!("{count} nodes hold shard {shard} of {}", spec.title());
-        let remedy = format!("name {want} with the leader, or change its replicas = {want}");
+        faults.at(line, cause, format!("name at most {MAX_REPLICAS}"));
+    }
+    if is_list_empty && spec.replicas > 1 {
+        let cause = format!("replicas of shard {shard} of {} is empty", spec.title());
+        let remedy = "name every replica, or remove the key to have the followers chosen";
         faults.at(line, cause, remedy);
     }
 }
@@ -161,13 +169,14 @@ pub(super) fn place(
                 spec.namespace.as_str(),
                 spec.name.as_str(),
             ];
-            let count = usize::from(spec.replicas);
             let spec_generation = spec.generation.unwrap_or(default_generation);
             let assignments = (0..spec.shards)
                 .map(|shard| {
                     let ranked = rank(shard_hash(spec.kind, names, shard), &hashed, nodes.len());
                     let fixed = by_hand.remove(&(at, shard));
                     let generation = fixed.as_ref().and_then(|hand| hand.generation);
+                    let named = fixed.as_ref().filter(|hand| hand.names_replicas);
+                    let count = named.map_or(usize::from(spec.replicas), |hand| hand.nodes.len());
                     let mut holders = fixed.map_or_else(Vec::new, |hand| hand.nodes);
                     for candidate in ranked {
                         if holders.len() >= count {

@@ -14,7 +14,7 @@ use super::section::{Located, Section};
 /// Most shards of one stream or cache.
 pub(super) const MAX_SHARDS: u64 = 16_384;
 /// Most nodes that hold one shard.
-const MAX_REPLICAS: u64 = 9;
+pub(super) const MAX_REPLICAS: u64 = 9;
 /// TOML's own largest whole number.
 pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 

@@ -184,7 +184,7 @@ pub struct ShardedSpec {
     pub name: StreamName,
     /// How keys find their shard. Caches always use modulo.
     pub routing: Routing,
-    /// How many nodes hold each shard.
+    /// How many nodes hold each shard whose assignment does not name them.
     pub replicas: u16,
     /// When a write is acknowledged.
     pub consistency: Consistency,
@@ -275,9 +275,10 @@ impl Catalog {
         self.sharded.iter().filter(|s| s.kind == ShardKind::Cache)
     }
 
-    /// The largest replica count of any stream or cache; 1 when there are none.
+    /// The largest replica count of any shard; 1 when there are none.
     pub fn max_replicas(&self) -> u16 {
-        self.sharded.iter().map(|s| s.replicas).max().unwrap_or(1)
+        let shards = self.sharded.iter().flat_map(|s| s.assignments.iter());
+        shards.map(|a| a.replicas.len() as u16).max().unwrap_or(1)
     }
 }
 
