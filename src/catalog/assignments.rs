@@ -15,6 +15,7 @@ use super::placement::{node_hash, rank, shard_hash};
 use super::section::{Located, Section};
 
 /// What an [[assignment]] fixes: the leader first, then followers if they were named.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ByHand {
     pub nodes: Vec<NodeIdx>,
     /// `nodes` is the whole replica set, whatever `replicas` of the stream says.
@@ -154,7 +155,7 @@ fn read_holders(
 pub(super) fn place(
     declared: Vec<Declared>,
     nodes: &[NodeInfo],
-    mut by_hand: ByHandMap,
+    by_hand: &ByHandMap,
     default_generation: u64,
 ) -> Vec<ShardedSpec> {
     let hashed: Vec<(u64, &NodeId)> = nodes
@@ -173,11 +174,11 @@ pub(super) fn place(
             let assignments = (0..spec.shards)
                 .map(|shard| {
                     let ranked = rank(shard_hash(spec.kind, names, shard), &hashed, nodes.len());
-                    let fixed = by_hand.remove(&(at, shard));
-                    let generation = fixed.as_ref().and_then(|hand| hand.generation);
-                    let named = fixed.as_ref().filter(|hand| hand.names_replicas);
+                    let fixed = by_hand.get(&(at, shard));
+                    let generation = fixed.and_then(|hand| hand.generation);
+                    let named = fixed.filter(|hand| hand.names_replicas);
                     let count = named.map_or(usize::from(spec.replicas), |hand| hand.nodes.len());
-                    let mut holders = fixed.map_or_else(Vec::new, |hand| hand.nodes);
+                    let mut holders = fixed.map_or_else(Vec::new, |hand| hand.nodes.clone());
                     for candidate in ranked {
                         if holders.len() >= count {
                             break;

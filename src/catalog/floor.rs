@@ -17,13 +17,7 @@ pub fn check_accepted(
     let mut errors = Vec::new();
     for spec in &next.sharded {
         for (number, assignment) in spec.assignments.iter().enumerate() {
-            let shard = ShardId {
-                kind: spec.kind,
-                tenant: spec.tenant.clone(),
-                namespace: spec.namespace.clone(),
-                name: spec.name.clone(),
-                shard: number as u32,
-            };
+            let shard = spec.shard_id(number as u32);
             let Some(known) = accepted(&shard).filter(|known| assignment.generation < *known)
             else {
                 continue;
@@ -43,8 +37,5 @@ pub fn check_accepted(
             });
         }
     }
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(CatalogErrors(errors)),
-    }
+    CatalogErrors::unless_empty(errors)
 }

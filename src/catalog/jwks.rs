@@ -45,7 +45,10 @@ impl Key {
     fn is_ed25519_signature(&self) -> bool {
         self.kty == "OKP"
             && self.crv.as_deref() == Some("Ed25519")
-            && self.alg.as_deref().is_none_or(|alg| alg == "EdDSA")
+            && self
+                .alg
+                .as_deref()
+                .is_none_or(|alg| matches!(alg, "EdDSA" | "Ed25519"))
             && self.usage.as_deref().is_none_or(|usage| usage == "sig")
     }
 }
@@ -57,6 +60,7 @@ pub(super) fn decode_x(text: &str) -> Option<[u8; 32]> {
 
 /// The Ed25519 signature keys of a key set, in its order.
 pub fn parse_jwks(json: &str) -> Result<Vec<TenantKey>, JwksError> {
+    let json = json.trim_start_matches('\u{feff}');
     let set: KeySet = serde_json::from_str(json).map_err(|e| JwksError::Json(e.to_string()))?;
     let mut keys = Vec::new();
     for key in set.keys.iter().filter(|key| key.is_ed25519_signature()) {

@@ -20,14 +20,19 @@ mod declared;
 mod draft;
 mod fault;
 mod floor;
+// The simulator uses the rules; what they have to tell people is read by the driver alone.
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+pub(crate) mod guard;
 mod jwks;
+pub(crate) mod layout;
 mod model;
 mod names;
 mod parse;
+pub(crate) mod pin;
 mod placement;
 mod routes;
 mod section;
-mod transition;
+pub(crate) mod transition;
 mod watch;
 
 pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};

@@ -1,13 +1,15 @@
 //! The validated catalog as plain values.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ids::{Generation, Namespace, NodeId, ShardKind, StreamName, TenantId};
+use super::assignments::ByHandMap;
+use super::fault::CatalogError;
+use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
 
 /// A node's place in [`Catalog::nodes`].
@@ -202,6 +204,17 @@ impl ShardedSpec {
         self.assignments.len() as u32
     }
 
+    /// The full name of one of its shards.
+    pub(crate) fn shard_id(&self, shard: u32) -> ShardId {
+        ShardId {
+            kind: self.kind,
+            tenant: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+            shard,
+        }
+    }
+
     /// `stream t1/ns/orders`, for messages.
     pub fn title(&self) -> String {
         let kind = match self.kind {
@@ -222,9 +235,28 @@ pub struct Catalog {
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
     pub(super) sharded: Vec<ShardedSpec>,
+    pub(super) cluster: Option<String>,
+    pub(super) by_hand: ByHandMap,
+    /// Shards that their leader must not serve yet; set by the guard, never by a file.
+    pub(super) withheld: HashSet<ShardId>,
 }
 
 impl Catalog {
+    /// The name of the cluster, if the file gives one.
+    pub fn cluster(&self) -> Option<&str> {
+        self.cluster.as_deref()
+    }
+
+    /// A fault of this file.
+    pub(crate) fn error(&self, line: Option<u32>, cause: String, remedy: String) -> CatalogError {
+        CatalogError {
+            file: self.source.clone(),
+            line,
+            cause,
+            remedy,
+        }
+    }
+
     /// The file it came from.
     pub fn source(&self) -> &std::path::Path {
         &self.source

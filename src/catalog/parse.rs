@@ -1,6 +1,6 @@
 //! From the text of a catalog file to a [`Catalog`], with every mistake named.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -60,6 +60,14 @@ fn read_root(
     let default_generation = root
         .number(faults, "generation", 0..=MAX_GENERATION)
         .map_or(0, |found| found.value);
+    let cluster = root.text(faults, "cluster");
+    if let Some(blank) = cluster.as_ref().filter(|name| name.value.trim().is_empty()) {
+        faults.at(
+            blank.line,
+            "cluster is empty",
+            "give the cluster a name of its own",
+        );
+    }
     let (nodes, node_index) = read_nodes(root, faults);
     let (tenants, tenant_index) = read_tenants(root, path, faults, read);
     let mut declared = Vec::new();
@@ -102,7 +110,7 @@ fn read_root(
         );
         Vec::new()
     } else if faults.is_empty() {
-        place(declared, &nodes, by_hand, default_generation)
+        place(declared, &nodes, &by_hand, default_generation)
     } else {
         Vec::new()
     };
@@ -114,6 +122,9 @@ fn read_root(
         tenants,
         tenant_index,
         sharded,
+        cluster: cluster.map(|name| name.value.to_owned()),
+        by_hand,
+        withheld: HashSet::new(),
     }
 }
 
@@ -279,7 +290,8 @@ fn read_keys(
         );
     }
     for (at, (key, line)) in keys.iter().enumerate() {
-        if keys[..at].iter().any(|(other, _)| other.kid == key.kid) {
+        // A key set need not name its keys: they are tried in turn.
+        if !key.kid.is_empty() && keys[..at].iter().any(|(other, _)| other.kid == key.kid) {
             let cause = format!("key id {:?} is used twice", key.kid);
             faults.at(*line, cause, "give every key its own kid");
         }

@@ -21,7 +21,7 @@ pub struct ShardRoute {
     pub shard_id: Arc<ShardId>,
     /// The node that takes writes.
     pub leader: NodeIdx,
-    /// Whether that is this node.
+    /// Whether that is this node, and it may serve the shard.
     pub is_local: bool,
     /// Whether this node holds the shard without leading it.
     pub is_follower: bool,
@@ -179,21 +179,16 @@ impl RouteTable {
                 .iter()
                 .enumerate()
                 .map(|(shard, assignment)| {
-                    let shard_id = Arc::new(ShardId {
-                        kind: spec.kind,
-                        tenant: spec.tenant.clone(),
-                        namespace: spec.namespace.clone(),
-                        name: spec.name.clone(),
-                        shard: shard as u32,
-                    });
-                    let is_local = Some(assignment.leader()) == me;
+                    let shard_id = Arc::new(spec.shard_id(shard as u32));
+                    let leads = Some(assignment.leader()) == me;
+                    let is_local = leads && !catalog.withheld.contains(&shard_id);
                     let holds = me.is_some_and(|me| assignment.replicas.contains(&me));
                     ShardRoute {
                         core: core_of(&shard_id, cores),
                         shard_id,
                         leader: assignment.leader(),
                         is_local,
-                        is_follower: holds && !is_local,
+                        is_follower: holds && !leads,
                         generation: assignment.generation,
                         replicas: Arc::clone(&assignment.replicas),
                     }

@@ -1,134 +1,130 @@
-//! What a running broker must not be told: changes from one catalog to the next that would
-//! let two leaders write one shard, or send a key to another shard than before.
+//! Changes from one catalog to the next that would let two leaders write one shard, send a key to another
+//! shard than before, or move a shard away from its data.
 
-use std::collections::{HashMap, HashSet};
-
-use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
+use std::collections::HashSet;
 
 use super::fault::{CatalogError, CatalogErrors};
-use super::model::{Assignment, Catalog, NodeIdx, ShardedSpec};
+use super::layout::{Layout, ShardChange};
+use super::model::{Catalog, ShardedSpec};
+use crate::wire::routing::Routing;
+
+/// A cause and its remedy.
+type Fault = (String, String);
 
 /// Refuses `next` as the successor of `running` when a generation goes down, a leader or the
 /// replicas of a shard change without a higher generation, a stream changes its number of
 /// shards or its routing, or a stream or cache goes without a higher generation of the file.
 pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), CatalogErrors> {
-    let named = running.sharded.iter().map(|spec| (full_name(spec), spec));
-    let before: HashMap<_, &ShardedSpec> = named.collect();
-    let mut errors = removal_faults(running, next);
+    CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
+}
+
+/// What is wrong with `next` after `before`; `of_shard` judges each shard that changes.
+pub(crate) fn faults(
+    before: &Layout,
+    next: &Catalog,
+    of_shard: impl Fn(&ShardChange) -> Option<Fault>,
+) -> Vec<CatalogError> {
+    let mut errors = removal_faults(before, next);
     for spec in &next.sharded {
-        let Some(old) = before.get(&full_name(spec)) else {
-            continue;
-        };
-        let mut report = |cause: String, remedy: String| {
-            errors.push(CatalogError {
-                file: next.source.clone(),
-                line: Some(spec.line),
-                cause,
-                remedy,
-            });
-        };
-        if old.shards() != spec.shards() {
-            report(
-                format!(
-                    "{} had {} shards and now has {}",
-                    spec.title(),
-                    old.shards(),
-                    spec.shards()
-                ),
-                "keep the number: records would be looked for in other shards than they are in; \
-                 declare a new name instead"
-                    .to_string(),
-            );
-            continue;
-        }
-        if old.routing != spec.routing {
-            let cause = format!("{} changes its routing", spec.title());
-            let remedy = "keep it: keys would move to other shards; declare a new name instead";
-            report(cause, remedy.to_string());
-        }
-        let pairs = old.assignments.iter().zip(spec.assignments.iter());
-        for (shard, (was, is)) in pairs.enumerate() {
-            if let Some((cause, remedy)) = shard_fault((running, was), (next, is)) {
-                report(format!("shard {shard} of {} {cause}", spec.title()), remedy);
-            }
+        if let Some((cause, remedy)) = shape_fault(before, spec) {
+            errors.push(next.error(Some(spec.line), cause, remedy));
         }
     }
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(CatalogErrors(errors))
+    for change in before.changes(next) {
+        if let Some((cause, remedy)) = of_shard(&change) {
+            let cause = format!("{} {cause}", change.title());
+            errors.push(next.error(Some(change.spec.line), cause, remedy));
+        }
     }
+    errors.sort_by_key(|error| error.line);
+    errors
+}
+
+fn shape_fault(before: &Layout, spec: &ShardedSpec) -> Option<Fault> {
+    let title = spec.title();
+    let old = before.names.get(&title)?;
+    let (had, has) = (old.shards.len(), spec.assignments.len());
+    if had != has {
+        let remedy =
+            "keep the number: records would be looked for in other shards than they are in; \
+                      declare a new name instead";
+        return Some((
+            format!("{title} had {had} shards and now has {has}"),
+            remedy.into(),
+        ));
+    }
+    (old.jump_hash != (spec.routing == Routing::JumpHash)).then(|| {
+        let remedy = "keep it: keys would move to other shards; declare a new name instead";
+        (format!("{title} changes its routing"), remedy.into())
+    })
 }
 
 /// A file that is being written, or was cut between two sections, is a good file with fewer streams: only
 /// its generation, which stands at its beginning, tells a removal that is meant.
-fn removal_faults(running: &Catalog, next: &Catalog) -> Vec<CatalogError> {
-    if next.generation > running.generation {
+fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
+    let generation = before.generation;
+    if next.generation.0 > generation {
         return Vec::new();
     }
-    let kept: HashSet<_> = next.sharded.iter().map(full_name).collect();
-    let gone = running
-        .sharded
-        .iter()
-        .filter(|spec| !kept.contains(&full_name(spec)));
-    gone.map(|spec| CatalogError {
-        file: next.source.clone(),
-        line: None,
-        cause: format!(
-            "{} is gone within generation {} of the file",
-            spec.title(),
-            running.generation
-        ),
-        remedy: format!(
+    let kept: HashSet<String> = next.sharded.iter().map(ShardedSpec::title).collect();
+    let gone = before.names.keys().filter(|title| !kept.contains(*title));
+    gone.map(|title| {
+        let cause = format!("{title} is gone within generation {generation} of the file");
+        let remedy = format!(
             "put it back (a file cut short looks like this: replace it by a rename), or raise the file's \
              generation to {} if it is to be removed",
-            running.generation.0.saturating_add(1)
-        ),
+            generation.saturating_add(1)
+        );
+        next.error(None, cause, remedy)
     })
     .collect()
 }
 
-fn full_name(spec: &ShardedSpec) -> (ShardKind, &TenantId, &Namespace, &StreamName) {
-    (spec.kind, &spec.tenant, &spec.namespace, &spec.name)
+/// Every rule for one shard. `node` is the broker that judges, if one does.
+pub(crate) fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
+    let ShardChange { was, is, .. } = change;
+    if change.is_drift && is.generation >= was.generation {
+        return Some((
+            format!("would move from {was} to {is}, away from its data"),
+            "keep it in place with `felix-uring catalog pin`, or move it with an [[assignment]] that \
+             names its replicas"
+                .into(),
+        ));
+    }
+    // A broker that had no part in a move may have been down during its intermediate steps.
+    let is_bystander = node.is_some_and(|node| !was.holds(node) && is.leader() != node);
+    let may_have_missed_steps = is_bystander && is.generation.saturating_sub(was.generation) > 1;
+    let keeps_a_replica = was.replicas.iter().any(|replica| is.holds(replica));
+    generation_fault(change).or_else(|| {
+        (!keeps_a_replica && !may_have_missed_steps).then(|| {
+            (
+                format!("would move from {was} to {is} and start empty there"),
+                "add the new node to its replicas first, and let it lead once it has caught up"
+                    .into(),
+            )
+        })
+    })
 }
 
-fn shard_fault(
-    (running, was): (&Catalog, &Assignment),
-    (next, is): (&Catalog, &Assignment),
-) -> Option<(String, String)> {
-    let (old, new) = (was.generation.0, is.generation.0);
+fn generation_fault(ShardChange { was, is, .. }: &ShardChange) -> Option<Fault> {
+    let (old, new) = (was.generation, is.generation);
     if new < old {
         return Some((
             format!("goes back from generation {old} to {new}"),
             format!("use {old} or more: brokers that saw {old} refuse an older one for good"),
         ));
     }
-    if new > old {
+    if new > old || !is.differs(was) {
         return None;
     }
-    let name = |catalog: &Catalog, index: NodeIdx| catalog.node(index).node_id.clone();
+    let (from, to) = (was.leader(), is.leader());
+    let cause = match from == to {
+        true => format!("changes its replicas within generation {old}"),
+        false => format!("moves from {from} to {to} within generation {old}"),
+    };
     let remedy = format!(
-        "raise its generation to {} (or the file's, which moves everything), or pin the shard \
-         with [[assignment]]",
+        "raise its generation to {}, or pin the shard with [[assignment]]",
         old.saturating_add(1)
     );
-    let (from, to) = (name(running, was.leader()), name(next, is.leader()));
-    if from != to {
-        let cause = format!("moves from {from} to {to} within generation {old}");
-        return Some((cause, remedy));
-    }
-    let holders = |catalog: &Catalog, assignment: &Assignment| {
-        let mut ids: Vec<_> = assignment
-            .replicas
-            .iter()
-            .map(|i| name(catalog, *i))
-            .collect();
-        ids.sort();
-        ids
-    };
-    if holders(running, was) != holders(next, is) {
-        let cause = format!("changes its replicas within generation {old}");
-        return Some((cause, remedy));
-    }
-    None
+    Some((cause, remedy))
 }

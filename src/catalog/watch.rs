@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest catalog or key-set file: what is larger is surely the wrong file.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
+type Judge<'a> = &'a dyn Fn(&Catalog, &Catalog) -> Result<(), CatalogErrors>;
+
 /// A catalog file and the content it was last read with.
 #[derive(Debug, Clone)]
 pub struct CatalogFile {
@@ -68,7 +70,19 @@ fn read_and_parse(path: &Path) -> (Content, Result<Catalog, CatalogErrors>) {
     (content, parsed)
 }
 
+impl Catalog {
+    /// What the file `path` would say if it held `text`.
+    pub(crate) fn of_text(path: &Path, text: &str) -> Result<Self, CatalogErrors> {
+        parse_catalog(path, text, &mut read_text)
+    }
+}
+
 impl CatalogFile {
+    #[cfg(feature = "runtime")]
+    pub(crate) fn text(&self) -> &str {
+        &self.content.text
+    }
+
     /// Reads and validates the file, or names everything that is wrong with it.
     pub fn load(path: &Path) -> Result<Self, CatalogErrors> {
         let (content, parsed) = read_and_parse(path);
@@ -121,6 +135,23 @@ impl CatalogWatch {
         now: Instant,
         judge: &dyn Fn(&Catalog) -> Result<(), CatalogErrors>,
     ) -> Option<Result<Arc<Catalog>, CatalogErrors>> {
+        self.poll_with(now, &|running, next| {
+            check_transition(running, next).and_then(|()| judge(next))
+        })
+    }
+
+    /// Has the next poll judge the file even if it has not changed.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn forget_seen(&mut self) {
+        self.seen = Content::default();
+    }
+
+    /// As [`CatalogWatch::poll`], with `judge` as the only rule; it gets the running catalog and the next.
+    pub(crate) fn poll_with(
+        &mut self,
+        now: Instant,
+        judge: Judge,
+    ) -> Option<Result<Arc<Catalog>, CatalogErrors>> {
         if now < self.due {
             return None;
         }
@@ -133,10 +164,7 @@ impl CatalogWatch {
         self.due = self.due.min(now);
     }
 
-    fn look(
-        &mut self,
-        judge: &dyn Fn(&Catalog) -> Result<(), CatalogErrors>,
-    ) -> Option<Result<Arc<Catalog>, CatalogErrors>> {
+    fn look(&mut self, judge: Judge) -> Option<Result<Arc<Catalog>, CatalogErrors>> {
         let path = self.running.source().to_path_buf();
         let text = match read_text(&path) {
             Ok(text) => text,
@@ -155,8 +183,7 @@ impl CatalogWatch {
         }
         self.seen = content;
         let judged = parsed.and_then(|next| {
-            check_transition(&self.running, &next)?;
-            judge(&next)?;
+            judge(&self.running, &next)?;
             Ok(Arc::new(next))
         });
         if let Ok(next) = &judged {

@@ -4,6 +4,7 @@
 //! Commands print results on standard output and everything else on standard error; each ends
 //! with a status of [`Exit`].
 
+mod catalog;
 mod certs;
 mod check;
 mod cluster;
@@ -54,6 +55,8 @@ enum Command {
     Serve(crate::config::ServeArgs),
     /// Run a local cluster
     Cluster(cluster::ClusterArgs),
+    /// Check a catalog, see what an edit would move, keep shards in place
+    Catalog(catalog::CatalogArgs),
     /// Make development certificates and a token signing key
     Certs(certs::CertsArgs),
     /// Make a signed token for a client
@@ -108,6 +111,7 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
     let exit = match &cli.command {
         Command::Serve(args) => serve::run(args, &mut out),
         Command::Cluster(args) => cluster::run(args, &mut out),
+        Command::Catalog(args) => catalog::run(args, &mut out),
         Command::Token(args) => token::run(args, &mut out),
         Command::Log(args) => log::run(args, &mut out),
         Command::Frame(args) => frame::run(args, std::io::stdin().lock(), &mut out),

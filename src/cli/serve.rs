@@ -21,21 +21,25 @@ pub fn run(args: &ServeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> 
         .map_or(0, |since| since.as_secs());
     let loaded = config::load(args, &environment, now_s).map_err(CommandError::usage)?;
     if args.check_config {
-        for warning in &loaded.warnings {
+        let of_data = driver::identity::check(&loaded.config, &loaded.catalog.catalog)
+            .map_err(command_error)?;
+        for warning in loaded.warnings.iter().chain(&of_data) {
             writeln!(out, "warning: {warning}").map_err(output_error)?;
         }
         writeln!(out, "the configuration is good").map_err(output_error)?;
         return Ok(Exit::Done);
     }
-    let summary = driver::serve(loaded).map_err(|error| {
-        let exit = match &error {
-            ServeError::HostUnfit(_) => Exit::HostUnfit,
-            ServeError::Damaged(_) => Exit::Damaged,
-            ServeError::CatalogTooOld(_) => Exit::Usage,
-            ServeError::Start(_) | ServeError::Unfinished(_) => Exit::Failed,
-        };
-        CommandError::new(exit, error)
-    })?;
+    let summary = driver::serve(loaded).map_err(command_error)?;
     tracing::info!(served_s = summary.served_for.as_secs(), "stopped in order");
     Ok(Exit::Done)
+}
+
+pub(super) fn command_error(error: ServeError) -> CommandError {
+    let exit = match &error {
+        ServeError::HostUnfit(_) => Exit::HostUnfit,
+        ServeError::Damaged(_) => Exit::Damaged,
+        ServeError::CatalogTooOld(_) => Exit::Usage,
+        ServeError::Start(_) | ServeError::Unfinished(_) => Exit::Failed,
+    };
+    CommandError::new(exit, error)
 }

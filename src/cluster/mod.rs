@@ -11,6 +11,7 @@ mod launch;
 mod node;
 mod pki;
 mod process;
+mod resume;
 mod spec;
 
 pub use error::ClusterError;

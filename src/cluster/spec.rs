@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::pki::{write_public, Authority, NodeCertificates};
-use super::{open_or_create_signing_key, ClusterError};
+use super::{open_or_create_signing_key, resume, ClusterError};
 use crate::auth::SigningKey;
 use crate::catalog::{CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant};
 use crate::ids::NodeId;
@@ -187,9 +187,8 @@ impl ClusterPlan {
             })
             .collect::<Result<Vec<_>, _>>()?;
         let catalog = dir.join("catalog.toml");
-        let text = draft(spec, &nodes)
-            .to_toml()
-            .map_err(|error| ClusterError::Catalog(error.to_string()))?;
+        let text = resume::catalog_text(&catalog, draft(spec, &nodes), &nodes)?;
+        resume::mark_if_new(&nodes)?;
         write_public(&catalog, &text)?;
         Ok(Self {
             ca: authority.ca_path(),

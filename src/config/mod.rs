@@ -17,6 +17,7 @@ mod cores;
 mod cross;
 mod error;
 mod gather;
+mod home;
 mod model;
 mod open;
 mod print;

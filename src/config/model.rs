@@ -162,6 +162,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The catalog file.
     pub catalog: PathBuf,
+    /// How long retention lowered in the catalog waits before it takes effect.
+    pub retention_grace: Duration,
     /// Longest orderly stop.
     pub shutdown_deadline: Duration,
     /// Where clients connect.

@@ -77,6 +77,7 @@ pub fn load(
     let mut warnings = Vec::new();
     let draft = resolve(args, environment, &mut errors);
     warnings.extend(cross::warnings(&draft.config));
+    warnings.extend(super::home::relative_data_dir(&draft.config.data_dir));
     let catalog = draft
         .has_catalog
         .then(|| CatalogFile::load(&draft.config.catalog));
@@ -155,7 +156,10 @@ fn check_against_catalog(
         return;
     }
     if catalog.max_replicas() > 1 {
-        let many = catalog.sharded().iter().find(|spec| spec.replicas > 1);
+        let many = catalog
+            .sharded()
+            .iter()
+            .find(|spec| spec.assignments.iter().any(|a| a.replicas.len() > 1));
         let title = many.map_or_else(String::new, |spec| spec.title());
         errors.push(about(
             "internal-tls-cert",

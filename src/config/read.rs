@@ -124,7 +124,16 @@ impl<'a> ValueReader<'a> {
             );
             return None;
         }
-        Some(PathBuf::from(&found.text))
+        let path = super::home::expand(found.text.as_ref());
+        if path.is_none() {
+            self.wrong(
+                name,
+                found,
+                "must not begin with ~ while HOME is not set",
+                "write the absolute path",
+            );
+        }
+        path
     }
 
     fn address(&self, name: &'static str) -> SocketAddr {
@@ -257,6 +266,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         node_id: node_id.unwrap_or_else(stand_in),
         data_dir: data_dir.unwrap_or_default(),
         catalog: catalog.unwrap_or_default(),
+        retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
         shutdown_deadline,
         client_listen,
         internal_listen,

@@ -160,6 +160,8 @@ pub const SETTINGS: &[Setting] = &[
         "Bytes every shard of a stream keeps at least; older whole stretches go; 0: no bound. A stream may say otherwise in the catalog"),
     setting(STORAGE, "retention-age-s", Whole(0, limits::MAX_RETENTION_AGE_S), Default("0"),
         "How long every shard of a stream keeps its records at least, in s; then whole stretches go; 0: for ever. A stream may say otherwise in the catalog"),
+    setting(STORAGE, "retention-grace-s", Whole(0, 86_400), Default("300"),
+        "How long retention lowered in the catalog waits before it deletes anything, in s"),
     setting(PEERS, "peer-in-flight", Whole(1, 65_536), Default("1024"),
         "Unanswered requests per peer and core; beyond it requests are shed at once"),
     setting(PEERS, "peer-in-flight-bytes", Whole(MIB, 16 * GIB), Default("67108864"),

@@ -2,6 +2,7 @@
 
 pub mod core;
 mod data_dir;
+pub(crate) mod identity;
 pub mod quic;
 mod recover;
 mod secret;

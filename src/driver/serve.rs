@@ -14,18 +14,19 @@ use shard_executor::topology::{
     allowed_cpus, pin_current_thread, place, CoreRequest, Placement, Topology,
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
-use storage_uring::{LogKind, LogName, RecoveredSet, Storage};
+use storage_uring::{RecoveredSet, Storage};
 
 use super::core::{Control, Core, CoreEnd, CoreParts};
 use super::data_dir::DataDirWatch;
+use super::identity::CatalogKeeper;
 use super::quic::{bind_reuseport, ServerTls};
 use super::recover::recover;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
 use crate::admin::{AdminServer, CatalogSnapshot, NodeInfo, SharedState};
-use crate::catalog::{check_accepted, Catalog, CatalogWatch};
+use crate::catalog::Catalog;
 use crate::config::{Config, CoreSelection, Loaded};
-use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+use crate::ids::NodeId;
 use crate::metrics::{CoreMetrics, MetricsHub};
 use crate::preflight::{self, PreflightInput};
 use crate::tls::CertWatch;
@@ -39,7 +40,7 @@ pub enum ServeError {
     /// The host lacks something; the text says what and how to mend it.
     #[error("{0}")]
     HostUnfit(String),
-    /// The catalog contradicts what is on this broker's disk.
+    /// The catalog or the node id contradicts what is on this broker's disk.
     #[error("{0}")]
     CatalogTooOld(String),
     /// A part could not be started.
@@ -128,7 +129,7 @@ pub(super) struct Broker {
     pub(super) ended: mpsc::Receiver<usize>,
     pub(super) cut: mpsc::Receiver<String>,
     pub(super) stalls: StallMonitor,
-    pub(super) catalog: CatalogWatch,
+    pub(super) catalog: CatalogKeeper,
     pub(super) certificates: Vec<CertWatch>,
     pub(super) data_dir: DataDirWatch,
     /// Why no log takes writes any more, once the data directory is gone.
@@ -173,11 +174,8 @@ impl Broker {
         let recovered = recover(&config, core_count, &state)?;
         let data_dir = DataDirWatch::new(&config.data_dir, now)
             .map_err(|error| start_error("cannot look at the data directory", &error))?;
-        for (shard, generation) in accepted_generations(&recovered) {
-            state.note_accepted(&shard, generation);
-        }
-        check_accepted(&catalog.catalog, &|shard| state.accepted(shard))
-            .map_err(|errors| ServeError::CatalogTooOld(errors.to_string()))?;
+        let catalog = CatalogKeeper::open(&config, catalog, &recovered, &peer_tls, &state)?;
+        let in_force = catalog.in_force();
         let warm_up = prepare_warm_up_file(&config.data_dir)
             .map_err(|error| start_error("cannot write to the data directory", &error))?;
         let settings = Arc::new(settings::core_settings(&config));
@@ -205,7 +203,7 @@ impl Broker {
             let parts = CoreParts {
                 index: index as u16,
                 settings: Arc::clone(&settings),
-                catalog: Arc::clone(&catalog.catalog),
+                catalog: Arc::clone(&in_force),
                 client_tls: server_tls.clone(),
                 peer_tls: Arc::clone(&peer_tls),
                 keys: keys.clone(),
@@ -280,7 +278,7 @@ impl Broker {
             ended,
             cut,
             stalls,
-            catalog: catalog.watch(now),
+            catalog,
             certificates,
             data_dir,
             data_dir_lost: None,
@@ -312,29 +310,6 @@ async fn run_core(
             Err(why)
         }
     }
-}
-
-/// The generations the logs on disk have accepted. A name that is none of ours is nobody's shard.
-fn accepted_generations(recovered: &RecoveredSet) -> Vec<(ShardId, Generation)> {
-    let of_log = |(log, accepted): (LogName, u64)| {
-        let kind = match log.kind {
-            LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,
-            LogKind::Cache | LogKind::Counters => ShardKind::Cache,
-        };
-        let shard = ShardId {
-            kind,
-            tenant: TenantId::new(&log.tenant).ok()?,
-            namespace: Namespace::new(&log.namespace).ok()?,
-            name: StreamName::new(&log.name).ok()?,
-            shard: log.shard,
-        };
-        Some((shard, Generation(accepted)))
-    };
-    recovered
-        .accepted()
-        .into_iter()
-        .filter_map(of_log)
-        .collect()
 }
 
 fn placement(config: &Config) -> Result<Placement, ServeError> {

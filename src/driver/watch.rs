@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::CoreHandle;
 
 use super::core::Control;
-use super::serve::{catalog_snapshot, Broker, ServeError, ServeSummary};
+use super::serve::{Broker, ServeError, ServeSummary};
 use super::signals::Signals;
-use crate::catalog::{check_accepted, Catalog};
 use crate::tls::CertEvent;
 
 /// How often the control thread looks around.
@@ -26,7 +25,6 @@ impl Broker {
         mut self,
         signals: &Signals,
     ) -> Result<ServeSummary, ServeError> {
-        let mut version = 1;
         loop {
             if signals.received() > 0 {
                 break;
@@ -36,7 +34,7 @@ impl Broker {
             }
             signals.discard_set_aside();
             let now = Instant::now();
-            self.watch_catalog(now, &mut version);
+            self.watch_catalog(now);
             self.watch_certificates(now);
             self.watch_data_dir(now);
             self.resolve_peers(now);
@@ -47,37 +45,10 @@ impl Broker {
         self.stop(signals).map(|()| ServeSummary { served_for })
     }
 
-    fn watch_catalog(&mut self, now: Instant, version: &mut u64) {
-        if self.state.take_catalog_request() {
-            self.catalog.look_soon(now);
-        }
-        let state = Arc::clone(&self.state);
-        let judge = |next: &Catalog| check_accepted(next, &|shard| state.accepted(shard));
-        match self.catalog.poll(now, &judge) {
-            None => {}
-            Some(Ok(catalog)) => {
-                *version += 1;
-                self.state.metrics().control().catalog_reloads.add_shared(1);
-                self.state
-                    .publish_catalog(catalog_snapshot(&catalog, &self.node_id, *version));
-                tracing::info!(version = *version, "catalog reloaded");
-                self.resolve_at = now;
-                self.tell_all(|| Control::Catalog(Arc::clone(&catalog)));
-            }
-            Some(Err(errors)) => {
-                self.state
-                    .metrics()
-                    .control()
-                    .catalog_reload_errors
-                    .add_shared(1);
-                tracing::error!(
-                    "the changed catalog is not taken, the running one stays:\n{errors}"
-                );
-                let mut snapshot =
-                    catalog_snapshot(self.catalog.running(), &self.node_id, *version);
-                snapshot.error = Some(errors.to_string());
-                self.state.publish_catalog(snapshot);
-            }
+    fn watch_catalog(&mut self, now: Instant) {
+        if let Some(catalog) = self.catalog.poll(now) {
+            self.resolve_at = now;
+            self.tell_all(|| Control::Catalog(Arc::clone(&catalog)));
         }
     }
 

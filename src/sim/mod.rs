@@ -10,7 +10,9 @@
 //! * [`workload`], [`consumers`], [`subscribers`], [`faults`], [`operator`], [`moves`], [`figure_eight`],
 //!   [`reports`], [`mistakes`]: what is asked, what goes wrong, who leads next.
 //! * [`check`]: the invariants. [`storage`]: those of what lies below a record.
+//! * `administration`: an operator's edits and mix-ups against the real catalog rules.
 
+mod administration;
 pub mod catalog;
 pub mod check;
 pub mod consumers;
@@ -107,6 +109,9 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
             report.failure = report.failure.or(Some(format!("{broken} {place}")));
         }
     }
+    let administered = catch_unwind(|| administration::run(seed))
+        .unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(panic.as_ref()))));
+    report.failure = report.failure.or(administered.err());
     report
 }
 

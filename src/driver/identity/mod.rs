@@ -1,0 +1,147 @@
+//! Ties a data directory to its node, its cluster and its last catalog: the I/O around
+//! [`Guard`](crate::catalog::guard::Guard), at a start, at a reload and for the commands that only check.
+
+pub(crate) mod files;
+mod join;
+mod keeper;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::CertificateDer;
+use storage_uring::offline::Reader;
+use storage_uring::{LogKind, LogName};
+
+use super::serve::start_error;
+use super::ServeError;
+use crate::catalog::guard::{fingerprint, Grace, Guard, Identity, Stored};
+use crate::catalog::{check_accepted, Catalog, CatalogErrors};
+use crate::config::Config;
+use crate::ids::{Generation, Namespace, ShardId, ShardKind, StreamName, TenantId};
+
+pub(super) use keeper::CatalogKeeper;
+
+/// Judges `catalog` as a start would, and writes nothing. Returns warnings.
+pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeError> {
+    let (dir, node) = (&config.data_dir, config.node_id.as_str());
+    let (identity, stored) = match inspect(dir, catalog) {
+        // The check also runs as a user who may not read the data.
+        Err(ServeError::Start(why)) => {
+            return Ok(vec![format!(
+                "the catalog was not checked against the data directory: {why}"
+            )]);
+        }
+        found => found?,
+    };
+    let guard = Guard::new(
+        node,
+        authorities(config),
+        identity,
+        stored.clone(),
+        Grace::default(),
+    );
+    judge(&guard, dir, node, catalog, &|shard| {
+        stored.get(shard).copied()
+    })
+    .map_err(refused)?;
+    Ok(warnings(&guard, catalog))
+}
+
+/// What a directory holds, read beside a running broker too. The logs are scanned only if the verdict on
+/// `catalog` depends on them.
+pub(crate) fn inspect(
+    dir: &Path,
+    catalog: &Catalog,
+) -> Result<(Option<Identity>, Stored), ServeError> {
+    let identity = files::read_identity(dir)?;
+    let needs_logs = identity
+        .as_ref()
+        .is_none_or(|known| !known.declared_again(catalog).is_empty());
+    if !needs_logs || is_unused(dir) {
+        return Ok((identity, Stored::new()));
+    }
+    let reader =
+        Reader::open(dir, 1).map_err(|error| start_error("cannot read the logs", &error))?;
+    let logs = reader.logs().into_iter();
+    let logs = logs.filter_map(|log| Some((log.name?, log.accepted)));
+    Ok((identity, stored_shards(logs)))
+}
+
+/// Whether no broker has opened the directory yet.
+pub(crate) fn is_unused(dir: &Path) -> bool {
+    !dir.join("meta").exists()
+}
+
+/// An override waives the guard's rules, but no generation that a log has `accepted`.
+fn judge(
+    guard: &Guard,
+    dir: &Path,
+    node: &str,
+    next: &Catalog,
+    accepted: &dyn Fn(&ShardId) -> Option<Generation>,
+) -> Result<(), CatalogErrors> {
+    let mut errors = match is_overridden(guard, dir, node, next) {
+        true => Vec::new(),
+        false => guard.judge(next),
+    };
+    if let Err(older) = check_accepted(next, accepted) {
+        errors.extend(older.0);
+    } else if !errors.is_empty() {
+        let remedy = format!(
+            "if the change is intended, see `felix-uring catalog accept {} --data-dir {} --node-id {node} --dry-run`",
+            next.source().display(),
+            dir.display()
+        );
+        errors.push(next.error(None, "refused to protect the stored data".into(), remedy));
+    }
+    CatalogErrors::unless_empty(errors)
+}
+
+fn is_overridden(guard: &Guard, dir: &Path, node: &str, next: &Catalog) -> bool {
+    files::read_override(dir).is_some_and(|text| match text == files::NEW_CLUSTER {
+        true => guard.identity().is_none(),
+        false => text == files::override_for(node, next),
+    })
+}
+
+fn refused(errors: CatalogErrors) -> ServeError {
+    ServeError::CatalogTooOld(errors.to_string())
+}
+
+fn warnings(guard: &Guard, next: &Catalog) -> Vec<String> {
+    let again = guard.identity().map(|known| known.declared_again(next));
+    again.iter().flatten().map(ToString::to_string).collect()
+}
+
+/// Fingerprints of the peer CAs. The file was validated with the configuration.
+fn authorities(config: &Config) -> BTreeSet<String> {
+    let paths = config.peer.tls.as_ref();
+    let pem = paths.and_then(|paths| std::fs::read_to_string(&paths.ca).ok());
+    let pem = pem.unwrap_or_default().replace('\u{feff}', "");
+    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
+    certificates.map(|der| fingerprint(&der)).collect()
+}
+
+fn stored_shards(logs: impl Iterator<Item = (LogName, u64)>) -> Stored {
+    let mut stored = Stored::new();
+    for (shard, accepted) in logs.filter_map(|(log, accepted)| Some((shard_of(&log)?, accepted))) {
+        let highest = stored.entry(shard).or_default();
+        *highest = Generation(accepted).max(*highest);
+    }
+    stored
+}
+
+/// A name that no catalog can declare belongs to no shard.
+fn shard_of(log: &LogName) -> Option<ShardId> {
+    Some(ShardId {
+        kind: match log.kind {
+            LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,
+            LogKind::Cache | LogKind::Counters => ShardKind::Cache,
+        },
+        tenant: TenantId::new(&log.tenant).ok()?,
+        namespace: Namespace::new(&log.namespace).ok()?,
+        name: StreamName::new(&log.name).ok()?,
+        shard: log.shard,
+    })
+}
