@@ -172,6 +172,25 @@ test_groups_and_bare_hosts() {
     [ -z "$(find "$host" -type f)" ] || fail "$shell: files appeared on a bare host"
 }
 
+test_disks_below_lvm_and_partitions() {
+    make_host
+    put sys/block/nvme0n1/nvme0n1p3/partition 3
+    put sys/block/dm-0/slaves/nvme0n1p3 ''
+    put sys/block/dm-1/slaves/dm-0 ''
+    mkdir -p "$host/sys/class/block" "$host/dev/mapper"
+    for device in nvme0n1 nvme0n1/nvme0n1p3 dm-0 dm-1; do
+        ln -s "../../block/$device" "$host/sys/class/block/"
+    done
+    ln -s ../dm-1 "$host/dev/mapper/vg-data"
+    put bin/findmnt 'echo /dev/mapper/vg-data'
+    chmod +x "$host/bin/findmnt"
+    for arguments in '--data-dir /data' '--device nvme0n1p3' '--device dm-1'; do
+        # shellcheck disable=SC2086
+        PATH=$host/bin:$PATH run 0 --only disk $arguments
+        says 'would   /sys/block/nvme0n1/queue/scheduler: mq-deadline -> none'
+    done
+}
+
 test_usage() {
     make_host
     for arguments in '--cores 3-1' '--cores 1,x' '--cores 4' '--cores' '--only nonsense' '--frob' \
@@ -211,6 +230,7 @@ for shell in sh bash; do
     test_apply_and_revert
     test_refusals_are_counted_and_the_rest_goes_on
     test_groups_and_bare_hosts
+    test_disks_below_lvm_and_partitions
     test_usage
 done
 test_unit

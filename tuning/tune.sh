@@ -247,17 +247,30 @@ tune_udp() {
     echo "note    to keep it: cp $here/felix-uring.sysctl.conf /etc/sysctl.d/90-felix-uring.conf"
 }
 
-# The disks under the data directory, as names in /sys/block.
-find_devices() {
-    [ -n "$devices" ] && return 0
-    [ -n "$data_dir" ] || return 0
-    source=$(findmnt -no SOURCE --target "$data_dir" 2>/dev/null | sed 's/\[.*//') || source=''
-    name=$(basename "${source:-none}")
-    if [ -e "$root/sys/class/block/$name/partition" ]; then
-        name=$(basename "$(dirname "$(readlink -f "$root/sys/class/block/$name")")")
+# disks_below NAME: the whole disks under a partition or a stack of LVM, RAID and encryption.
+disks_below() (
+    entry=$root/sys/class/block/$1
+    below=$(ls "$entry/slaves" 2>/dev/null)
+    if [ -e "$entry/partition" ]; then
+        below=$(basename "$(dirname "$(readlink -f "$entry")")")
     fi
-    below=$(ls "$root/sys/block/$name/slaves" 2>/dev/null)
-    devices=${below:-$name}
+    [ -n "$below" ] || echo "$1"
+    for name in $below; do
+        disks_below "$name"
+    done
+)
+
+# The disks under --device or the data directory, as names in /sys/block.
+find_devices() {
+    if [ -z "$devices" ] && [ -n "$data_dir" ]; then
+        devices=$(findmnt -no SOURCE --target "$data_dir" 2>/dev/null | sed 's/\[.*//')
+        devices=${devices:-none}
+    fi
+    devices=$(for device in $devices; do
+        # /dev/mapper/NAME is a link to the kernel's name, dm-N.
+        [ -L "$root$device" ] && device=$(readlink -f "$root$device")
+        disks_below "$(basename "$device")"
+    done | sort -u)
 }
 
 tune_disk() {
