@@ -30,11 +30,25 @@ pub fn install_panic_exit() {
     std::panic::set_hook(Box::new(|info| {
         let report = report(info);
         // One write, and errors ignored: standard error may be closed, and there is no one to tell.
-        let _ = std::io::stderr().lock().write_all(report.as_bytes());
+        if stderr_has_room() {
+            let _ = std::io::stderr().lock().write_all(report.as_bytes());
+        }
         // SAFETY: `_exit` has no preconditions. `exit` would run handlers and destructors while
         // the other cores still run.
         unsafe { libc::_exit(PANIC_EXIT_CODE) }
     }));
+}
+
+/// A log pipe that nobody reads must not keep a broken process alive.
+fn stderr_has_room() -> bool {
+    const PATIENCE_MS: i32 = 1000;
+    let mut stderr = libc::pollfd {
+        fd: libc::STDERR_FILENO,
+        events: libc::POLLOUT,
+        revents: 0,
+    };
+    // SAFETY: one valid pollfd, which lives through the call.
+    unsafe { libc::poll(&raw mut stderr, 1, PATIENCE_MS) != 0 }
 }
 
 fn report(info: &PanicHookInfo<'_>) -> String {

@@ -162,7 +162,7 @@ fn wait_for_end(cluster: &mut Cluster, stops: &AtomicUsize) -> Option<ClusterErr
 /// Stops in order; a second signal kills at once.
 fn stop(cluster: &mut Cluster, stops: &AtomicUsize) -> Result<(), CommandError> {
     let before = stops.load(Ordering::Acquire);
-    eprintln!("stopping; once more to kill at once");
+    crate::logging::write_line(b"stopping; once more to kill at once\n");
     let exits = cluster
         .stop_unless(|| stops.load(Ordering::Acquire) > before)
         .map_err(cluster_error)?;
@@ -172,7 +172,7 @@ fn stop(cluster: &mut Cluster, stops: &AtomicUsize) -> Result<(), CommandError> 
         .map(NodeExit::to_string)
         .collect();
     for exit in &exits {
-        eprintln!("{exit}");
+        crate::logging::write_line(format!("{exit}\n").as_bytes());
     }
     if unclean.is_empty() {
         Ok(())

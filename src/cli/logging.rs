@@ -47,9 +47,14 @@ impl LogArgs {
                 self.filter
             ))
         })?;
+        // quinn-udp announces that it halts segmentation offload, a decision that is not its to take here.
+        let filter = match "quinn_udp=off".parse() {
+            Ok(quiet) if !self.filter.contains("quinn_udp") => filter.add_directive(quiet),
+            Ok(_) | Err(_) => filter,
+        };
         let builder = tracing_subscriber::fmt()
             .with_env_filter(filter)
-            .with_writer(std::io::stderr);
+            .with_writer(|| crate::logging::Stderr);
         // An error only says that a subscriber is installed already, by the program we run in.
         let _ = match self.log_format {
             LogFormat::Text => builder.with_ansi(false).try_init(),

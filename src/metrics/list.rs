@@ -159,6 +159,8 @@ metrics! {
         gauge peer_connections_accepted "peer_connections_accepted" "Of these, connections other brokers made.";
         counter closes_unsent "connection_closes_unsent_total" "Closes that never left: the other end finds out by its idle timeout.";
         family handshakes_failed(HandshakeFault) "handshakes_failed_total" "Connections that did not come up.";
+        counter handshake_retries "handshake_retries_total" "Newcomers sent a QUIC Retry because many handshakes were unfinished.";
+        counter handshakes_deferred "handshakes_deferred_total" "First packets dropped because their address had too many unfinished handshakes.";
         counter auth_accepted "auth_accepted_total" "Streams that authenticated.";
         counter auth_refused "auth_refused_total" "Streams whose token or tenant was refused.";
 
@@ -205,7 +207,8 @@ metrics! {
         counter udp_bytes_in "udp_received_bytes_total" "Datagram bytes received.";
         counter udp_bytes_out "udp_sent_bytes_total" "Datagram bytes sent.";
         counter udp_sends "udp_send_calls_total" "Send system calls; each may carry several datagrams.";
-        counter udp_send_errors "udp_send_errors_total" "Sends that failed for another reason than a full buffer.";
+        counter udp_send_errors "udp_send_errors_total" "Sends that failed for another reason than a full buffer or the size of the datagram.";
+        counter udp_oversize "udp_oversize_datagrams_total" "Datagrams too large for the path; MTU discovery causes some on every connection.";
         counter udp_receive_errors "udp_receive_errors_total" "Receives that failed.";
         gauge_max udp_gso_off "udp_segmentation_off" "1 when segmentation offload had to be switched off.";
 
@@ -236,6 +239,7 @@ metrics! {
         counter tls_reload_errors "tls_reload_errors_total" "Changed certificates refused; the running ones were kept.";
         counter admin_requests "admin_requests_total" "Requests to the admin listener.";
         counter admin_requests_refused "admin_requests_refused_total" "Requests to the admin listener that were not served.";
+        counter log_lines_dropped "log_lines_dropped_total" "Log lines that standard error did not take.";
         gauge data_dir_lost "data_dir_lost" "1 once the data directory was removed or renamed under the broker; no log takes writes then.";
         gauge catalog_version "catalog_version" "Version of the catalog in use.";
     }
