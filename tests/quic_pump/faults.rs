@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring::driver::quic::ReadEnd;
+use felix_uring::driver::quic::{DatagramIo, ReadEnd, UdpIo};
 
 use quinn_udp::Transmit;
 use rand::rngs::StdRng;
@@ -77,6 +77,40 @@ fn a_refused_ecn_mark_is_dropped_at_once() {
         }
         let marked = pair.client_faults.borrow().marked_tried;
         assert!(marked <= 2, "marks were sent on: {marked}");
+    }
+}
+
+#[test]
+fn undeliverable_datagrams_switch_nothing_off() {
+    let mut pair = Pair::new(1);
+    let (client, _) = pair.connect();
+    pair.client_faults.borrow_mut().all = Some(libc::EINVAL);
+    let pump = &mut pair.world.pumps[CLIENT];
+    let stream = pump.open_uni(client).expect("stream");
+    pump.send(client, stream, vec![3; 100_000].into())
+        .expect("send");
+    pair.world.pass(Duration::from_millis(100));
+    let counters = pair.world.pumps[CLIENT].send_counters(pair.client_endpoint);
+    assert!(counters.invalid > 0);
+    assert!(!counters.batching_off && !counters.ecn_off, "{counters:?}");
+}
+
+#[test]
+fn a_real_socket_keeps_its_offload_after_an_undeliverable_datagram() {
+    let port_zero = ([127, 0, 0, 1], 0).into();
+    let mut io = UdpIo::bind(port_zero).expect("a socket");
+    let (itself, offered) = (io.local_addr().expect("bound"), io.max_gso_segments());
+    // The kernel refuses a multicast source with EINVAL, as it does an IPv6 source that has vanished.
+    for (destination, src_ip) in [(port_zero, None), (itself, Some([224, 0, 0, 1].into()))] {
+        let transmit = Transmit {
+            destination,
+            ecn: None,
+            contents: b"x",
+            segment_size: None,
+            src_ip,
+        };
+        io.send(&transmit).expect_err("undeliverable");
+        assert_eq!(io.max_gso_segments(), offered);
     }
 }
 

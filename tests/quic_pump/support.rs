@@ -25,6 +25,8 @@ pub struct SendFaults {
     pub batch: Option<i32>,
     /// Fail every send with an ECN mark with this error number.
     pub ecn: Option<i32>,
+    /// Fail every send with this error number.
+    pub all: Option<i32>,
     /// Would block for this many sends.
     pub would_block: usize,
     /// Sends of several datagrams that were attempted.
@@ -75,7 +77,7 @@ impl DatagramIo for VirtualIo {
             faults.would_block -= 1;
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        if let Some(errno) = faults.batch.filter(|_| batch) {
+        if let Some(errno) = faults.batch.filter(|_| batch).or(faults.all) {
             return Err(io::Error::from_raw_os_error(errno));
         }
         if let Some(errno) = faults.ecn.filter(|_| transmit.ecn.is_some()) {

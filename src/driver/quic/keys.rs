@@ -1,8 +1,8 @@
 //! Connection ids that carry their core, and the keys all cores of a broker share.
 //!
 //! Invariants: byte 0 of every id we issue is the core that owns the connection, the other seven are
-//! random; reset and token keys are equal on every core and survive a restart, so that a peer recognises
-//! the resets of a broker that has forgotten its connections.
+//! random; reset and token keys differ between ports, are equal on every core of one and survive a restart,
+//! so that a peer recognises the resets of a broker that has forgotten its connections.
 
 use std::sync::Arc;
 
@@ -37,6 +37,15 @@ impl SharedKeys {
     /// The form to persist; secret.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         self.secret
+    }
+
+    /// The keys of one endpoint. Endpoints that shared a reset key would each hand out the tokens that
+    /// end the other's connections (RFC 9000, 21.11).
+    pub(super) fn derive(&self, endpoint: &[u8]) -> Self {
+        let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA512, &self.secret);
+        let mut secret = [0; Self::BYTES];
+        secret.copy_from_slice(ring::hmac::sign(&key, endpoint).as_ref());
+        Self { secret }
     }
 
     pub(super) fn reset_key(&self) -> Arc<dyn quinn_proto::crypto::HmacKey> {

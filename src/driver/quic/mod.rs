@@ -12,6 +12,7 @@ mod close_gate;
 mod commands;
 mod conn;
 mod event;
+mod handshakes;
 mod hello;
 mod keys;
 mod outbox;

@@ -1,8 +1,9 @@
 //! Sending the datagrams of one socket, whatever the kernel says.
 //!
 //! Kernels accept segmentation offload on the socket and refuse it on the first real batch, or refuse the
-//! ECN mark. A refused batch is sent again at once, one datagram each; batching then stays off for the
-//! socket; if single datagrams are refused too, the ECN mark is dropped. Nothing waits for a QUIC timeout.
+//! ECN mark. A refused batch is sent again at once, one datagram each, and a refused datagram without its
+//! mark. A feature is switched off only when the send succeeds without it: an undeliverable datagram gives
+//! the same errors. Nothing waits for a QUIC timeout.
 //!
 //! Invariants: every error but `WouldBlock` is counted by reason; at most one warning a socket; datagrams
 //! held back by `WouldBlock` go out before any newer one.
@@ -189,14 +190,12 @@ impl Outbox {
     ) -> Option<usize> {
         let rest = &contents[from..];
         let is_batch = rest.len() > segment_bytes;
+        let mut batch_error = None;
         if is_batch && !self.counters.batching_off {
             match self.try_send(rest, address, Some(segment_bytes)) {
                 Ok(()) => return None,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Some(from),
-                Err(e) if is_offload_fault(&e) => {
-                    self.counters.batching_off = true;
-                    self.warn_once(&e, "sending one datagram a call from now on");
-                }
+                Err(e) if is_offload_fault(&e) => batch_error = Some(e),
                 // Not the batch's fault: sent singly it would fail the same way.
                 Err(_) => return None,
             }
@@ -204,8 +203,14 @@ impl Outbox {
         let mut offset = from;
         while offset < contents.len() {
             let end = (offset + segment_bytes).min(contents.len());
-            if self.send_single(&contents[offset..end], address) == Single::Blocked {
+            let sent = self.send_single(&contents[offset..end], address);
+            if sent == Single::Blocked {
                 return Some(offset);
+            }
+            // Only the first datagram tells: a short last one may pass where the path is too narrow.
+            if let (Some(error), Single::Sent) = (batch_error.take(), sent) {
+                self.counters.batching_off = true;
+                self.warn_once(&error, "sending one datagram a call from now on");
             }
             offset = end;
         }
@@ -213,19 +218,27 @@ impl Outbox {
     }
 
     fn send_single(&mut self, datagram: &[u8], address: Address) -> Single {
-        match self.try_send(datagram, address, None) {
+        let error = match self.try_send(datagram, address, None) {
+            Ok(()) => return Single::Sent,
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Single::Blocked,
-            Err(e) if is_offload_fault(&e) && address.ecn.is_some() && !self.counters.ecn_off => {
-                self.counters.ecn_off = true;
-                self.warn_once(&e, "sending without ECN marks from now on");
-                match self.try_send(datagram, address, None) {
-                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Single::Blocked,
-                    _ => {}
-                }
-            }
-            _ => {}
+            Err(e) => e,
+        };
+        if !is_offload_fault(&error) || address.ecn.is_none() || self.counters.ecn_off {
+            return Single::Lost;
         }
-        Single::Done
+        let unmarked = Address {
+            ecn: None,
+            ..address
+        };
+        match self.try_send(datagram, unmarked, None) {
+            Ok(()) => {
+                self.counters.ecn_off = true;
+                self.warn_once(&error, "sending without ECN marks from now on");
+                Single::SentUnmarked
+            }
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Single::Blocked,
+            Err(_) => Single::Lost,
+        }
     }
 
     fn try_send(
@@ -269,7 +282,9 @@ impl Outbox {
 
 #[derive(PartialEq, Eq)]
 enum Single {
-    Done,
+    Sent,
+    SentUnmarked,
+    Lost,
     Blocked,
 }
 

@@ -14,9 +14,11 @@ use quinn_proto::StreamId;
 use super::buffers::ReceiveBuffers;
 use super::conn::{Conn, ConnTable, Phase};
 use super::event::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
+use super::handshakes::Handshakes;
 use super::outbox::{Outbox, SendCounters};
 use super::settings::{EndpointSpec, PumpConfig, ServerSetup, SetupError, MAX_UDP_PAYLOAD_BYTES};
 use super::wait::SpinHistory;
+use crate::logging::Throttle;
 
 /// A full send buffer is tried again after this long; UDP buffers empty in microseconds.
 const SEND_RETRY: Duration = Duration::from_micros(500);
@@ -38,6 +40,10 @@ pub struct PumpCounters {
     pub strays_in: u64,
     /// Connections refused because the endpoint was at a limit.
     pub refused_at_limit: u64,
+    /// Newcomers asked to prove their address.
+    pub handshake_retries: u64,
+    /// First packets dropped because their address had too many unfinished handshakes.
+    pub handshakes_deferred: u64,
     /// Handshakes completed.
     pub connected: u64,
     /// Handshakes that ended otherwise.
@@ -60,8 +66,7 @@ pub(super) struct Endpoint {
     pub(super) outbox: Outbox,
     pub(super) shared_port: bool,
     max_connections: usize,
-    pub(super) max_handshakes: usize,
-    pub(super) accepted_handshaking: usize,
+    pub(super) handshakes: Handshakes,
     pub(super) open: usize,
     /// Slot of each quinn-proto handle.
     pub(super) by_handle: Vec<u32>,
@@ -94,6 +99,7 @@ pub struct Pump {
     pub(super) dirty: VecDeque<u32>,
     pub(super) buffers: ReceiveBuffers,
     pub(super) spin: SpinHistory,
+    pub(super) crowded_line: Throttle,
     /// Bytes queued on all streams of all connections.
     pub(super) queued_bytes: usize,
     send_buffer: Vec<u8>,
@@ -118,6 +124,7 @@ impl Pump {
             dirty: VecDeque::new(),
             buffers: ReceiveBuffers::new(),
             spin: SpinHistory::default(),
+            crowded_line: Throttle::default(),
             queued_bytes: 0,
             send_buffer: Vec::new(),
             response: Vec::new(),
@@ -132,14 +139,20 @@ impl Pump {
             .ok()
             .filter(|&n| n < u8::MAX)
             .ok_or(SetupError::TooMany)?;
-        let mut config = self.config.keys.endpoint_config(self.config.core as u8);
+        let core = self.config.core as u8;
+        let keys = match spec.server {
+            // The cores of a listening port hand each other's datagrams over, so they are one endpoint.
+            Some(_) => self.config.keys.derive(&[spec.role]),
+            None => self.config.keys.derive(&[spec.role, core, id]),
+        };
+        let mut config = keys.endpoint_config(core);
         config
             .max_udp_payload_size(MAX_UDP_PAYLOAD_BYTES)
             .map_err(|_| SetupError::OutOfRange("UDP payload size"))?;
         // A restarted broker has as many resets to send as it had connections, and soon.
         config.min_reset_interval(Duration::from_millis(1));
         let server = match &spec.server {
-            Some(setup) => Some(setup.build(&self.config.keys)?),
+            Some(setup) => Some(setup.build(&keys)?),
             None => None,
         };
         let allow_mtu_discovery = !spec.io.may_fragment();
@@ -149,8 +162,7 @@ impl Pump {
             outbox: Outbox::new(spec.io),
             shared_port: spec.shared_port,
             max_connections: spec.max_connections,
-            max_handshakes: spec.max_handshakes,
-            accepted_handshaking: 0,
+            handshakes: Handshakes::new(spec.max_handshakes, spec.max_connections),
             open: 0,
             by_handle: Vec::new(),
             retry_at: None,
@@ -166,8 +178,8 @@ impl Pump {
         endpoint: EndpointId,
         setup: &ServerSetup,
     ) -> Result<(), SetupError> {
-        let server = setup.build(&self.config.keys)?;
         if let Some(ep) = self.endpoints.get_mut(endpoint.index()) {
+            let server = setup.build(&self.config.keys.derive(&[ep.role]))?;
             ep.proto.set_server_config(Some(server));
         }
         Ok(())

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use quinn_proto::{ConnectionHandle, DatagramEvent, EcnCodepoint};
@@ -13,6 +13,7 @@ use quinn_udp::RecvMeta;
 
 use super::buffers::SLOTS;
 use super::event::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
+use super::handshakes::Admission;
 use super::keys::foreign_core;
 use super::pump::{touch, Pump};
 
@@ -109,7 +110,7 @@ impl Pump {
                     touch(conn, &mut self.touched);
                 }
             }
-            Some(DatagramEvent::NewConnection(incoming)) => self.accept(endpoint, incoming, now),
+            Some(DatagramEvent::NewConnection(incoming)) => self.admit(endpoint, incoming, now),
             Some(DatagramEvent::Response(transmit)) => {
                 ep.outbox.send_or_drop(&transmit, &self.response);
             }
@@ -117,27 +118,54 @@ impl Pump {
         }
     }
 
-    fn accept(&mut self, endpoint: EndpointId, incoming: quinn_proto::Incoming, now: Instant) {
+    fn admit(&mut self, endpoint: EndpointId, incoming: quinn_proto::Incoming, now: Instant) {
         let remote = incoming.remote_address();
         let ep = &mut self.endpoints[endpoint.index()];
-        if ep.is_full() || ep.accepted_handshaking >= ep.max_handshakes {
-            self.counters.refused_at_limit += 1;
-            let remote = incoming.remote_address();
-            let transmit = ep.proto.refuse(incoming, &mut self.response);
-            ep.outbox.send_or_drop(&transmit, &self.response);
-            self.events.push_back(PumpEvent::HandshakeFailed {
-                conn: None,
-                endpoint,
-                side: Side::Server,
-                remote,
-                reason: CloseReason::Refused,
-            });
-            return;
+        let admission = match ep.is_full() {
+            true => Admission::Refuse,
+            false => ep.handshakes.admit(validated_ip(&incoming)),
+        };
+        match admission {
+            Admission::Accept => self.accept(endpoint, incoming, now),
+            Admission::Retry => {
+                self.counters.handshake_retries += 1;
+                match ep.proto.retry(incoming, &mut self.response) {
+                    Ok(transmit) => ep.outbox.send_or_drop(&transmit, &self.response),
+                    Err(error) => ep.proto.ignore(error.into_incoming()),
+                }
+            }
+            Admission::Defer => {
+                self.counters.handshakes_deferred += 1;
+                ep.proto.ignore(incoming);
+            }
+            Admission::Refuse => {
+                self.counters.refused_at_limit += 1;
+                let transmit = ep.proto.refuse(incoming, &mut self.response);
+                ep.outbox.send_or_drop(&transmit, &self.response);
+                self.events.push_back(PumpEvent::HandshakeFailed {
+                    conn: None,
+                    endpoint,
+                    side: Side::Server,
+                    remote,
+                    reason: CloseReason::Refused,
+                });
+            }
         }
+        if matches!(admission, Admission::Retry | Admission::Defer)
+            && self.crowded_line.is_due(now, Duration::from_secs(1))
+        {
+            tracing::warn!(%remote, ?admission, "many handshakes are unfinished; newcomers are delayed");
+        }
+    }
+
+    fn accept(&mut self, endpoint: EndpointId, incoming: quinn_proto::Incoming, now: Instant) {
+        let (remote, validated) = (incoming.remote_address(), validated_ip(&incoming));
+        let ep = &mut self.endpoints[endpoint.index()];
         match ep.proto.accept(incoming, now, &mut self.response, None) {
             Ok((handle, proto)) => {
-                ep.accepted_handshaking += 1;
-                self.adopt(endpoint, handle, proto, now);
+                let id = self.adopt(endpoint, handle, proto, now);
+                let ep = &mut self.endpoints[endpoint.index()];
+                ep.handshakes.start(id.index, validated);
             }
             Err(error) => {
                 if let Some(transmit) = &error.response {
@@ -175,4 +203,9 @@ impl Pump {
         }
         id
     }
+}
+
+fn validated_ip(incoming: &quinn_proto::Incoming) -> Option<IpAddr> {
+    let ip = incoming.remote_address().ip();
+    incoming.remote_address_validated().then_some(ip)
 }

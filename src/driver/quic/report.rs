@@ -61,7 +61,9 @@ impl Pump {
                     self.counters.connected += 1;
                     self.events.push_back(connected_event(conn));
                     if accepted {
-                        self.endpoints[conn.endpoint.index()].accepted_handshaking -= 1;
+                        self.endpoints[conn.endpoint.index()]
+                            .handshakes
+                            .finish(index);
                     }
                 }
                 Event::ConnectionLost { reason } => end = Some(CloseReason::from(reason)),
@@ -138,7 +140,7 @@ impl Pump {
             Phase::Handshaking => {
                 self.counters.handshakes_failed += 1;
                 if side.is_server() {
-                    self.endpoints[endpoint.index()].accepted_handshaking -= 1;
+                    self.endpoints[endpoint.index()].handshakes.finish(index);
                 }
                 self.events.push_back(PumpEvent::HandshakeFailed {
                     conn: Some(id),

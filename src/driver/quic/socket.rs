@@ -42,6 +42,8 @@ pub trait DatagramIo {
 pub struct UdpIo {
     socket: UdpSocket,
     state: UdpSocketState,
+    /// As found at the start. quinn-udp lowers its own figure after any EINVAL, whatever caused it.
+    max_gso_segments: usize,
     // Made at the first poll: it belongs to the executor of the core that polls.
     ready: Option<ReadReady>,
 }
@@ -52,6 +54,7 @@ impl UdpIo {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
         Ok(Self {
             socket,
+            max_gso_segments: state.max_gso_segments(),
             state,
             ready: None,
         })
@@ -65,8 +68,20 @@ impl UdpIo {
 
 impl DatagramIo for UdpIo {
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.state
-            .try_send(UdpSockRef::from(&self.socket), transmit)
+        // Any sender can claim port 0; answering it must not cost the repair below.
+        if transmit.destination.port() == 0 {
+            return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
+        }
+        let sent = self
+            .state
+            .try_send(UdpSockRef::from(&self.socket), transmit);
+        if matches!(&sent, Err(error) if error.raw_os_error() == Some(libc::EINVAL)) {
+            // quinn-udp has just dropped ECN marks for good, although that did not help.
+            if let Ok(state) = UdpSocketState::new(UdpSockRef::from(&self.socket)) {
+                self.state = state;
+            }
+        }
+        sent
     }
 
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
@@ -83,7 +98,7 @@ impl DatagramIo for UdpIo {
     }
 
     fn max_gso_segments(&self) -> usize {
-        self.state.max_gso_segments()
+        self.max_gso_segments
     }
 
     fn may_fragment(&self) -> bool {
