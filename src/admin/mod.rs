@@ -8,12 +8,14 @@
 //! anything either: every endpoint is a read.
 //!
 //! Invariants: not ready before every hold is released; never ready again once draining; a slow
-//! or hostile client costs at most one worker for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
+//! or hostile client costs at most one connection for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
 
 mod client;
 mod process;
+mod routes;
 mod server;
 mod snapshot;
+#[allow(unused)]
 mod state;
 
 pub use client::{get, HttpError, HttpResponse};

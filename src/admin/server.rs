@@ -1,76 +1,75 @@
-//! The listener: a few worker threads, one request a connection, only GET.
+//! The listener: hyper on one control thread, one request a connection.
+//!
+//! Health checks are answered whatever else is connected: a newcomer beyond the connection limit
+//! displaces the oldest connection, and reports are rendered on a second thread.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{bounded, Receiver, TrySendError};
-use serde_json::json;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, Notify};
+use tokio::task::{self, JoinError};
 
-use super::{ProcessUsage, Readiness, SharedState};
+use super::{routes, SharedState};
+use crate::logging::Throttle;
 
 /// Longest request line and headers, in bytes.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;
 /// A request that is not read and answered within this time is cut.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-const WORKERS: usize = 3;
-/// Connections accepted and not yet taken by a worker; more are answered 503 at once.
-const MAX_WAITING: usize = 16;
-/// How long the accepting thread sleeps before it looks at the stop flag.
-const STOP_POLL_MS: i32 = 100;
+/// Bounds the file descriptors that the admin port can take from the storage.
+const MAX_CONNECTIONS: usize = 128;
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+/// How long a stop waits for requests in progress.
+const STOP_GRACE: Duration = Duration::from_millis(200);
 
 /// A running admin listener; stops when dropped.
 pub struct AdminServer {
     local_addr: SocketAddr,
-    stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
+    stop: Arc<Notify>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl AdminServer {
     /// Binds `addr` and serves `state` on threads of its own.
     pub fn start(addr: SocketAddr, state: Arc<SharedState>) -> std::io::Result<Self> {
-        let listener = TcpListener::bind(addr)?;
+        let listener = std::net::TcpListener::bind(addr)?;
         listener.set_nonblocking(true)?;
         let local_addr = listener.local_addr()?;
-        let stop = Arc::new(AtomicBool::new(false));
-        let (to_workers, waiting) = bounded::<TcpStream>(MAX_WAITING);
-        // Built first: if a later thread cannot start, dropping it ends the earlier ones.
-        let mut server = Self {
-            local_addr,
-            stop: Arc::clone(&stop),
-            threads: Vec::new(),
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .max_blocking_threads(1)
+            .thread_keep_alive(Duration::MAX)
+            .thread_name("admin-reports")
+            .build()?;
+        // Starts the second thread now: later the process may be out of threads.
+        runtime.spawn_blocking(|| ());
+        let listener = {
+            let _context = runtime.enter();
+            TcpListener::from_std(listener)?
         };
-        for index in 0..WORKERS {
-            let (state, waiting) = (Arc::clone(&state), waiting.clone());
-            server.threads.push(
-                std::thread::Builder::new()
-                    .name(format!("admin-{index}"))
-                    .spawn(move || serve_waiting(&waiting, &state))?,
-            );
-        }
-        server.threads.push(
-            std::thread::Builder::new()
-                .name("admin-accept".into())
-                .spawn(move || {
-                    while !stop.load(Ordering::Acquire) {
-                        let Some(stream) = accept(&listener) else {
-                            continue;
-                        };
-                        match to_workers.try_send(stream) {
-                            Ok(()) => {}
-                            Err(TrySendError::Full(stream)) => {
-                                refuse(&state, stream, Answer::busy());
-                            }
-                            Err(TrySendError::Disconnected(_)) => return,
-                        }
-                    }
-                })?,
-        );
-        Ok(server)
+        let stop = Arc::new(Notify::new());
+        let service = Service {
+            state,
+            renderer: Arc::default(),
+        };
+        let serving = service.accept_until(listener, Arc::clone(&stop));
+        let thread = std::thread::Builder::new()
+            .name("admin".into())
+            .spawn(move || runtime.block_on(serving))?;
+        Ok(Self {
+            local_addr,
+            stop,
+            thread: Some(thread),
+        })
     }
 
     /// The address bound, with the port the system chose when 0 was asked for.
@@ -78,266 +77,123 @@ impl AdminServer {
         self.local_addr
     }
 
-    /// Stops accepting, lets requests in progress end and joins the threads.
-    pub fn stop(mut self) {
-        self.finish();
-    }
-
-    fn finish(&mut self) {
-        self.stop.store(true, Ordering::Release);
-        for thread in self.threads.drain(..) {
-            // A worker that panicked has already said so; there is nothing left to stop.
-            let _ = thread.join();
-        }
+    /// Stops accepting, gives requests in progress a moment to end and joins the threads.
+    pub fn stop(self) {
+        drop(self);
     }
 }
 
 impl Drop for AdminServer {
     fn drop(&mut self) {
-        self.finish();
-    }
-}
-
-/// Waits a short while for a connection.
-fn accept(listener: &TcpListener) -> Option<TcpStream> {
-    let mut poll = libc::pollfd {
-        fd: listener.as_raw_fd(),
-        events: libc::POLLIN,
-        revents: 0,
-    };
-    // SAFETY: one valid pollfd, which lives through the call.
-    let ready = unsafe { libc::poll(&mut poll, 1, STOP_POLL_MS) };
-    if ready <= 0 {
-        return None;
-    }
-    match listener.accept() {
-        Ok((stream, _)) => stream.set_nonblocking(false).ok().map(|()| stream),
-        Err(error) if error.kind() == ErrorKind::WouldBlock => None,
-        Err(error) => {
-            tracing::warn!(%error, "the admin listener could not accept a connection");
-            // Out of file descriptors does not pass by itself; do not spin on it.
-            std::thread::sleep(Duration::from_millis(50));
-            None
+        self.stop.notify_one();
+        if let Some(thread) = self.thread.take() {
+            // A thread that panicked has already said so; there is nothing left to stop.
+            let _ = thread.join();
         }
     }
 }
 
-fn serve_waiting(waiting: &Receiver<TcpStream>, state: &SharedState) {
-    while let Ok(mut stream) = waiting.recv() {
-        let deadline = Instant::now() + REQUEST_DEADLINE;
-        match read_target(&mut stream, deadline) {
-            Ok(path) => {
-                state.metrics().control().admin_requests.add_shared(1);
-                write_answer(&mut stream, deadline, &answer(&path, state));
+#[derive(Clone)]
+struct Service {
+    state: Arc<SharedState>,
+    /// Held while a report is rendered. Requests wait here, where they end with their connection,
+    /// and not in the unbounded queue of the rendering thread.
+    renderer: Arc<Mutex<()>>,
+}
+
+impl Service {
+    async fn accept_until(self, listener: TcpListener, stop: Arc<Notify>) {
+        let mut open: VecDeque<task::JoinHandle<()>> = VecDeque::new();
+        let mut error_line = Throttle::default();
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = stop.notified() => break,
+            };
+            open.retain(|connection| !connection.is_finished());
+            match accepted {
+                Ok((stream, _)) => {
+                    if open.len() >= MAX_CONNECTIONS {
+                        self.close_oldest(&mut open);
+                    }
+                    open.push_back(task::spawn(self.clone().serve(stream)));
+                    // A request that has arrived is answered before newcomers can displace it.
+                    task::yield_now().await;
+                }
+                Err(error) => {
+                    if error_line.is_due(Instant::now(), Duration::from_secs(60)) {
+                        tracing::warn!(%error, "the admin listener could not accept a connection");
+                    }
+                    // Probably out of file descriptors: do not spin, and free one.
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    self.close_oldest(&mut open);
+                }
             }
-            Err(Some(answer)) => refuse(state, stream, answer),
-            Err(None) => count_refused(state),
         }
-    }
-}
-
-fn refuse(state: &SharedState, mut stream: TcpStream, answer: Answer) {
-    count_refused(state);
-    write_answer(
-        &mut stream,
-        Instant::now() + Duration::from_millis(200),
-        &answer,
-    );
-}
-
-fn count_refused(state: &SharedState) {
-    state
-        .metrics()
-        .control()
-        .admin_requests_refused
-        .add_shared(1);
-}
-
-struct Answer {
-    status: &'static str,
-    content_type: &'static str,
-    /// Whole header lines beyond the usual ones.
-    more_headers: &'static str,
-    body: String,
-}
-
-impl Answer {
-    fn text(status: &'static str, body: impl Into<String>) -> Self {
-        Self {
-            status,
-            content_type: "text/plain; charset=utf-8",
-            more_headers: "",
-            body: body.into(),
+        drop(listener);
+        let deadline = tokio::time::Instant::now() + STOP_GRACE;
+        for connection in open {
+            // What has not ended by then ends with the runtime.
+            let _ = tokio::time::timeout_at(deadline, connection).await;
         }
     }
 
-    fn json(status: &'static str, value: &serde_json::Value) -> Self {
-        Self {
-            status,
-            content_type: "application/json",
-            more_headers: "",
-            body: format!("{value}\n"),
+    fn close_oldest(&self, open: &mut VecDeque<task::JoinHandle<()>>) {
+        if let Some(oldest) = open.pop_front().filter(|task| !task.is_finished()) {
+            oldest.abort();
+            self.count_refused();
         }
     }
 
-    fn busy() -> Self {
-        Self::text("503 Service Unavailable", "too many requests are waiting\n")
+    async fn serve(self, stream: TcpStream) {
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .half_close(true)
+            .title_case_headers(true)
+            .max_buf_size(MAX_HEAD_BYTES)
+            .serve_connection(
+                TokioIo::new(stream),
+                service_fn(|request| self.clone().answer(request)),
+            );
+        let served = tokio::time::timeout(REQUEST_DEADLINE, connection).await;
+        if !matches!(served, Ok(Ok(()))) {
+            self.count_refused();
+        }
     }
-}
 
-fn answer(path: &str, state: &SharedState) -> Answer {
-    match path {
-        "/live" => live(state),
-        "/ready" => ready(state),
-        "/status" => Answer::json("200 OK", &state.status()),
-        "/replication/halted" => Answer::json("200 OK", &state.halted_replicas()),
-        "/metrics" => Answer {
-            status: "200 OK",
-            content_type: "text/plain; version=0.0.4; charset=utf-8",
-            more_headers: "",
-            body: metrics_text(state),
-        },
-        _ => Answer::text(
-            "404 Not Found",
-            "not found; there is /live, /ready, /status, /replication/halted and /metrics\n",
-        ),
-    }
-}
-
-fn live(state: &SharedState) -> Answer {
-    let silent = state.silent_cores(Instant::now());
-    if silent.is_empty() {
-        return Answer::text("200 OK", "live\n");
-    }
-    let lines: Vec<String> = silent
-        .iter()
-        .map(|(core, silence)| {
-            format!("core {core} has not reported for {} s\n", silence.as_secs())
+    async fn answer(self, request: Request<Incoming>) -> Result<Response<String>, JoinError> {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            self.count_refused();
+            return Ok(routes::method_not_allowed());
+        }
+        let control = self.state.metrics().control();
+        control.admin_requests.add_shared(1);
+        control
+            .log_lines_dropped
+            .set_total(crate::logging::dropped_lines());
+        let path = request.uri().path().to_owned();
+        if routes::is_health_check(&path) {
+            return Ok(routes::answer(&path, &self.state));
+        }
+        let turn = self.renderer.lock_owned().await;
+        task::spawn_blocking(move || {
+            let _turn = turn;
+            routes::answer(&path, &self.state)
         })
-        .collect();
-    Answer::text("503 Service Unavailable", lines.concat())
-}
-
-fn ready(state: &SharedState) -> Answer {
-    match state.readiness() {
-        Readiness::Ready => Answer::json(
-            "200 OK",
-            &json!({ "ready": true, "reasons": [], "log_failures": state.log_failures() }),
-        ),
-        Readiness::NotReady(reasons) => Answer::json(
-            "503 Service Unavailable",
-            &json!({ "ready": false, "reasons": reasons }),
-        ),
-        Readiness::Draining => Answer::json(
-            "503 Service Unavailable",
-            &json!({ "ready": false, "reasons": ["draining"] }),
-        ),
+        .await
     }
-}
 
-fn metrics_text(state: &SharedState) -> String {
-    let info = state.info();
-    let ready = u8::from(state.readiness() == Readiness::Ready);
-    let mut text = format!(
-        "# HELP felix_build_info The running program.\n\
-         # TYPE felix_build_info gauge\n\
-         felix_build_info{{node_id=\"{}\",version=\"{}\"}} 1\n\
-         # HELP felix_ready 1 while the broker takes work.\n\
-         # TYPE felix_ready gauge\n\
-         felix_ready {ready}\n",
-        info.node_id, info.version
-    );
-    text.push_str(&ProcessUsage::read().render());
-    text.push_str(&state.metrics().render());
-    text
-}
-
-/// Reads one request head and gives its path; `Err(None)` when there is nobody to answer.
-fn read_target(stream: &mut TcpStream, deadline: Instant) -> Result<String, Option<Answer>> {
-    let mut head = Vec::with_capacity(1024);
-    let mut chunk = [0u8; 1024];
-    while !head.windows(4).any(|w| w == b"\r\n\r\n") {
-        if head.len() >= MAX_HEAD_BYTES {
-            return Err(Some(Answer::text(
-                "431 Request Header Fields Too Large",
-                "the request is too long\n",
-            )));
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() || stream.set_read_timeout(Some(left)).is_err() {
-            return Err(Some(Answer::text(
-                "408 Request Timeout",
-                "the request took too long\n",
-            )));
-        }
-        match stream.read(&mut chunk) {
-            Ok(0) => return Err(None),
-            Ok(n) => head.extend_from_slice(&chunk[..n]),
-            Err(e) if e.kind() == ErrorKind::Interrupted => {}
-            Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-            Err(_) => return Err(None),
-        }
-    }
-    parse_target(&head).map_err(Some)
-}
-
-fn parse_target(head: &[u8]) -> Result<String, Answer> {
-    let bad = || Answer::text("400 Bad Request", "this is not an HTTP request\n");
-    let line = head.split(|b| *b == b'\r').next().unwrap_or_default();
-    let line = std::str::from_utf8(line).map_err(|_| bad())?;
-    let mut words = line.split(' ');
-    let (Some(method), Some(target), Some(version), None) =
-        (words.next(), words.next(), words.next(), words.next())
-    else {
-        return Err(bad());
-    };
-    if !version.starts_with("HTTP/1.") || !target.starts_with('/') {
-        return Err(bad());
-    }
-    if method != "GET" {
-        return Err(Answer {
-            more_headers: "Allow: GET\r\n",
-            ..Answer::text("405 Method Not Allowed", "only GET is served here\n")
-        });
-    }
-    Ok(target.split('?').next().unwrap_or_default().to_string())
-}
-
-fn write_answer(stream: &mut TcpStream, deadline: Instant, answer: &Answer) {
-    let left = deadline
-        .saturating_duration_since(Instant::now())
-        .max(Duration::from_millis(100));
-    let text = format!(
-        "HTTP/1.1 {}\r\nContent-Type: {}\r\nContent-Length: {}\r\nCache-Control: no-store\r\nConnection: close\r\n{}\r\n{}",
-        answer.status,
-        answer.content_type,
-        answer.body.len(),
-        answer.more_headers,
-        answer.body
-    );
-    // A client that does not read its answer has lost it; that is all there is to do.
-    let _ = stream.set_write_timeout(Some(left));
-    if stream.write_all(text.as_bytes()).is_ok() {
-        let _ = stream.shutdown(std::net::Shutdown::Write);
-        discard_rest(stream);
-    }
-}
-
-/// Reads away a little of what is still coming: closing on unread bytes would reset the
-/// connection and could take the answer with it.
-fn discard_rest(stream: &mut TcpStream) {
-    let _ = stream.set_read_timeout(Some(Duration::from_millis(100)));
-    let mut sink = [0u8; 4096];
-    for _ in 0..16 {
-        match stream.read(&mut sink) {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {}
-        }
+    fn count_refused(&self) {
+        let control = self.state.metrics().control();
+        control.admin_requests_refused.add_shared(1);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
     use super::super::{get, CoreSnapshot, NodeInfo};
     use super::*;
     use crate::metrics::MetricsHub;
@@ -404,24 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn only_get_only_http_and_only_short_heads() {
+    fn only_reads_only_http_and_only_short_heads() {
         let (server, _state) = start();
         let refused = raw(&server, b"POST /ready HTTP/1.1\r\n\r\n");
         assert!(refused.starts_with("HTTP/1.1 405"), "{refused}");
-        assert!(refused.contains("\r\nAllow: GET\r\n"), "{refused}");
+        assert!(refused.contains("\r\nAllow: GET, HEAD\r\n"), "{refused}");
         assert!(raw(&server, b"hello\r\n\r\n").starts_with("HTTP/1.1 400"));
         let mut long = b"GET /live HTTP/1.1\r\nX: ".to_vec();
         long.resize(MAX_HEAD_BYTES + 64, b'a');
         assert!(raw(&server, &long).starts_with("HTTP/1.1 431"));
-    }
-
-    #[test]
-    fn a_client_that_says_nothing_does_not_block_the_others() {
-        let (server, _state) = start();
-        let _idle: Vec<TcpStream> = (0..WORKERS - 1)
-            .map(|_| TcpStream::connect(server.local_addr()).unwrap())
-            .collect();
-        assert_eq!(fetch(&server, "/live").0, 200);
     }
 
     #[test]

@@ -17,6 +17,9 @@ use crate::metrics::MetricsHub;
 /// A core that has published and then stays silent this long makes `/live` answer 503.
 pub const LIVE_SILENCE: Duration = Duration::from_secs(30);
 
+/// Cores publish every second. One that is silent this long is stuck, and its shards time out.
+const READY_SILENCE: Duration = Duration::from_secs(3);
+
 /// The hold every process starts with; released by whoever knows that the broker serves.
 const START: &str = "start";
 
@@ -57,6 +60,8 @@ pub struct SharedState {
     holds: Mutex<BTreeMap<String, String>>,
     draining: AtomicBool,
     catalog_wanted: AtomicBool,
+    lookup_wanted: AtomicBool,
+    certificate_expiry: Mutex<Vec<(&'static str, i64)>>,
     cores: Vec<Mutex<Option<Published>>>,
     catalog: Mutex<Option<CatalogSnapshot>>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
@@ -78,6 +83,8 @@ impl SharedState {
             holds: Mutex::new(holds),
             draining: AtomicBool::new(false),
             catalog_wanted: AtomicBool::new(false),
+            lookup_wanted: AtomicBool::new(false),
+            certificate_expiry: Mutex::default(),
             cores,
             catalog: Mutex::new(None),
             accepted: Mutex::new(HashMap::new()),
@@ -126,6 +133,24 @@ impl SharedState {
         self.catalog_wanted.swap(false, Ordering::AcqRel)
     }
 
+    /// A dial has failed: the names of peers are to be resolved again soon.
+    pub(crate) fn request_lookup(&self) {
+        self.lookup_wanted.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn take_lookup_request(&self) -> bool {
+        self.lookup_wanted.swap(false, Ordering::AcqRel)
+    }
+
+    /// Seconds left, by the use of the certificate.
+    pub(crate) fn publish_certificate_expiry(&self, remaining_s: Vec<(&'static str, i64)>) {
+        *lock(&self.certificate_expiry) = remaining_s;
+    }
+
+    pub(super) fn certificate_expiry(&self) -> Vec<(&'static str, i64)> {
+        lock(&self.certificate_expiry).clone()
+    }
+
     /// Replaces what is known of core `index`; a core that does not exist is a bug of the caller
     /// and is ignored here, where nothing could be done about it.
     pub fn publish_core(&self, index: usize, snapshot: CoreSnapshot) {
@@ -161,6 +186,12 @@ impl SharedState {
             return Readiness::Draining;
         }
         let mut reasons: Vec<String> = lock(&self.holds).values().cloned().collect();
+        for (core, silence) in self.cores_silent_for(READY_SILENCE, Instant::now()) {
+            let seconds = silence.as_secs();
+            reasons.push(format!(
+                "core {core} has been stuck for {seconds} s; its shards do not answer"
+            ));
+        }
         let failures = self.log_failures();
         // While one core's log takes writes, so do its shards.
         if !failures.is_empty() && failures.len() == self.cores.len() {
@@ -190,12 +221,16 @@ impl SharedState {
 
     /// Cores that have published once and then fell silent for [`LIVE_SILENCE`].
     pub fn silent_cores(&self, now: Instant) -> Vec<(usize, Duration)> {
+        self.cores_silent_for(LIVE_SILENCE, now)
+    }
+
+    fn cores_silent_for(&self, limit: Duration, now: Instant) -> Vec<(usize, Duration)> {
         self.cores
             .iter()
             .enumerate()
             .filter_map(|(index, slot)| {
                 let silence = now.saturating_duration_since(lock(slot).as_ref()?.at);
-                (silence >= LIVE_SILENCE).then_some((index, silence))
+                (silence >= limit).then_some((index, silence))
             })
             .collect()
     }

@@ -1,0 +1,116 @@
+//! What each path of the admin port answers.
+
+use std::time::Instant;
+
+use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
+use hyper::{Response, StatusCode};
+use serde_json::json;
+
+use super::{ProcessUsage, Readiness, SharedState};
+
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Health checks are cheap, and must never wait behind a report.
+pub(super) fn is_health_check(path: &str) -> bool {
+    matches!(path, "/live" | "/ready")
+}
+
+pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
+    match path {
+        "/live" => live(state),
+        "/ready" => ready(state),
+        "/status" => json(StatusCode::OK, &state.status()),
+        "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
+        "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
+        _ => text(
+            StatusCode::NOT_FOUND,
+            "not found; there is /live, /ready, /status, /replication/halted and /metrics\n",
+        ),
+    }
+}
+
+fn live(state: &SharedState) -> Response<String> {
+    let silent = state.silent_cores(Instant::now());
+    if silent.is_empty() {
+        return text(StatusCode::OK, "live\n");
+    }
+    let lines: Vec<String> = silent
+        .iter()
+        .map(|(core, silence)| {
+            format!("core {core} has not reported for {} s\n", silence.as_secs())
+        })
+        .collect();
+    text(StatusCode::SERVICE_UNAVAILABLE, lines.concat())
+}
+
+fn ready(state: &SharedState) -> Response<String> {
+    match state.readiness() {
+        Readiness::Ready => json(
+            StatusCode::OK,
+            &json!({ "ready": true, "reasons": [], "log_failures": state.log_failures() }),
+        ),
+        Readiness::NotReady(reasons) => json(
+            StatusCode::SERVICE_UNAVAILABLE,
+            &json!({ "ready": false, "reasons": reasons }),
+        ),
+        Readiness::Draining => json(
+            StatusCode::SERVICE_UNAVAILABLE,
+            &json!({ "ready": false, "reasons": ["draining"] }),
+        ),
+    }
+}
+
+fn metrics_text(state: &SharedState) -> String {
+    let info = state.info();
+    let ready = u8::from(state.readiness() == Readiness::Ready);
+    let mut text = format!(
+        "# HELP felix_build_info The running program.\n\
+         # TYPE felix_build_info gauge\n\
+         felix_build_info{{node_id=\"{}\",version=\"{}\"}} 1\n\
+         # HELP felix_ready 1 while the broker takes work.\n\
+         # TYPE felix_ready gauge\n\
+         felix_ready {ready}\n",
+        info.node_id, info.version
+    );
+    text.push_str(&expiry_text(state));
+    text.push_str(&ProcessUsage::read().render());
+    text.push_str(&state.metrics().render());
+    text
+}
+
+fn expiry_text(state: &SharedState) -> String {
+    const NAME: &str = "felix_tls_certificate_expiry_seconds";
+    let mut text =
+        format!("# HELP {NAME} Seconds until the certificate expires.\n# TYPE {NAME} gauge\n");
+    for (used_for, left_s) in state.certificate_expiry() {
+        text.push_str(&format!("{NAME}{{use=\"{used_for}\"}} {left_s}\n"));
+    }
+    text
+}
+
+pub(super) fn method_not_allowed() -> Response<String> {
+    let mut answer = text(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "only GET and HEAD are served here\n",
+    );
+    let allowed = HeaderValue::from_static("GET, HEAD");
+    answer.headers_mut().insert(ALLOW, allowed);
+    answer
+}
+
+fn text(status: StatusCode, body: impl Into<String>) -> Response<String> {
+    response(status, "text/plain; charset=utf-8", body.into())
+}
+
+fn json(status: StatusCode, value: &serde_json::Value) -> Response<String> {
+    response(status, "application/json", format!("{value}\n"))
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
