@@ -33,7 +33,7 @@ impl ServeArgs {
 }
 
 /// `[default: 1] [from 1 to 4] [env: FELIX_X]`
-pub(super) fn notes(setting: &Setting) -> String {
+fn notes(setting: &Setting) -> String {
     let mut notes = Vec::new();
     match setting.absent {
         Absent::Required(example) => notes.push(format!("required, for example {example}")),

@@ -2,11 +2,10 @@
 
 use std::fmt::Write;
 
-use super::args::notes;
 use super::error::shown;
 use super::model::Config;
 use super::read::whole;
-use super::settings::{Kind, SETTINGS};
+use super::settings::{Absent, Kind, SETTINGS};
 
 impl Config {
     /// The effective configuration as TOML, each value with its origin. Holds paths of keys,
@@ -51,16 +50,21 @@ pub fn reference() -> String {
             let gap = if text.is_empty() { "" } else { "\n" };
             let _ = writeln!(
                 text,
-                "{gap}### {heading}\n\n| Setting | Meaning |\n|---|---|"
+                "{gap}### {heading}\n\n| Key | Default | Range | Meaning |\n|---|---|---|---|"
             );
         }
-        let _ = writeln!(
-            text,
-            "| `{}` | {} {} |",
-            setting.name,
-            setting.help,
-            notes(setting)
-        );
+        let default = match setting.absent {
+            Absent::Required(_) => "required",
+            Absent::Unset => "unset",
+            Absent::Default(value) => value,
+        };
+        let range = match setting.kind {
+            Kind::Whole(min, max) => format!("{min} to {max}"),
+            Kind::Choice(words) => words.join(", "),
+            Kind::Text | Kind::Path | Kind::Address | Kind::Switch | Kind::Cores => String::new(),
+        };
+        let (name, help) = (setting.name, setting.help);
+        let _ = writeln!(text, "| `{name}` | {default} | {range} | {help} |");
     }
     text
 }

@@ -46,6 +46,11 @@ impl HostFacts for SystemFacts {
 
     fn may_lock_freely(&self) -> bool {
         const CAP_IPC_LOCK: u32 = 14;
+        // The kernel honours the capability only in the initial user namespace, which has a fixed inode.
+        let namespace = std::fs::read_link("/proc/self/ns/user");
+        if namespace.is_ok_and(|name| name.as_os_str() != "user:[4026531837]") {
+            return false;
+        }
         let Some(effective) = status_field("CapEff") else {
             return false;
         };

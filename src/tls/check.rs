@@ -12,13 +12,15 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, InconsistentKeys};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::x509::X509Version;
 
+use super::client_chain;
 use super::fault::{TlsFault, TlsFaultKind};
 use super::files;
 use super::identity::{dns_names, names_include};
 
 /// A certificate that expires sooner than this draws a warning.
-const EXPIRY_WARNING_S: i64 = 30 * 24 * 3600;
+pub(super) const EXPIRY_WARNING_S: i64 = 30 * 24 * 3600;
 
 /// What a certificate is for, and so what it must be.
 #[derive(Debug, Clone)]
@@ -31,12 +33,15 @@ pub(super) struct Demands {
     pub client: bool,
     /// It must have been issued by these authorities.
     pub issuer: Option<Issuer>,
+    /// It is shown to clients; these are the authorities known to this broker.
+    pub for_clients: Option<Vec<CertificateDer<'static>>>,
 }
 
 /// The verifiers of the authority file, the same that judge the peers.
 #[derive(Debug, Clone)]
 pub(super) struct Issuer {
     pub file: PathBuf,
+    pub authorities: Vec<CertificateDer<'static>>,
     pub servers: Arc<WebPkiServerVerifier>,
     pub clients: Arc<dyn ClientCertVerifier>,
 }
@@ -80,9 +85,16 @@ pub(super) fn judge_pair(
     let mut not_after_s = 0;
     if let Ok(chain) = &chain {
         match x509_parser::parse_x509_certificate(&chain[0]) {
+            Ok((_, leaf)) if leaf.version() != X509Version::V3 => {
+                let too_old = old_version(cert_file, leaf.version());
+                return Err([too_old].into_iter().chain(key.err()).collect());
+            }
             Ok((_, leaf)) => {
                 not_after_s = leaf.validity().not_after.timestamp();
                 check_leaf(cert_file, &leaf, demands, now_s, &mut faults);
+                if let Some(authorities) = &demands.for_clients {
+                    faults.extend(client_chain::warnings(cert_file, &leaf, chain, authorities));
+                }
             }
             Err(_) => faults.push(undecodable(cert_file)),
         }
@@ -116,6 +128,16 @@ pub(super) fn judge_pair(
         }),
         _ => Err(faults),
     }
+}
+
+fn old_version(file: &Path, version: X509Version) -> TlsFault {
+    let number = version.0.saturating_add(1);
+    TlsFault::new(
+        TlsFaultKind::BadContent,
+        file,
+        format!("the certificate is X.509 version {number}, which cannot carry subject alternative names"),
+        "issue a version 3 certificate: give `openssl x509 -req` an -extfile with subjectAltName",
+    )
 }
 
 fn undecodable(file: &Path) -> TlsFault {

@@ -16,7 +16,7 @@ use rustls::ServerConfig;
 
 use super::check::{judge_pair, read_pair, Demands};
 use super::fault::TlsFault;
-use super::peer::unusable;
+use super::peer::{unusable, PeerTls};
 use super::provider::crypto_provider;
 use super::rotate::{CertOrigin, CertWatch};
 use super::shared::SharedCert;
@@ -79,6 +79,15 @@ impl ClientTls {
     /// Loads and checks the files, or makes a certificate. `now_s` is in seconds since the
     /// epoch.
     pub fn load(source: &ClientCertSource, now_s: u64) -> Result<Self, Vec<TlsFault>> {
+        Self::load_beside(source, None, now_s)
+    }
+
+    /// As [`ClientTls::load`]; a root in the CA file of `peers` is not missed in the chain.
+    pub(crate) fn load_beside(
+        source: &ClientCertSource,
+        peers: Option<&PeerTls>,
+        now_s: u64,
+    ) -> Result<Self, Vec<TlsFault>> {
         let provider = crypto_provider();
         let (shared, origin, self_signed_pem, warnings) = match source {
             ClientCertSource::Files { cert, key } => {
@@ -87,6 +96,7 @@ impl ClientTls {
                     server: true,
                     client: false,
                     issuer: None,
+                    for_clients: Some(peers.map(PeerTls::authorities).unwrap_or_default().to_vec()),
                 };
                 let bytes = read_pair(cert, key)?;
                 let accepted = judge_pair(cert, key, &bytes, &demands, &provider, now_s)?;

@@ -36,6 +36,8 @@ pub enum TlsFaultKind {
     UnknownIssuer,
     /// The TLS library refuses the material for a reason of its own.
     Refused,
+    /// Clients that verify the certificate will or may refuse it. A warning.
+    ClientsMayRefuse,
 }
 
 /// One fault of one file.
@@ -66,9 +68,12 @@ impl TlsFault {
         }
     }
 
-    /// True for what works today and will not for long.
+    /// True for what does not stop a start.
     pub fn is_warning(&self) -> bool {
-        self.kind == TlsFaultKind::ExpiresSoon
+        matches!(
+            self.kind,
+            TlsFaultKind::ExpiresSoon | TlsFaultKind::ClientsMayRefuse
+        )
     }
 }
 

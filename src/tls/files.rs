@@ -25,7 +25,18 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsFault> {
         let why = std::io::Error::other(format!("{} bytes are too many", metadata.len()));
         return Err(unreadable(why));
     }
-    let bytes = std::fs::read(path).map_err(unreadable)?;
+    let mut bytes = std::fs::read(path).map_err(unreadable)?;
+    // Some editors write a byte-order mark, and joining their files leaves one before each block.
+    if let Ok(text) = std::str::from_utf8(&bytes) {
+        bytes = text.replace('\u{feff}', "").into_bytes();
+    } else if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+        return Err(TlsFault::new(
+            TlsFaultKind::NotPem,
+            path,
+            "the file is UTF-16 text",
+            "save it as ASCII or UTF-8",
+        ));
+    }
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Err(TlsFault::new(
             TlsFaultKind::Empty,

@@ -1,6 +1,7 @@
 //! Who a certificate says its holder is.
 
 use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use crate::ids::NodeId;
@@ -17,7 +18,16 @@ pub fn peer_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
     dns_names(&parsed)
 }
 
-pub(super) fn dns_names(parsed: &x509_parser::certificate::X509Certificate<'_>) -> Vec<String> {
+/// Those of `certificates` that can be decoded.
+pub(super) fn decoded<'a>(
+    certificates: &'a [CertificateDer<'a>],
+) -> impl Iterator<Item = X509Certificate<'a>> {
+    certificates
+        .iter()
+        .filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1))
+}
+
+pub(super) fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = parsed.subject_alternative_name() else {
         return Vec::new();
     };

@@ -15,8 +15,12 @@
 //! * The authority file is read once; new trust roots need a restart.
 
 mod check;
+mod client_chain;
 mod client_listener;
 mod dev;
+#[cfg(feature = "runtime")]
+#[allow(unused)]
+mod expiry;
 mod fault;
 mod files;
 mod identity;
@@ -29,6 +33,9 @@ mod unauthenticated;
 
 pub use client_listener::{ClientCertSource, ClientTls};
 pub use dev::{DevCa, IssueRequest, IssuedCert};
+#[cfg(feature = "runtime")]
+#[allow(unused)]
+pub(crate) use expiry::ExpiryWatch;
 pub use fault::{TlsFault, TlsFaultKind};
 pub use identity::{certificate_names_node, peer_names};
 pub use peer::{PeerTls, PeerTlsPaths};

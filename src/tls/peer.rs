@@ -86,7 +86,11 @@ impl ServerCertVerifier for ExactNameVerifier {
             Ok(verified)
         } else {
             // A wildcard got it this far.
-            Err(CertificateError::NotValidForName.into())
+            Err(CertificateError::NotValidForNameContext {
+                expected: server_name.to_owned(),
+                presented: names,
+            }
+            .into())
         }
     }
 
@@ -140,9 +144,10 @@ fn load_issuer(paths: &PeerTlsPaths, provider: &Arc<CryptoProvider>) -> Result<I
     };
     let bytes = files::read(&paths.ca)?;
     let mut roots = RootCertStore::empty();
-    for authority in files::certificates(&paths.ca, &bytes)? {
+    let authorities = files::certificates(&paths.ca, &bytes)?;
+    for authority in &authorities {
         roots
-            .add(authority)
+            .add(authority.clone())
             .map_err(|error| bad(format!("an authority cannot be used: {error}")))?;
     }
     let roots = Arc::new(roots);
@@ -155,6 +160,7 @@ fn load_issuer(paths: &PeerTlsPaths, provider: &Arc<CryptoProvider>) -> Result<I
         .map_err(|error| bad(format!("the authorities cannot be used: {error}")))?;
     Ok(Issuer {
         file: paths.ca.clone(),
+        authorities,
         servers,
         clients,
     })
@@ -223,6 +229,7 @@ impl PeerTls {
             server: true,
             client: true,
             issuer: issuer.clone(),
+            for_clients: None,
         };
         let pair = read_pair(&paths.cert, &paths.key).and_then(|bytes| {
             judge_pair(&paths.cert, &paths.key, &bytes, &demands, &provider, now_s)
@@ -290,6 +297,15 @@ impl PeerTls {
     /// When the certificate in use expires, in seconds since the epoch.
     pub fn not_after_s(&self) -> i64 {
         self.shared.not_after_s()
+    }
+
+    /// The certificates of the CA file.
+    pub(super) fn authorities(&self) -> &[CertificateDer<'static>] {
+        let issuer = self
+            .origin
+            .as_ref()
+            .and_then(|origin| origin.demands.issuer.as_ref());
+        issuer.map_or(&[], |issuer| &issuer.authorities)
     }
 
     /// What will soon be wrong.
