@@ -133,6 +133,21 @@ impl Storage {
         core.machine.push_control(log, event, now_us, now, token)
     }
 
+    /// Raises the commit offset of a log, at most to its durable tail. No I/O: it is stored with a later commit
+    /// and at an orderly stop. A truncation lowers it to the new tail; [`ControlEvent::Place`] resets it to 0.
+    pub fn note_commit(&self, log: LogRef, offset: u64) {
+        self.shared
+            .core
+            .borrow_mut()
+            .machine
+            .note_commit(log, offset);
+    }
+
+    /// The commit offset of a log, as noted or recovered. After a crash it may be lower than it was.
+    pub fn commit_offset(&self, log: LogRef) -> u64 {
+        self.shared.core.borrow().machine.commit_offset(log)
+    }
+
     /// Starts commits if slots are free and the policy says so.
     pub fn kick(&self) {
         self.turn();

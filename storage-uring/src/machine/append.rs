@@ -118,9 +118,6 @@ impl CommitMachine {
             }
         };
         match event {
-            ControlEvent::Truncate(offset) if offset < state.control.commit => {
-                Err(AppendError::OutOfRange)
-            }
             ControlEvent::Truncate(offset) | ControlEvent::Base(offset) => {
                 if (state.queued_base..=state.tail).contains(&offset) {
                     Ok(())
@@ -140,7 +137,8 @@ impl CommitMachine {
     /// Asks for the closing mark: written once everything before it is durable.
     pub fn request_close(&mut self) {
         self.close_requested = true;
-        let nothing_written = self.stats.commits == 0 && self.is_idle();
+        let has_offsets = !self.commit_offsets.unsaved.is_empty() && !self.ready.is_empty();
+        let nothing_written = self.stats.commits == 0 && self.is_idle() && !has_offsets;
         if nothing_written || matches!(self.health, Health::Failed(_)) {
             // Nothing to vouch for, or nobody to vouch.
             self.closed = true;

@@ -135,6 +135,13 @@ impl CommitMachine {
         {
             return None;
         }
+        if !self.commit_offsets.unsaved.is_empty() && !self.closed {
+            if !self.close_requested {
+                self.piggyback_commit_offsets(now_us);
+            } else if self.is_idle() {
+                self.save_commit_offsets(now_us);
+            }
+        }
         if self.close_requested && self.is_idle() && !self.closed {
             self.open_close_group(now_us);
         }

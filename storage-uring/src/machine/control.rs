@@ -177,7 +177,7 @@ impl Change {
 pub struct Control {
     /// Highest accepted generation.
     pub accepted: u64,
-    /// One past the last record known to be committed; kept for replication, not written yet.
+    /// One past the last record known to be committed. Unlike the rest, it may be ahead of the disk.
     pub commit: u64,
     /// Events so far.
     pub changes: u32,
@@ -192,8 +192,14 @@ impl Control {
             self.accepted = self.accepted.max(generation);
         }
         match change {
-            Change::Truncate(offset) => self.drop_from(*offset),
-            Change::Place(_) => self.history = Vec::new(),
+            Change::Truncate(offset) => {
+                self.drop_from(*offset);
+                self.commit = self.commit.min(*offset);
+            }
+            Change::Place(_) => {
+                self.history = Vec::new();
+                self.commit = 0;
+            }
             Change::Base(offset) => self.drop_below(*offset),
             Change::Accept(_) => {}
             Change::Begin(entry) => self.begin(entry),
@@ -313,7 +319,7 @@ pub struct LogView {
     pub durable_tail: u64,
     /// Highest accepted generation, durably.
     pub accepted: u64,
-    /// One past the last record known to be committed (0 for now).
+    /// One past the last record known to be committed.
     pub commit: u64,
     /// Leaderships, durably; ascending.
     pub history: Vec<HistoryEntry>,

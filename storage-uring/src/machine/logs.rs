@@ -100,6 +100,8 @@ pub(crate) struct LogState {
     pub use_slot: UseSlot,
     /// A restatement is on its way.
     pub restating: bool,
+    /// The commit offset is above the stored one.
+    pub commit_is_unsaved: bool,
     /// Bytes of durable records not given up, as far as segments are finished.
     pub held_bytes: u64,
     pub retention: Retention,
@@ -143,6 +145,7 @@ impl LogState {
             restated_in: seed.restated_in,
             use_slot: UseSlot::default(),
             restating: false,
+            commit_is_unsaved: false,
             held_bytes: seed.held_bytes,
             retention: Retention::default(),
             base_is_news: false,

@@ -13,6 +13,7 @@
 mod anew;
 mod append;
 mod commit;
+mod commit_offsets;
 pub(crate) mod control;
 pub(crate) mod group;
 pub(crate) mod logs;
@@ -244,6 +245,7 @@ pub struct CommitMachine {
     recent: RecentRing,
     segments: SegmentTable,
     reclaim: reclaim::Reclaim,
+    commit_offsets: commit_offsets::CommitOffsets,
     /// Entries (log and segment) the sweep looks at in one step.
     pub(crate) step_entries: usize,
     stats: MachineStats,
@@ -289,6 +291,7 @@ impl CommitMachine {
             recent: RecentRing::new(config.recent_bytes),
             segments: SegmentTable::default(),
             reclaim: reclaim::Reclaim::default(),
+            commit_offsets: commit_offsets::CommitOffsets::default(),
             step_entries: reclaim::STEP_ENTRIES,
             stats: MachineStats::default(),
             config,
@@ -351,7 +354,7 @@ impl CommitMachine {
             tail: state.tail,
             durable_tail: self.durable_tail(log),
             accepted: state.control.accepted,
-            commit: state.control.commit,
+            commit: self.commit_offset(log),
             history: state.control.history.clone(),
         }
     }

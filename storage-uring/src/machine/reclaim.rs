@@ -340,13 +340,9 @@ impl CommitMachine {
         true
     }
 
-    /// Queues a restatement of a log's state; false when it has to wait.
-    fn restate(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> bool {
+    /// The body of a restatement of a log, and the most bytes its extent takes.
+    pub(super) fn restatement(&self, log: LogRef) -> (Vec<u8>, usize) {
         let state = self.logs.get(log);
-        // Events on their way are not in the durable state yet.
-        if state.restating || state.is_in_flux() || state.damage.is_some() {
-            return false;
-        }
         let restated = Restated {
             base: state.base,
             tail: state.tail,
@@ -355,6 +351,17 @@ impl CommitMachine {
         };
         let content = restated.encode();
         let len = EXTENT_HEADER_BYTES + state_name_bytes(self, log) + content.len() + CRC_BYTES;
+        (content, len)
+    }
+
+    /// Queues a restatement of a log's state; false when it has to wait.
+    pub(super) fn restate(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> bool {
+        let state = self.logs.get(log);
+        // Events on their way are not in the durable state yet.
+        if state.restating || state.is_in_flux() || state.damage.is_some() {
+            return false;
+        }
+        let (content, len) = self.restatement(log);
         if !self.has_room_for_event(len) {
             return false;
         }

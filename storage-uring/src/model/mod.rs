@@ -3,6 +3,7 @@
 
 mod against_plain;
 mod anew;
+mod commit_offsets;
 mod damage;
 mod damaged_copies;
 mod faults;

@@ -1,0 +1,74 @@
+//! Stores the commit offsets of replicated logs without a write of their own.
+//!
+//! A raised commit offset is written as a *state* extent in a group that is committed anyway, and before the
+//! closing group of an orderly stop. After a crash it may be too low; it is never too high.
+
+use std::collections::VecDeque;
+
+use super::{CommitMachine, LogRef};
+
+/// Time between two groups that carry commit offsets, and the bytes after which one takes no more of them.
+const PERIOD_US: u64 = 100_000;
+const BYTES_PER_PERIOD: usize = 8 << 10;
+
+#[derive(Debug, Default)]
+pub(super) struct CommitOffsets {
+    /// Logs whose commit offset is above the stored one; each once, longest waiting first.
+    pub unsaved: VecDeque<LogRef>,
+    due_us: u64,
+}
+
+impl CommitMachine {
+    /// Raises the commit offset of a log to `offset`, or to its durable tail if that is lower.
+    pub fn note_commit(&mut self, log: LogRef, offset: u64) {
+        let state = self.logs.get_mut(log);
+        let offset = offset.min(state.settled_tail());
+        if offset <= state.control.commit || state.damage.is_some() {
+            return;
+        }
+        state.control.commit = offset;
+        if !std::mem::replace(&mut state.commit_is_unsaved, true) {
+            self.commit_offsets.unsaved.push_back(log);
+        }
+    }
+
+    /// The commit offset of a log: the highest noted or recovered, and never above the durable tail.
+    pub fn commit_offset(&self, log: LogRef) -> u64 {
+        let state = self.logs.get(log);
+        state.control.commit.min(state.settled_tail())
+    }
+
+    /// Adds commit offsets to the open group, as far as it has room.
+    pub(super) fn piggyback_commit_offsets(&mut self, now_us: u64) {
+        if now_us < self.commit_offsets.due_us || self.space_exhausted {
+            return;
+        }
+        let mut added = 0;
+        for _ in 0..self.commit_offsets.unsaved.len() {
+            let Some(open) = self.open.as_ref().filter(|_| added < BYTES_PER_PERIOD) else {
+                return;
+            };
+            let room = open.capacity - open.used;
+            let time_us = open.lists.extents.last().map_or(0, |last| last.time_us);
+            let Some(log) = self.commit_offsets.unsaved.pop_front() else {
+                return;
+            };
+            self.commit_offsets.due_us = now_us + PERIOD_US;
+            let (_, len) = self.restatement(log);
+            added += len;
+            if len <= room && self.restate(log, time_us, now_us) {
+                self.logs.get_mut(log).commit_is_unsaved = false;
+            } else {
+                self.commit_offsets.unsaved.push_back(log);
+            }
+        }
+    }
+
+    /// Queues every unsaved commit offset for which there is space; the core log is closing.
+    pub(super) fn save_commit_offsets(&mut self, now_us: u64) {
+        while let Some(log) = self.commit_offsets.unsaved.pop_front() {
+            self.logs.get_mut(log).commit_is_unsaved = false;
+            self.restate(log, 0, now_us);
+        }
+    }
+}
