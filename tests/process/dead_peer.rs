@@ -222,6 +222,7 @@ async fn a_peer_that_is_taken_out_of_the_catalog_is_let_go() {
         });
         *assignments = moved.collect::<Vec<_>>().into();
     });
+    crate::identity::force_catalog(&brokers, 0);
     brokers.wait_metric(0, removed, 1.0);
     let deadline = Instant::now() + Duration::from_secs(10);
     while !peers().is_empty() {

@@ -21,6 +21,7 @@ mod groups;
 mod handshake_matrix;
 mod histories;
 mod host;
+mod identity;
 mod keys;
 mod kill;
 mod leader_disk;

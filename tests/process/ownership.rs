@@ -268,6 +268,7 @@ async fn a_shard_moves_while_it_is_used() {
     assert_eq!(events.take(10).await.len(), 10);
 
     move_shard(&brokers, FIRST, "node-2", 2);
+    (0..2).for_each(|node| crate::identity::force_catalog(&brokers, node));
     let deadline = Instant::now() + Duration::from_secs(30);
     while brokers.metric(0, "felix_catalog_reloads_total") < 1.0
         || brokers.metric(1, "felix_catalog_reloads_total") < 1.0
