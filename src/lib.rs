@@ -32,7 +32,6 @@ pub mod cluster;
 #[cfg(feature = "runtime")]
 pub mod driver;
 #[cfg(feature = "runtime")]
-#[allow(unused)]
 mod logging;
 #[cfg(feature = "runtime")]
 pub mod preflight;

@@ -208,7 +208,7 @@ fn misspelt_keys_and_variables_are_named_with_the_nearest() {
         &["FELIX_QUEUE_DEPHT", "did you mean FELIX_QUEUE_DEPTH?"],
     );
     site.environment.clear();
-    site.env("FELIX_TOKEN", "eyJhbGciOi.secret.secret");
+    site.env("FELIX_CLIENT_KEYS", "eyJhbGciOi.secret.secret");
     assert!(!site.only_fault().contains("secret"));
 }
 

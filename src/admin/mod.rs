@@ -15,7 +15,6 @@ mod process;
 mod routes;
 mod server;
 mod snapshot;
-#[allow(unused)]
 mod state;
 
 pub use client::{get, HttpError, HttpResponse};

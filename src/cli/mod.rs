@@ -36,7 +36,7 @@ pub use logging::{LogArgs, LogFormat};
         # A cluster on this machine, stopped by Ctrl-C\n  \
         felix-uring cluster up --nodes 3 --dir /tmp/felix\n\n  \
         # One broker\n  \
-        felix-uring serve --config /etc/felix/broker.toml\n\n  \
+        felix-uring serve --config /etc/felix-uring/broker.toml\n\n  \
         # Is it taking work?\n  \
         felix-uring status 127.0.0.1:9600",
     after_long_help = EXIT_HELP
@@ -94,15 +94,17 @@ where
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage.code()));
         }
     };
-    match dispatch(&cli) {
+    let status = match dispatch(&cli) {
         Ok(exit) => exit.into(),
         Err(error) => {
             for line in error.message.lines() {
-                eprintln!("felix-uring: {line}");
+                crate::logging::write_line(format!("felix-uring: {line}\n").as_bytes());
             }
             error.exit.into()
         }
-    }
+    };
+    crate::logging::flush();
+    status
 }
 
 fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {

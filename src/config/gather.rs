@@ -11,6 +11,7 @@ use crate::catalog::{nearest, Faults};
 use super::args::ServeArgs;
 use super::error::{shown, ConfigError};
 use super::settings::{Absent, Kind, Setting, SETTINGS};
+use super::variables::misspelling_of;
 
 /// Where a value comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,11 +47,8 @@ pub(super) struct Found {
 /// The text of every setting that has one.
 pub(super) type Values = BTreeMap<&'static str, Found>;
 
-/// Variables that belong to the program as a whole and are read elsewhere.
-const OTHER_VARIABLES: [&str; 3] = ["FELIX_CONFIG", "FELIX_LOG", "FELIX_LOG_FORMAT"];
-
 /// Variable with faults of the disk, for tests of whole brokers. A release build does not know it and
-/// refuses to start with it, as with every other unknown one.
+/// ignores it with a warning, like every other unknown one.
 pub const FAULTS_VARIABLE: Option<&str> = if cfg!(debug_assertions) {
     Some("FELIX_STORAGE_FAULTS")
 } else {
@@ -73,7 +71,7 @@ pub(super) fn gather(
     let variable = |name: &str| environment.iter().find(|(key, _)| key == name);
     let from_environment = variable("FELIX_CONFIG").map(|(_, value)| PathBuf::from(value));
     if let Some(file) = args.config.clone().or(from_environment) {
-        read_file(&file, &mut values, errors);
+        read_file(&or_other_name(file), &mut values, errors);
     }
     read_environment(environment, &mut values, errors);
     for (name, text) in &args.given {
@@ -81,6 +79,15 @@ pub(super) fn gather(
         values.insert(name, Found { text, origin });
     }
     values
+}
+
+/// A missing `broker.toml` may be there as `felix-uring.toml`, the name in older service units.
+fn or_other_name(file: PathBuf) -> PathBuf {
+    let other = file.with_file_name("felix-uring.toml");
+    match file.ends_with("broker.toml") && file.symlink_metadata().is_err() && other.exists() {
+        true => other,
+        false => file,
+    }
 }
 
 fn read_environment(
@@ -93,29 +100,21 @@ fn read_environment(
         .map(|setting| (setting.variable(), setting))
         .collect();
     for (key, value) in environment {
-        let is_other = OTHER_VARIABLES.contains(&key.as_str()) || FAULTS_VARIABLE == Some(key);
-        if !key.starts_with("FELIX_") || is_other {
-            continue;
-        }
         if let Some((_, setting)) = variables.iter().find(|(name, _)| name == key) {
             let (text, origin) = (value.clone(), Origin::Environment(key.clone()));
             values.insert(setting.name, Found { text, origin });
             continue;
         }
-        let known = variables
-            .iter()
-            .map(|(name, _)| name.as_str())
-            .chain(OTHER_VARIABLES);
+        let Some(meant) = misspelling_of(key) else {
+            continue;
+        };
         errors.push(ConfigError {
             key: key.clone(),
             // It could be anything, a token included.
             value: "(not shown)".to_string(),
             origin: "from the environment".to_string(),
             rule: "no setting has this variable".to_string(),
-            remedy: match nearest(key, known) {
-                Some(near) => format!("did you mean {near}?"),
-                None => "unset it; --help lists the variables".to_string(),
-            },
+            remedy: format!("did you mean {meant}?"),
         });
     }
 }

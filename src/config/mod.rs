@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! * A setting is declared once; a setting nobody reads fails a test.
-//! * An unknown key or `FELIX_` variable is an error, never ignored.
+//! * An unknown key or a misspelt variable is an error; any other `FELIX_` variable draws a warning.
 //! * What [`Config::print`] writes can be fed back in and holds no secret.
 
 mod args;
@@ -23,6 +23,7 @@ mod open;
 mod print;
 mod read;
 mod settings;
+mod variables;
 
 pub use args::ServeArgs;
 pub use cores::{CoreSelection, CoreSelectionError};

@@ -182,5 +182,7 @@ pub struct Config {
     pub forward: ForwardSettings,
     /// Clients.
     pub client: ClientSettings,
+    /// Where the certificate made at start is written for clients.
+    pub tls_cert_export: Option<PathBuf>,
     pub(super) values: Values,
 }

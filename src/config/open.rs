@@ -10,6 +10,7 @@ use super::error::{from_catalog, from_tls, shown, ConfigError, ConfigErrors};
 use super::gather::gather;
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
+use super::variables::ignored_warning;
 
 /// A configuration that passed every check, with what was read on the way.
 #[derive(Debug)]
@@ -76,6 +77,7 @@ pub fn load(
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
     let draft = resolve(args, environment, &mut errors);
+    warnings.extend(ignored_warning(environment));
     warnings.extend(cross::warnings(&draft.config));
     warnings.extend(super::home::relative_data_dir(&draft.config.data_dir));
     let catalog = draft
@@ -99,7 +101,14 @@ pub fn load(
     };
     let config = draft.config;
     let node_catalog = catalog.as_ref().map(|file| &*file.catalog);
-    let client_tls = load_client_tls(&config, node_catalog, now_s, &mut errors, &mut warnings);
+    let client_tls = load_client_tls(
+        &config,
+        node_catalog,
+        peer_tls.as_ref(),
+        now_s,
+        &mut errors,
+        &mut warnings,
+    );
     match (catalog, peer_tls, client_tls) {
         (Some(catalog), Some(peer_tls), Some(client_tls)) if errors.is_empty() => Ok(Loaded {
             config,
@@ -227,6 +236,7 @@ fn load_peer_tls(
 fn load_client_tls(
     config: &Config,
     catalog: Option<&Catalog>,
+    peer_tls: Option<&PeerTls>,
     now_s: u64,
     errors: &mut Vec<ConfigError>,
     warnings: &mut Vec<String>,
@@ -249,7 +259,7 @@ fn load_client_tls(
             ]
         })
         .unwrap_or_default();
-    match ClientTls::load(&source, now_s) {
+    match ClientTls::load_beside(&source, peer_tls, now_s) {
         Ok(tls) => {
             warnings.extend(tls.warnings().iter().map(ToString::to_string));
             Some(tls)

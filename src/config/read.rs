@@ -276,6 +276,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         peer,
         forward,
         client,
+        tls_cert_export: reader.path("tls-cert-export"),
         values: values.clone(),
     };
     Draft {

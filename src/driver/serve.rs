@@ -3,7 +3,6 @@
 //! The main thread is the control thread: it starts the cores, hands them new catalogs and peer
 //! addresses, and turns signals into an orderly stop. It never touches the data path.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use shard_executor::rt::{prepare_warm_up_file, spawn_core, CoreHandle, CoreSpec};
 use shard_executor::topology::{
-    allowed_cpus, pin_current_thread, place, CoreRequest, Placement, Topology,
+    allowed_cpus, place, use_control_cpus, CoreRequest, Placement, Topology,
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 use storage_uring::{RecoveredSet, Storage};
@@ -21,6 +20,7 @@ use super::data_dir::DataDirWatch;
 use super::identity::CatalogKeeper;
 use super::quic::{bind_reuseport, ServerTls};
 use super::recover::recover;
+use super::resolver::Resolver;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
 use crate::admin::{AdminServer, CatalogSnapshot, NodeInfo, SharedState};
@@ -29,7 +29,7 @@ use crate::config::{Config, CoreSelection, Loaded};
 use crate::ids::NodeId;
 use crate::metrics::{CoreMetrics, MetricsHub};
 use crate::preflight::{self, PreflightInput};
-use crate::tls::CertWatch;
+use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
 
 /// Control messages a core may have unread.
 const INBOX_CAPACITY: usize = 256;
@@ -68,10 +68,12 @@ pub struct ServeSummary {
 /// When the host is unfit, a part cannot start, or the stop had to cut unfinished work.
 pub fn serve(loaded: Loaded) -> Result<ServeSummary, ServeError> {
     shard_executor::install_panic_exit();
+    let signals = Signals::install()?;
+    crate::logging::start_writer()
+        .map_err(|error| start_error("cannot start the log writer", &error))?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    let signals = Signals::install()?;
     check_host(&loaded.config)?;
     let broker = Broker::start(loaded)?;
     broker.watch_until_stopped(&signals)
@@ -88,6 +90,17 @@ fn core_request(selection: &CoreSelection) -> CoreRequest {
     }
 }
 
+/// What a broker of this configuration asks of its host.
+pub(crate) fn preflight_input(config: &Config) -> PreflightInput {
+    let mut input = PreflightInput::new(
+        Some(config.data_dir.clone()),
+        core_request(&config.executor.cores),
+        config.executor.queue_depth as usize,
+    );
+    input.io_memory_bytes = config.executor.io_memory_bytes;
+    input
+}
+
 fn check_host(config: &Config) -> Result<(), ServeError> {
     preflight::raise_soft_limits();
     data_dir::create(&config.data_dir).map_err(|error| {
@@ -100,13 +113,7 @@ fn check_host(config: &Config) -> Result<(), ServeError> {
     if let Some(warning) = data_dir::open_to_others(&config.data_dir) {
         tracing::warn!("{warning}");
     }
-    let mut input = PreflightInput::new(
-        Some(config.data_dir.clone()),
-        core_request(&config.executor.cores),
-        config.executor.queue_depth as usize,
-    );
-    input.io_memory_bytes = config.executor.io_memory_bytes;
-    let report = preflight::run(&input);
+    let report = preflight::run(&preflight_input(config));
     for check in report.with_status(preflight::Status::Warn) {
         tracing::warn!(check = check.name, "{}", check.cause);
     }
@@ -120,7 +127,6 @@ type CoreResult = Result<CoreEnd, String>;
 
 /// A broker whose cores run.
 pub(super) struct Broker {
-    pub(super) node_id: NodeId,
     pub(super) shutdown_deadline: Duration,
     pub(super) state: Arc<SharedState>,
     pub(super) admin: AdminServer,
@@ -134,8 +140,8 @@ pub(super) struct Broker {
     pub(super) data_dir: DataDirWatch,
     /// Why no log takes writes any more, once the data directory is gone.
     pub(super) data_dir_lost: Option<String>,
-    pub(super) resolved: HashMap<NodeId, SocketAddr>,
-    pub(super) resolve_at: Instant,
+    pub(super) resolver: Resolver,
+    pub(super) expiry: ExpiryWatch,
     pub(super) ready_since: Instant,
 }
 
@@ -187,6 +193,11 @@ impl Broker {
                 without_alpn: Arc::clone(client_tls.without_alpn()),
             },
         };
+        export_certificate(&config, &client_tls)?;
+        // Not earlier: recovery may use every CPU.
+        if let Err(error) = use_control_cpus(&placement.control) {
+            tracing::warn!(%error, "control threads stay unpinned");
+        }
         let (ended_tx, ended) = mpsc::channel();
         let (cut_tx, cut) = mpsc::channel();
         let (ready_tx, ready) = mpsc::channel();
@@ -257,19 +268,15 @@ impl Broker {
             }
         })
         .map_err(|error| start_error("cannot start the stall monitor", &error))?;
-        if !placement.control.is_empty() {
-            if let Err(error) = pin_current_thread(&placement.control) {
-                tracing::warn!(%error, "control threads stay unpinned");
-            }
-        }
         let certificates = [peer_tls.watch(now), client_tls.watch(now)]
             .into_iter()
             .flatten()
             .collect();
+        let resolver = Resolver::start(config.node_id.clone())
+            .map_err(|error| start_error("cannot start the resolver", &error))?;
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
         Ok(Self {
-            node_id: config.node_id.clone(),
             shutdown_deadline: config.shutdown_deadline,
             state,
             admin,
@@ -282,11 +289,27 @@ impl Broker {
             certificates,
             data_dir,
             data_dir_lost: None,
-            resolved: HashMap::new(),
-            resolve_at: now,
+            resolver,
+            expiry: ExpiryWatch::new(client_tls, peer_tls),
             ready_since: Instant::now(),
         })
     }
+}
+
+/// Hands clients the certificate that was made at this start.
+fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError> {
+    match (tls.self_signed_pem(), &config.tls_cert_export) {
+        (Some(pem), Some(path)) => std::fs::write(path, pem).map_err(|error| {
+            let what = format!("cannot write tls-cert-export {}", path.display());
+            start_error(&what, &error)
+        })?,
+        (Some(_), None) => tracing::warn!(
+            "clients cannot verify this broker: set client-cert and client-key, or tls-cert-export"
+        ),
+        (None, Some(_)) => tracing::warn!("tls-cert-export is ignored because client-cert is set"),
+        (None, None) => {}
+    }
+    Ok(())
 }
 
 async fn run_core(

@@ -55,6 +55,9 @@ pub(super) fn core_settings(config: &Config) -> Settings {
                 base: peer.backoff_min,
                 max: peer.backoff_max,
                 refused_base: peer.refused_backoff,
+                refused_max: peer
+                    .refused_backoff
+                    .max(BackoffLimits::default().refused_max),
                 ..BackoffLimits::default()
             },
             ..LinkLimits::default()
@@ -65,6 +68,7 @@ pub(super) fn core_settings(config: &Config) -> Settings {
             ..ForwardLimits::default()
         },
         spin: config.executor.spin,
+        max_client_frame_bytes: client.max_frame_bytes,
         auth_timeout: client.auth_timeout,
         peer_greeting_timeout: peer.connect_timeout,
         bulk_queued_bytes: bulk_queued_bytes(

@@ -1,7 +1,6 @@
 //! The control thread of a broker that runs: new catalogs, certificates and addresses, and the orderly stop.
 
 use std::collections::BTreeSet;
-use std::net::ToSocketAddrs;
 use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,8 +14,6 @@ use crate::tls::CertEvent;
 
 /// How often the control thread looks around.
 const CONTROL_PERIOD: Duration = Duration::from_millis(50);
-/// How often names of peers are resolved anew.
-const RESOLVE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a cut core may take to end.
 const CUT_LINGER: Duration = Duration::from_secs(2);
 
@@ -47,13 +44,17 @@ impl Broker {
 
     fn watch_catalog(&mut self, now: Instant) {
         if let Some(catalog) = self.catalog.poll(now) {
-            self.resolve_at = now;
             self.tell_all(|| Control::Catalog(Arc::clone(&catalog)));
         }
     }
 
     fn watch_certificates(&mut self, now: Instant) {
         let now_s = super::core::wall_us() / 1_000_000;
+        self.state
+            .publish_certificate_expiry(self.expiry.remaining_s(now_s as i64));
+        for warning in self.expiry.poll_warnings(now_s as i64) {
+            tracing::warn!("{warning}");
+        }
         for watch in &mut self.certificates {
             let control = self.state.metrics().control();
             match watch.poll(now, now_s) {
@@ -97,32 +98,15 @@ impl Broker {
         }
     }
 
-    /// Peers given by name: resolving blocks, so it happens here and not on a core.
     fn resolve_peers(&mut self, now: Instant) {
-        if now < self.resolve_at {
-            return;
+        if self.state.take_lookup_request() {
+            self.resolver.look_soon();
         }
-        self.resolve_at = now + RESOLVE_PERIOD;
-        let catalog = Arc::clone(self.catalog.running());
-        for node in catalog.nodes() {
-            if node.internal_addr.as_socket_addr().is_some() || node.node_id == self.node_id {
-                continue;
-            }
-            let target = (node.internal_addr.host(), node.internal_addr.port());
-            let found = target
-                .to_socket_addrs()
-                .ok()
-                .and_then(|mut found| found.next());
-            let Some(addr) = found else {
-                tracing::warn!(peer = %node.node_id, addr = %node.internal_addr, "the name cannot be resolved");
-                continue;
-            };
-            if self.resolved.insert(node.node_id.clone(), addr) != Some(addr) {
-                self.tell_all(|| Control::Resolved {
-                    node: node.node_id.clone(),
-                    addr,
-                });
-            }
+        for (node, addrs) in self.resolver.poll(now, self.catalog.running()) {
+            self.tell_all(|| Control::ResolvedAll {
+                node: node.clone(),
+                addrs: addrs.clone(),
+            });
         }
     }
 

@@ -19,7 +19,6 @@ mod client_chain;
 mod client_listener;
 mod dev;
 #[cfg(feature = "runtime")]
-#[allow(unused)]
 mod expiry;
 mod fault;
 mod files;
@@ -34,7 +33,6 @@ mod unauthenticated;
 pub use client_listener::{ClientCertSource, ClientTls};
 pub use dev::{DevCa, IssueRequest, IssuedCert};
 #[cfg(feature = "runtime")]
-#[allow(unused)]
 pub(crate) use expiry::ExpiryWatch;
 pub use fault::{TlsFault, TlsFaultKind};
 pub use identity::{certificate_names_node, peer_names};

@@ -41,6 +41,7 @@ mod replicas;
 mod replicate_lead;
 mod retention;
 mod retry_rows;
+mod serving;
 mod soak;
 mod stop;
 mod stream_resets;

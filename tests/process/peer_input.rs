@@ -241,6 +241,8 @@ async fn the_greeting_is_held_to_its_rules() {
     within(SOON, "the close", peer.conn.closed()).await;
     let names = "felix_handshakes_failed_total{reason=\"hello_name_not_in_certificate\"}";
     brokers.wait_metric(0, names, 1.0);
+    let log = brokers.log(0);
+    assert!(log.contains(r#"claimed="node-1" proven="node-2"#), "{log}");
 
     // Nothing at all: the connection is not kept for ever.
     let peer = PeerClient::connect(&brokers, 1, 0).await;

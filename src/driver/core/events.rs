@@ -1,16 +1,26 @@
 //! What the transport reports: whose connection it is about, and how connections end.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
-use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
+use crate::logging::Throttle;
+use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
 use crate::tls::TlsRefusal;
 
 use super::message::LaneMsg;
 use super::Core;
 use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
 
-/// Refusals of connections over a limit are logged this often at most.
-const LIMIT_TOLD_EVERY: Duration = Duration::from_secs(1);
+/// Whoever goes on trying must not fill the log: one line a second for each kind of failure.
+#[derive(Default)]
+pub(super) struct HandshakeLines(HashMap<usize, Throttle>);
+
+impl HandshakeLines {
+    pub(super) fn is_due(&mut self, fault: HandshakeFault, now: Instant) -> bool {
+        let line = self.0.entry(fault.index()).or_default();
+        line.is_due(now, Duration::from_secs(1))
+    }
+}
 
 impl Core {
     pub(super) fn on_pump_event(&mut self, event: PumpEvent) {
@@ -120,14 +130,11 @@ impl Core {
             (false, _) => HandshakeFault::PeerTimeout,
         };
         self.metrics.handshakes_failed.inc(fault);
+        if !self.handshake_lines.is_due(fault, self.now) {
+            return;
+        }
         match (is_client, reason) {
-            // Whoever goes on trying must not fill the log.
-            (_, CloseReason::Refused)
-                if self
-                    .limit_told_at
-                    .is_some_and(|told| self.now < told + LIMIT_TOLD_EVERY) => {}
             (_, CloseReason::Refused) => {
-                self.limit_told_at = Some(self.now);
                 let limit = match is_client {
                     true => "max-connections",
                     false => "peer-connections",

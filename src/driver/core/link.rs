@@ -18,7 +18,7 @@ use crate::proto::peer::{
 use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
 use super::events::peer_end;
-use super::link_report::{close_cause, closed_by_us};
+use super::link_report::{close_cause, closed_by_us, LinkErrors};
 use super::ship::ShipToken;
 use super::timers::Timer;
 use super::Core;
@@ -40,7 +40,7 @@ pub(super) struct Link {
     pub conn: Option<Dialled>,
     /// When the timer heap looks at this link next.
     timer_at: Option<crate::proto::MonoTime>,
-    pub last_error: Option<String>,
+    pub errors: LinkErrors,
     pub addr: Option<SocketAddr>,
     /// When the transport declared a link that was up lost, until everything that waited on it has ended.
     pub lost_at: Option<Instant>,
@@ -137,12 +137,14 @@ impl Core {
     pub(super) fn ensure_link(&mut self, node: NodeIdx) {
         let info = self.routes.node(node);
         let id = &info.node_id;
-        let addr = info
-            .internal_addr
-            .as_socket_addr()
-            .or_else(|| self.resolved.get(id).copied());
+        let literal = info.internal_addr.as_socket_addr();
+        let addrs = match literal {
+            Some(_) => literal.as_slice(),
+            None => self.resolved.get(id).map_or(&[][..], Vec::as_slice),
+        };
+        let addr = addrs.first().copied();
         if let Some(link) = self.links.get_mut(id) {
-            if link.addr != addr {
+            if link.addr != addr && !link.addr.is_some_and(|in_use| addrs.contains(&in_use)) {
                 link.addr = addr;
                 link.machine.on_address_changed();
             }
@@ -155,11 +157,31 @@ impl Core {
             machine,
             conn: None,
             timer_at: None,
-            last_error: None,
+            errors: LinkErrors::default(),
             addr,
             lost_at: None,
         };
         self.links.insert(info.node_id.clone(), link);
+    }
+
+    /// After a failed dial of a peer given by name: its next address, and a new lookup.
+    pub(super) fn try_next_address(&mut self, node: &NodeId) {
+        let index = self.routes.node_by_id(node.as_str());
+        if index.is_none_or(|index| {
+            self.routes
+                .node(index)
+                .internal_addr
+                .as_socket_addr()
+                .is_some()
+        }) {
+            return;
+        }
+        self.state.request_lookup();
+        if let (Some(link), Some(addrs)) = (self.links.get_mut(node), self.resolved.get(node)) {
+            if let Some(at) = addrs.iter().position(|addr| Some(*addr) == link.addr) {
+                link.addr = Some(addrs[(at + 1) % addrs.len()]);
+            }
+        }
     }
 
     /// Carries out everything the links decided since the last call.
@@ -275,12 +297,13 @@ impl Core {
         let Some(link) = self.links.get_mut(node) else {
             return;
         };
+        link.errors.of_transport = None;
         let dialled = match link.addr {
             Some(addr) => {
                 let config = self.peer_client_config.clone();
-                self.pump
-                    .connect(self.endpoints.dial, addr, node.as_str(), config, self.now)
-                    .map_err(|error| error.to_string())
+                self.endpoints
+                    .dial
+                    .connect(&mut self.pump, addr, node.as_str(), config, self.now)
             }
             None => Err("its address has not been resolved yet".to_owned()),
         };
@@ -295,8 +318,7 @@ impl Core {
                 });
             }
             Err(error) => {
-                tracing::warn!(peer = %node, error, "cannot dial");
-                link.last_error = Some(error);
+                link.errors.of_transport = Some(error);
                 link.machine
                     .on_closed(epoch, self.mono, CloseCause::Transport);
             }
@@ -328,7 +350,7 @@ impl Core {
         let Some(link) = self.links.get_mut(&node) else {
             return;
         };
-        link.last_error = Some(reason.to_string());
+        link.errors.of_transport = Some(reason.to_string());
         let was_up = matches!(link.machine.phase(), LinkPhase::Up | LinkPhase::Draining);
         link.lost_at = was_up.then(Instant::now);
         let Some(dialled) = link.conn.take_if(|dialled| dialled.id == conn) else {

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::ids::NodeId;
+use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
+use crate::proto::backoff::Severity;
 use crate::proto::handshake::{CloseCause, HandshakeFailure};
 use crate::proto::peer::{LinkClose, LinkPhase, LinkReport};
 
@@ -13,11 +15,28 @@ use crate::driver::quic::{CloseReason, ConnStats, Refuser};
 /// The TLS alert of two ends without a common application protocol (RFC 7301).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
+/// How often a link that stays down is logged.
+const REPEAT_PERIOD: Duration = Duration::from_secs(60);
+/// A peer chooses part of the text.
+const MAX_ERROR_CHARS: usize = 512;
+
+/// What went wrong since a link was last up.
+#[derive(Default)]
+pub(super) struct LinkErrors {
+    /// What the transport said of the current attempt.
+    pub of_transport: Option<String>,
+    last: Option<String>,
+    is_refused: bool,
+    unreachable_line: Throttle,
+    refused_line: Throttle,
+}
+
 /// A link's place in a status report.
 pub(super) struct LinkStatus {
     pub node: NodeId,
     pub addr: String,
     pub phase: LinkPhase,
+    pub is_refused: bool,
     pub in_flight: usize,
     pub failures: u64,
     pub retry_in: Option<Duration>,
@@ -27,15 +46,11 @@ pub(super) struct LinkStatus {
 
 impl Core {
     pub(super) fn report_link(&mut self, node: &NodeId, report: LinkReport) {
-        let last_error = self
-            .links
-            .get(node)
-            .and_then(|link| link.last_error.clone());
         match report {
             LinkReport::Up => {
                 tracing::info!(peer = %node, core = self.index, "peer link up");
                 if let Some(link) = self.links.get_mut(node) {
-                    link.last_error = None;
+                    link.errors = LinkErrors::default();
                 }
                 self.ship_peer_up(node);
             }
@@ -44,30 +59,43 @@ impl Core {
                 self.metrics
                     .handshakes_failed
                     .inc(handshake_fault(&failure));
-                let error = last_error.unwrap_or_default();
                 if failure.doubts_address() {
                     self.state.ask_for_catalog();
                 }
-                if failure.severity() == crate::proto::backoff::Severity::Refused {
-                    tracing::error!(peer = %node, why = failure.name(), error, "peer link refused; check certificates, node ids and the peer's address in the catalog; dialled again when the catalog names another address, or after a long wait");
-                } else {
-                    tracing::warn!(peer = %node, why = failure.name(), error, "peer link did not come up");
-                }
-                if let Some(link) = self.links.get_mut(node) {
-                    link.last_error = Some(format!("{}: {error}", failure.name()));
-                }
+                self.note_failed_dial(node, &failure);
+                self.try_next_address(node);
             }
             LinkReport::Lost {
                 cause,
                 unknown_requests,
             } => {
                 self.dirty_lane(node);
+                if let Some(link) = self.links.get_mut(node) {
+                    link.errors.last = link.errors.of_transport.take();
+                    link.errors.is_refused = cause.severity() == Severity::Refused;
+                }
                 // The machine reports the loss behind the last result of what waited.
                 if let Some(at) = self.links.get_mut(node).and_then(|l| l.lost_at.take()) {
                     self.metrics.link_loss_release_us.record(at.elapsed());
                 }
                 tracing::warn!(peer = %node, cause = cause.name(), unknown_requests, "peer link lost");
             }
+        }
+    }
+
+    fn note_failed_dial(&mut self, node: &NodeId, failure: &HandshakeFailure) {
+        let Some(link) = self.links.get_mut(node) else {
+            return;
+        };
+        let (errors, failures) = (&mut link.errors, link.machine.failures());
+        let (why, error) = (failure.name(), explain(failure, errors.of_transport.take()));
+        let addr = link.addr.map(tracing::field::display);
+        errors.last = Some(format!("{why}: {error}"));
+        errors.is_refused = failure.severity() == Severity::Refused;
+        if errors.is_refused && errors.refused_line.is_due(self.now, REPEAT_PERIOD) {
+            tracing::error!(peer = %node, addr, why, error, failures, "peer link refused; check certificates, node ids and the peer's address in the catalog; dialled again when the catalog names another address, or after a long wait");
+        } else if !errors.is_refused && errors.unreachable_line.is_due(self.now, REPEAT_PERIOD) {
+            tracing::warn!(peer = %node, addr, why, error, failures, "peer link did not come up");
         }
     }
 
@@ -82,10 +110,24 @@ impl Core {
                 failures: u64::from(link.machine.failures()),
                 retry_in: link.machine.retry_at().map(|at| at.since(self.mono)),
                 path: link.conn.as_ref().and_then(|c| self.pump.conn_stats(c.id)),
-                last_error: link.last_error.clone(),
+                last_error: link.errors.last.clone(),
+                is_refused: link.errors.is_refused,
             })
             .collect()
     }
+}
+
+fn explain(failure: &HandshakeFailure, of_transport: Option<String>) -> String {
+    let text = match failure {
+        HandshakeFailure::WrongNode { dialled, answered } => {
+            format!("dialled {dialled}, but {answered:?} answered")
+        }
+        HandshakeFailure::Refused { code, detail } => format!("{code:?}, {detail:?}"),
+        HandshakeFailure::ProtocolViolation => "the answer does not fit a greeting".to_owned(),
+        HandshakeFailure::TimedOut => "no answer within peer-connect-timeout-ms".to_owned(),
+        HandshakeFailure::Closed(cause) => of_transport.unwrap_or_else(|| cause.name().to_owned()),
+    };
+    text.chars().take(MAX_ERROR_CHARS).collect()
 }
 
 pub(super) fn close_cause(reason: &CloseReason) -> CloseCause {

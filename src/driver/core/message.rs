@@ -207,6 +207,11 @@ pub enum Control {
         node: NodeId,
         addr: std::net::SocketAddr,
     },
+    /// All addresses of a peer's name, in the order they are tried.
+    ResolvedAll {
+        node: NodeId,
+        addrs: Vec<std::net::SocketAddr>,
+    },
     /// The log takes no writes any more, for this reason.
     EndLog(String),
     /// Take no new work, finish what was taken, then stop.

@@ -66,6 +66,7 @@ use crate::proto::MonoTime;
 use crate::tls::PeerTls;
 use crate::wire::client::ServerOffer;
 
+use super::dial_sockets::DialSockets;
 use super::quic::{
     client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls,
     SetupError, SharedKeys, StreamId, TransportSettings, UdpIo,
@@ -103,6 +104,8 @@ pub struct Settings {
     pub max_peer_connections_per_node: usize,
     /// Publish bytes of one client connection in work before its streams are not read.
     pub client_in_flight_bytes: usize,
+    /// Largest frame body accepted from an authenticated client.
+    pub max_client_frame_bytes: u32,
     /// Subscriptions of one core.
     pub max_subscriptions: usize,
     /// Bytes of frames of all clients of one core that have not come whole.
@@ -152,12 +155,14 @@ pub struct CoreParts {
 struct Endpoints {
     client: EndpointId,
     internal: EndpointId,
-    dial: EndpointId,
+    dial: DialSockets,
 }
 
 impl Endpoints {
-    fn all(&self) -> [EndpointId; 3] {
-        [self.client, self.internal, self.dial]
+    fn all(&self) -> impl Iterator<Item = EndpointId> {
+        [self.client, self.internal]
+            .into_iter()
+            .chain(self.dial.all())
     }
 }
 
@@ -234,7 +239,7 @@ pub struct Core {
     link_conns: HashMap<ConnId, NodeId>,
     link_streams: HashMap<(ConnId, StreamId), StreamSlot>,
     pending_links: Vec<NodeId>,
-    resolved: HashMap<NodeId, SocketAddr>,
+    resolved: HashMap<NodeId, Vec<SocketAddr>>,
     forwards: Slots<forward::PendingForward>,
     forward_orders: forward_orders::ForwardOrders,
     shipping: ship::Shipping,
@@ -243,8 +248,7 @@ pub struct Core {
     /// Streams with bytes left unread by a quantum or a bound.
     read_again: Vec<(ConnId, StreamId)>,
     report_at: Instant,
-    /// When it was last said that connections are refused for their number.
-    limit_told_at: Option<Instant>,
+    handshake_lines: events::HandshakeLines,
 }
 
 impl Core {
@@ -278,14 +282,7 @@ impl Core {
             max_connections: settings.max_peer_connections,
             max_handshakes: 256,
         })?;
-        let dial = pump.add_endpoint(EndpointSpec {
-            role: 2,
-            io: Box::new(UdpIo::bind(parts.dial_from)?),
-            server: None,
-            shared_port: false,
-            max_connections: 1024,
-            max_handshakes: 256,
-        })?;
+        let dial = DialSockets::open(&mut pump, parts.dial_from)?;
         let client_tls = Arc::clone(parts.peer_tls.client_config());
         let peer_client_config = client_config(client_tls, peer_transport)?;
         let routes = RouteTable::build(&parts.catalog, &settings.node_id, settings.cores);
@@ -365,7 +362,7 @@ impl Core {
             scratch: link_io::new_scratch(),
             read_again: Vec::new(),
             report_at: now,
-            limit_told_at: None,
+            handshake_lines: events::HandshakeLines::default(),
             settings,
         })
     }

@@ -17,7 +17,9 @@ use crate::ids::{CorrelationId, Offset};
 use crate::limits::PEER_REPLICATION_BYTES;
 use crate::metrics::{self, CloseReason as ClosedBy, ConnectionRole, FrameFault, InternalKind};
 use crate::proto::convert::greeting_of;
-use crate::proto::handshake::{ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace};
+use crate::proto::handshake::{
+    Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
+};
 use crate::proto::outcome::PeerCode;
 use crate::wire::internal::{
     encode, on_request_event, refusal, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
@@ -29,6 +31,8 @@ use super::timers::Timer;
 use super::{peer_code, Core};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId, StreamMap};
 
+/// No DNS name is longer.
+const MAX_LOGGED_NAME_CHARS: usize = 253;
 /// Close codes of the internal protocol's connections; for people reading a capture.
 const CLOSE_PROTOCOL_FAULT: u32 = 1;
 const CLOSE_REFUSED: u32 = 2;
@@ -112,7 +116,12 @@ impl Core {
 
     /// Closes a connection whose holder has too many, before it was counted as one of ours.
     fn turn_peer_away(&mut self, conn: ConnId, remote: SocketAddr, names: &[String]) {
-        tracing::warn!(%remote, ?names, "refused a peer's connection: peer-connections-per-node are open");
+        if self
+            .handshake_lines
+            .is_due(metrics::HandshakeFault::PeerLimit, self.now)
+        {
+            tracing::warn!(%remote, ?names, "refused a peer's connection: peer-connections-per-node are open");
+        }
         self.metrics
             .handshakes_failed
             .inc(metrics::HandshakeFault::PeerLimit);
@@ -311,6 +320,11 @@ impl Core {
                 code,
                 reason,
             } => {
+                if let Incoming::Hello { node_id, .. } = incoming {
+                    let claimed: String = node_id.chars().take(MAX_LOGGED_NAME_CHARS).collect();
+                    let proven = peer.holder.as_deref().unwrap_or_default();
+                    tracing::warn!(remote = %peer.remote, claimed, proven, "refused a peer's name: {}", reason.name());
+                }
                 self.metrics
                     .handshakes_failed
                     .inc(metrics::HandshakeFault::HelloNameNotInCertificate);

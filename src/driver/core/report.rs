@@ -103,25 +103,31 @@ impl Core {
         m.udp_datagrams_in.set_total(received.received_datagrams);
         m.udp_bytes_in.set_total(received.received_bytes);
         m.udp_receive_errors.set_total(received.receive_errors);
+        m.handshake_retries.set_total(received.handshake_retries);
+        m.handshakes_deferred
+            .set_total(received.handshakes_deferred);
         m.closes_unsent.set_total(received.closes_unsent);
-        let mut calls = [0; 4];
+        let mut calls = [0; 5];
         let mut is_batching_off = false;
         for endpoint in self.endpoints.all() {
             let sent = self.pump.send_counters(endpoint);
-            for (sum, value) in
-                calls
-                    .iter_mut()
-                    .zip([sent.calls, sent.datagrams, sent.bytes, sent.errors()])
-            {
+            for (sum, value) in calls.iter_mut().zip([
+                sent.calls,
+                sent.datagrams,
+                sent.bytes,
+                sent.errors() - sent.too_large,
+                sent.too_large,
+            ]) {
                 *sum += value;
             }
             is_batching_off |= sent.batching_off;
         }
-        let [sends, datagrams, bytes, errors] = calls;
+        let [sends, datagrams, bytes, errors, oversize] = calls;
         m.udp_sends.set_total(sends);
         m.udp_datagrams_out.set_total(datagrams);
         m.udp_bytes_out.set_total(bytes);
         m.udp_send_errors.set_total(errors);
+        m.udp_oversize.set_total(oversize);
         m.udp_gso_off.set(u64::from(is_batching_off));
     }
 
@@ -187,6 +193,7 @@ impl Core {
                 address: link.addr,
                 state: match link.phase {
                     LinkPhase::Greeting => "connecting",
+                    LinkPhase::Backoff if link.is_refused => "refused",
                     phase => phase.name(),
                 }
                 .to_owned(),

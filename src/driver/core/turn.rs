@@ -249,7 +249,10 @@ impl Core {
                 self.retire_links_after_catalog();
             }
             Control::Resolved { node, addr } => {
-                self.resolved.insert(node, addr);
+                self.resolved.insert(node, vec![addr]);
+            }
+            Control::ResolvedAll { node, addrs } => {
+                self.resolved.insert(node, addrs);
             }
             Control::EndLog(why) => self.storage.fail(why),
             Control::Drain => {

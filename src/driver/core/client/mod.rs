@@ -287,6 +287,7 @@ impl Core {
 
     /// Carries out what a stream's machine decided.
     fn run_stream(&mut self, conn: ConnId, stream: StreamId) {
+        let frame_bytes = self.settings.max_client_frame_bytes;
         loop {
             let Some(state) = self.client_stream(conn, stream) else {
                 return;
@@ -297,7 +298,10 @@ impl Core {
             match action {
                 StreamAction::Write(reply) => self.write_reply(conn, stream, &reply),
                 StreamAction::RaiseFrameLimit => {
-                    state.reader.set_limits(ReadLimits::AUTHENTICATED);
+                    state.reader.set_limits(ReadLimits {
+                        frame_bytes,
+                        ..ReadLimits::AUTHENTICATED
+                    });
                 }
                 // An error means the stream or its connection is gone, which ends it as well.
                 StreamAction::Finish => drop(self.pump.finish(conn, stream)),

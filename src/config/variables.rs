@@ -1,0 +1,59 @@
+//! `FELIX_` variables that name no setting.
+//!
+//! The prefix is not ours alone: Felix's clients and felixctl use it, and Kubernetes sets variables for
+//! every service whose name begins with `felix`. Those draw a warning; a misspelt setting is an error.
+
+use super::gather::FAULTS_VARIABLE;
+use super::settings::{Setting, SETTINGS};
+
+/// Variables that belong to the program as a whole and are read elsewhere.
+const PROGRAM_VARIABLES: [&str; 3] = ["FELIX_CONFIG", "FELIX_LOG", "FELIX_LOG_FORMAT"];
+/// Last words that are easily left out, added or confused.
+const ENDINGS: [&str; 9] = [
+    "_S", "_MS", "_US", "_SECS", "_SECONDS", "_BYTES", "_MB", "_FILE", "_PATH",
+];
+const MAX_TYPING_MISTAKES: usize = 2;
+
+fn known() -> impl Iterator<Item = String> {
+    let settings = SETTINGS.iter().map(Setting::variable);
+    settings.chain(PROGRAM_VARIABLES.map(String::from))
+}
+
+fn is_unknown(name: &str) -> bool {
+    name.starts_with("FELIX_") && FAULTS_VARIABLE != Some(name) && known().all(|ours| ours != name)
+}
+
+fn is_service_link(name: &str) -> bool {
+    name.ends_with("_SERVICE_HOST") || name.split('_').any(|word| word == "PORT")
+}
+
+fn stem(name: &str) -> &str {
+    ENDINGS
+        .iter()
+        .find_map(|ending| name.strip_suffix(ending))
+        .unwrap_or(name)
+}
+
+/// The variable of ours that `name` is a misspelling of.
+pub(super) fn misspelling_of(name: &str) -> Option<String> {
+    if !is_unknown(name) || is_service_link(name) {
+        return None;
+    }
+    let name = name.to_ascii_uppercase();
+    let mistakes = |ours: &String| strsim::osa_distance(&name, ours);
+    known()
+        .filter(|ours| mistakes(ours) <= MAX_TYPING_MISTAKES || stem(ours) == stem(&name))
+        .min_by_key(mistakes)
+}
+
+/// Names the variables that are ignored; never their values, which may be tokens.
+pub(super) fn ignored_warning(environment: &[(String, String)]) -> Option<String> {
+    let names = environment.iter().map(|(name, _)| name.as_str());
+    let ignored: Vec<&str> = names.filter(|name| is_unknown(name)).collect();
+    (!ignored.is_empty()).then(|| {
+        format!(
+            "these variables are not settings of the broker and are ignored: {}",
+            ignored.join(", ")
+        )
+    })
+}

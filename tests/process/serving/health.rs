@@ -1,0 +1,126 @@
+//! The admin port, and the threads beside the data cores.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Instant;
+
+use felix_uring::admin::REQUEST_DEADLINE;
+use shard_executor::topology::{allowed_cpus, parse_cpu_list};
+
+use super::{eventually, fetch};
+use crate::support::brokers::Brokers;
+
+#[test]
+fn health_is_answered_beside_idle_connections() {
+    let brokers = Brokers::start(1);
+    let addr = brokers.cluster.node(0).admin_addr();
+    let mut idle = Vec::new();
+    for count in [3, 23, 100, 200] {
+        idle.resize_with(count, || TcpStream::connect(addr).unwrap());
+        let started = Instant::now();
+        assert_eq!(fetch(&brokers, "/live").0, 200, "beside {count}");
+        assert!(
+            started.elapsed() < REQUEST_DEADLINE * 3 / 4,
+            "beside {count}"
+        );
+    }
+}
+
+#[test]
+fn head_is_answered_like_get_without_a_body() {
+    let brokers = Brokers::start(1);
+    let mut stream = TcpStream::connect(brokers.cluster.node(0).admin_addr()).unwrap();
+    stream.write_all(b"HEAD /live HTTP/1.1\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    assert!(
+        answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\n"),
+        "{answer}"
+    );
+}
+
+#[test]
+fn the_manual_lists_exactly_the_metrics_that_are_served() {
+    let (_, text) = fetch(&Brokers::start(1), "/metrics");
+    let names = |text: &str, prefix: &str| -> BTreeSet<String> {
+        let rests = text.lines().filter_map(|line| line.strip_prefix(prefix));
+        rests
+            .filter_map(|rest| rest.split([' ', '`']).next().map(String::from))
+            .collect()
+    };
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md"));
+    let differing = &names(&text, "# TYPE ") ^ &names(&manual.unwrap(), "| `");
+    assert!(differing.is_empty(), "{differing:?}");
+}
+
+#[derive(Debug)]
+struct Thread {
+    id: i32,
+    name: String,
+    cpus: Vec<usize>,
+}
+
+/// The threads of the first broker, oldest first, without the kernel's io_uring workers.
+fn threads(brokers: &Brokers) -> Vec<Thread> {
+    let pid = brokers.cluster.node(0).pid().unwrap();
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let threads = tasks.filter_map(|task| {
+        let status = std::fs::read_to_string(task.ok()?.path().join("status")).ok()?;
+        let field = |name| {
+            status
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .unwrap()
+                .trim()
+        };
+        Some(Thread {
+            id: field("Pid:").parse().unwrap(),
+            name: field("Name:").to_owned(),
+            cpus: parse_cpu_list(field("Cpus_allowed_list:")).unwrap(),
+        })
+    });
+    threads
+        .filter(|thread| !thread.name.starts_with("iou-"))
+        .collect()
+}
+
+#[test]
+fn only_the_data_core_runs_on_its_cpu() {
+    let [_, .., cpu] = allowed_cpus().unwrap()[..] else {
+        return eprintln!("SKIPPED: needs two CPUs");
+    };
+    let brokers = Brokers::start_with(1, |spec| spec.cpus = vec![vec![cpu as _]]);
+    eventually("one thread on the data CPU", || {
+        let mut there = threads(&brokers);
+        there.retain(|thread| thread.cpus.contains(&cpu));
+        matches!(&there[..], [core] if core.name.starts_with("core0"))
+    });
+}
+
+#[test]
+fn a_stuck_core_is_the_reason_for_not_being_ready() {
+    let brokers = Brokers::start_with(1, |spec| spec.cores_per_node = 2);
+    eventually("both cores report", || {
+        !fetch(&brokers, "/status").1.contains("\"starting\"")
+    });
+    let core = threads(&brokers)
+        .into_iter()
+        .find(|thread| thread.name.starts_with("core1"))
+        .unwrap();
+    // Held as by a debugger; the kernel lets it go when the tracing thread ends.
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+                // SAFETY: a thread of our own child; neither request takes a pointer.
+                assert_eq!(unsafe { libc::ptrace(request, core.id, 0usize, 0usize) }, 0);
+            }
+            eventually("not ready", || {
+                let (status, body) = fetch(&brokers, "/ready");
+                status == 503 && body.contains("core 1 has been stuck")
+            });
+            assert_eq!(fetch(&brokers, "/live").0, 200);
+        });
+    });
+    eventually("ready again", || fetch(&brokers, "/ready").0 == 200);
+}

@@ -1,0 +1,92 @@
+//! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
+
+mod health;
+mod links;
+mod logging;
+mod ports;
+mod settings;
+
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use crate::support::brokers::{small, Brokers};
+use crate::support::command::felix;
+use crate::support::SOON;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[track_caller]
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < deadline, "never: {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Status and body of the first broker's answer; 0 when there is none.
+fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
+    let answer = felix_uring::admin::get(brokers.cluster.node(0).admin_addr(), path, SOON);
+    answer
+        .map(|answer| (answer.status, answer.body))
+        .unwrap_or_default()
+}
+
+/// The first broker of a prepared cluster. Its settings are variables, so that a test can change them.
+fn serve(brokers: &Brokers) -> Command {
+    let node = brokers.cluster.node(0);
+    let mut command = felix(&["serve", "--segment-bytes=12582912"]);
+    command
+        .args(small())
+        .env("FELIX_NODE_ID", node.node_id())
+        .env("FELIX_DATA_DIR", node.data_dir())
+        .env("FELIX_CATALOG", brokers.cluster.catalog())
+        .env("FELIX_CLIENT_LISTEN", node.client_addr().to_string())
+        .env("FELIX_INTERNAL_LISTEN", node.internal_addr().to_string())
+        .env("FELIX_ADMIN_LISTEN", node.admin_addr().to_string())
+        .env("FELIX_CLIENT_CERT", brokers.file(0, "client-cert.pem"))
+        .env("FELIX_CLIENT_KEY", brokers.file(0, "client-key.pem"))
+        .env("FELIX_INTERNAL_TLS_CERT", brokers.file(0, "peer-cert.pem"))
+        .env("FELIX_INTERNAL_TLS_KEY", brokers.file(0, "peer-key.pem"))
+        .env("FELIX_INTERNAL_TLS_CA", brokers.cluster.ca())
+        .stderr(std::fs::File::create(node.log_path()).unwrap());
+    command
+}
+
+/// A process made by [`serve`]; killed when dropped.
+struct Running(Child);
+
+impl Running {
+    fn ready(brokers: &Brokers, command: &mut Command) -> Self {
+        let mut running = Self(command.spawn().unwrap());
+        eventually("ready", || {
+            assert_eq!(running.0.try_wait().unwrap(), None, "the broker ended");
+            fetch(brokers, "/ready").0 == 200
+        });
+        running
+    }
+
+    fn stop_in_order(mut self) {
+        // SAFETY: a signal to a child of ours that has not been reaped.
+        unsafe { libc::kill(self.0.id() as i32, libc::SIGTERM) };
+        eventually("the exit", || self.0.try_wait().unwrap().is_some());
+        assert!(self.0.wait().unwrap().success());
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Whether this host lets a test make a user namespace and a mount namespace.
+fn has_namespaces() -> bool {
+    let tried = Command::new("unshare").args(["-Urm", "true"]).output();
+    let has = tried.is_ok_and(|output| output.status.success());
+    if !has {
+        eprintln!("SKIPPED: no user namespaces on this host");
+    }
+    has
+}

@@ -1,0 +1,79 @@
+//! The QUIC ports: handshakes that are never finished, and stateless resets.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Instant;
+
+use felix_uring::driver::quic::client_config;
+use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
+
+use super::eventually;
+use crate::support::brokers::{Brokers, SECOND};
+use crate::support::client::Client;
+use crate::support::SOON;
+
+/// Sends from a new socket, which is closed after the first answer.
+fn exchange(addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
+    let socket = UdpSocket::bind("127.0.0.2:0").unwrap();
+    socket.set_read_timeout(Some(SOON / 10)).unwrap();
+    let mut answer = vec![0; 2048];
+    eventually("an answer", || {
+        socket.send_to(datagram, addr).unwrap();
+        socket
+            .recv(&mut answer)
+            .map(|length| answer.truncate(length))
+            .is_ok()
+    });
+    answer
+}
+
+/// Clients that go away after their first packet.
+fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize) {
+    let mut tls = rustls::ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    tls.alpn_protocols = vec![alpn.to_vec()];
+    let config = client_config(Arc::new(tls), Arc::default()).unwrap();
+    let mut endpoint = quinn_proto::Endpoint::new(Arc::default(), None, false, None);
+    for _ in 0..count {
+        let (now, mut packet) = (Instant::now(), Vec::new());
+        let (_, mut conn) = endpoint
+            .connect(now, config.clone(), addr, "localhost")
+            .unwrap();
+        let first = conn.poll_transmit(now, 1, &mut packet).unwrap();
+        exchange(addr, &packet[..first.size]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
+    let brokers = Brokers::start(2);
+    let started = Instant::now();
+    // A few more than each port has slots.
+    abandon_handshakes(brokers.cluster.node(0).client_addr(), CLIENT_ALPN, 1050);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    abandon_handshakes(brokers.cluster.node(1).internal_addr(), INTERNAL_ALPN, 270);
+    stream.must_publish(SECOND, b"forwarded").await;
+    for node in 0..2 {
+        brokers.wait_metric(node, "felix_handshake_retries_total", 1.0);
+        let lines = brokers.log(node).matches("handshake").count() as u64;
+        assert!(lines <= 2 * (started.elapsed().as_secs() + 1), "{lines}");
+    }
+}
+
+#[test]
+fn each_port_has_its_own_reset_key_and_keeps_it_over_a_restart() {
+    let mut brokers = Brokers::start(1);
+    let node = brokers.cluster.node_mut(0);
+    let ports = [node.client_addr(), node.internal_addr()];
+    // A short header with a connection id that the broker does not know.
+    let token = |addr| *exchange(addr, &[0x40; 100]).last_chunk::<16>().unwrap();
+    let tokens = ports.map(token);
+    assert_ne!(tokens[0], tokens[1]);
+    node.restart().unwrap();
+    node.wait_ready().unwrap();
+    assert_eq!(ports.map(token), tokens);
+}
