@@ -1,5 +1,9 @@
 //! The broker and its tools; everything is in the library.
 
 fn main() -> std::process::ExitCode {
+    felix_uring::version::set_commit(git_version::git_version!(
+        args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
+        fallback = ""
+    ));
     felix_uring::cli::run(std::env::args_os())
 }

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
-use felix_uring::cli::{CommandError, Exit, EXIT_HELP};
+use clap::{CommandFactory, Parser, Subcommand};
+use felix_uring::cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
 
 use crate::append::{run_append, AppendArgs};
 use crate::cache::{run_cache, CacheArgs};
@@ -26,7 +26,7 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
 #[derive(Debug, Parser)]
 #[command(
     name = "felix-bench",
-    version,
+    version = felix_uring::version::text(),
     propagate_version = true,
     max_term_width = 100,
     after_help = "Examples:\n  \
@@ -69,6 +69,9 @@ enum Command {
     Compare(CompareArgs),
     /// Draw a report as SVG
     Plot(PlotArgs),
+    /// Write man pages and shell completions
+    #[command(after_help = "Examples:\n  felix-bench generate --dir ~/.local/share")]
+    Generate(GenerateArgs),
     #[command(hide = true)]
     RelayOwner(OwnerArgs),
     #[command(hide = true)]
@@ -93,6 +96,7 @@ const NAMES: &[&str] = &[
     "limits",
     "compare",
     "plot",
+    "generate",
     "relay-owner",
     "relay-ingress",
     "fanout-probe",
@@ -147,6 +151,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
     let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     match command {
         Command::Forward(args) => run_forward(args, out),
+        Command::Generate(args) => args.run(Cli::command()),
         Command::Beside(args) => run_beside(args, out),
         Command::Lose(args) => run_lose(args, out),
         Command::Replicate(args) => run_replicate(args, out),
@@ -174,7 +179,6 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         let args = line.split_whitespace().map(OsString::from).collect();

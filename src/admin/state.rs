@@ -280,6 +280,7 @@ impl SharedState {
         json!({
             "node_id": self.info.node_id,
             "version": self.info.version,
+            "commit": crate::version::commit(),
             "pid": std::process::id(),
             "uptime_s": self.started.elapsed().as_secs_f64(),
             "state": state,

@@ -10,6 +10,7 @@ mod check;
 mod cluster;
 mod exit;
 mod frame;
+mod generate;
 mod log;
 mod logging;
 mod serve;
@@ -20,16 +21,17 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 pub use exit::{CommandError, Exit, EXIT_HELP};
+pub use generate::GenerateArgs;
 pub use logging::{LogArgs, LogFormat};
 
 /// A thread-per-core io_uring broker that speaks Felix's broker-to-broker protocol.
 #[derive(Debug, Parser)]
 #[command(
     name = "felix-uring",
-    version,
+    version = crate::version::text(),
     propagate_version = true,
     max_term_width = 100,
     after_help = "Examples:\n  \
@@ -69,6 +71,9 @@ enum Command {
     Log(log::LogArgs),
     /// Decode or encode protocol frames, one a line
     Frame(frame::FrameArgs),
+    /// Write man pages and shell completions
+    #[command(after_help = "Examples:\n  felix-uring generate --dir ~/.local/share")]
+    Generate(GenerateArgs),
 }
 
 const SERVE_EXAMPLES: &str = "Examples:\n  \
@@ -117,6 +122,7 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
         Command::Token(args) => token::run(args, &mut out),
         Command::Log(args) => log::run(args, &mut out),
         Command::Frame(args) => frame::run(args, std::io::stdin().lock(), &mut out),
+        Command::Generate(args) => args.run(Cli::command()),
         Command::Check(args) => check::run(args, &mut out),
         Command::Certs(args) => certs::run(args, &mut out),
         Command::Status(args) => status::run(args, &mut out),
@@ -128,7 +134,6 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     /// Every command that does something, with its path.
     fn leaves(command: &clap::Command, path: &str, out: &mut Vec<(String, clap::Command)>) {

@@ -4,7 +4,6 @@ use std::ffi::CString;
 use std::fs::read_to_string;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::Command;
 
 use super::model::Host;
 use crate::cpu::{usable_cpus, CpuPlan};
@@ -55,27 +54,9 @@ pub fn utc_now() -> String {
         .unwrap_or_default()
 }
 
-/// The checked-out commit, with `+` when files were changed; empty outside a checkout.
+/// The commit of the build, with `+` when files were changed; empty when built outside a checkout.
 pub fn commit() -> String {
-    let git = |args: &[&str]| -> Option<String> {
-        let output = Command::new("git")
-            .args(args)
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .output()
-            .ok()?;
-        output
-            .status
-            .success()
-            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_string())
-    };
-    let Some(head) = git(&["rev-parse", "--short=10", "HEAD"]) else {
-        return String::new();
-    };
-    let changed = git(&["status", "--porcelain", "--untracked-files=no"]);
-    match changed.is_some_and(|list| !list.is_empty()) {
-        true => format!("{head}+"),
-        false => head,
-    }
+    felix_uring::version::commit().to_owned()
 }
 
 fn file_system(dir: &Path) -> String {

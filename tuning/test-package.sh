@@ -1,0 +1,77 @@
+#!/bin/sh
+# Packages the programs of directory $1, unpacks the .deb outside the checkout, and starts a broker on
+# loopback from the packaged samples with the unit's own command lines. Installs nothing.
+
+set -eu
+here=$(cd "$(dirname "$0")" && pwd)
+# Not /tmp, which may be in memory.
+work=$(mktemp -d /var/tmp/felix-package.XXXXXX)
+broker=''
+trap '[ -z "$broker" ] || kill -9 "$broker" || true; rm -rf "$work"' EXIT
+
+fail() {
+    echo "FAIL: $*" >&2
+    exit 1
+}
+
+sh "$here/package.sh" --programs "${1:?the directory of the programs}" --out "$work"
+commit=$(git -C "$here" rev-parse --short=10 HEAD 2>/dev/null || true)
+cd "$work"
+root=$work/root
+etc=$root/etc/felix-uring
+dpkg-deb --extract ./*.deb "$root"
+mkdir local
+tar -C local --strip-components=1 -xf ./*.tar.gz
+PATH=$root/usr/bin:$PATH
+
+for prefix in "$root/usr" local; do
+    for program in felix-uring felix-bench; do
+        "$prefix/bin/$program" --version | grep -q "$commit" || fail "$program --version lacks $commit"
+        ! readelf -S "$prefix/bin/$program" | grep -q debug_info || fail "$program has debug sections"
+        grep -q -- --queue-depth "$prefix/share/bash-completion/completions/$program" || fail "completions of $program"
+    done
+    zgrep -q FELIX_QUEUE_DEPTH "$prefix/share/man/man1/felix-uring-serve.1.gz" || fail "the man page of serve"
+done
+
+# Moves the paths of a packaged file below the unpacked root.
+rooted() {
+    sed -E "s#(/usr/bin|/etc|/var/lib)/felix-uring#$root&#g" "$root/usr/$1"
+}
+
+read -r client internal admin <<PORTS
+$(python3 -c 'import socket
+bound = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+print(*(s.getsockname()[1] for s in bound))')
+PORTS
+export FELIX_CLIENT_LISTEN="127.0.0.1:$client" FELIX_INTERNAL_LISTEN="127.0.0.1:$internal"
+export FELIX_ADMIN_LISTEN="127.0.0.1:$admin"
+rooted share/felix-uring/broker.toml >"$etc/broker.toml"
+# A cluster of one: the sample's first node, on loopback, and no replicas.
+{
+    printf 'generation = 1\n[[node]]\nid = "broker-1"\nclient = "%s"\ninternal = "%s"\n' \
+        "$FELIX_CLIENT_LISTEN" "$FELIX_INTERNAL_LISTEN"
+    rooted share/felix-uring/catalog.toml | sed -n '/^replicas/d; /^consistency/d; /^\[\[tenant/,$p'
+} >"$etc/catalog.toml"
+felix-uring certs --dir "$etc" --node broker-1 --signing-key k1 >/dev/null
+mv "$etc"/broker-1/* "$etc"
+install -d -m 750 "$root/var/lib/felix-uring"
+
+rooted lib/systemd/system/felix-uring.service >unit
+sh -c "$(sed -n 's/^ExecStartPre=//p' unit)" || fail ExecStartPre
+sh -c "exec $(sed -n 's/^ExecStart=//p' unit)" &
+broker=$!
+tries=0
+until felix-uring status --ready "$FELIX_ADMIN_LISTEN" >/dev/null 2>&1; do
+    tries=$((tries + 1))
+    [ "$tries" -lt 300 ] && kill -0 "$broker" || fail "ExecStart gave no ready broker"
+    sleep 0.1
+done
+felix-uring status --json "$FELIX_ADMIN_LISTEN" | grep -q "$commit" || fail "the status lacks $commit"
+kill "$broker"
+stopping=$broker
+broker=''
+wait "$stopping" || fail "the broker did not stop in order"
+unset FELIX_CLIENT_LISTEN FELIX_INTERNAL_LISTEN FELIX_ADMIN_LISTEN
+
+felix-bench forward --duration 1s --warmup 0s --rounds 1 --no-probe --verify || fail "the packaged load tool"
+echo "package: all tests passed"
