@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use felix_uring::cluster::NodeSite;
 use serde_json::Value;
 
-use super::{has_namespaces, serve, Running, PATIENCE};
+use super::{eventually, has_namespaces, serve, Running, PATIENCE};
 use crate::support::brokers::{scratch, Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::netns::Net;
@@ -137,7 +137,12 @@ fn mtu_probes_are_not_send_errors() {
     net.block_on(async {
         let brokers = Brokers::start_in(&net, 2, |_| {});
         forward(&brokers, 0, SECOND).await;
-        brokers.wait_metric(0, "felix_udp_oversize_datagrams_total", 1.0);
+        eventually("a probe that is too large", || {
+            let status = brokers.cluster.node(0).status().unwrap();
+            ["udp_oversize", "udp_send_errors"]
+                .iter()
+                .any(|key| status["metrics"][key].as_u64() > Some(0))
+        });
         assert_eq!(brokers.metric(0, "felix_udp_send_errors_total"), 0.0);
     });
 }

@@ -49,13 +49,20 @@ fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
-    let brokers = Brokers::start(2);
+    let brokers = Brokers::start_with(2, |spec| {
+        let few = [
+            "--max-connections=64",
+            "--peer-connections=64",
+            "--peer-connections-per-node=8",
+        ];
+        spec.extra_args.extend(few.map(String::from));
+    });
     let started = Instant::now();
     // A few more than each port has slots.
-    abandon_handshakes(brokers.cluster.node(0).client_addr(), CLIENT_ALPN, 1050);
+    abandon_handshakes(brokers.cluster.node(0).client_addr(), CLIENT_ALPN, 80);
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
-    abandon_handshakes(brokers.cluster.node(1).internal_addr(), INTERNAL_ALPN, 270);
+    abandon_handshakes(brokers.cluster.node(1).internal_addr(), INTERNAL_ALPN, 80);
     stream.must_publish(SECOND, b"forwarded").await;
     for node in 0..2 {
         brokers.wait_metric(node, "felix_handshake_retries_total", 1.0);
