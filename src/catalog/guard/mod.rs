@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::declared::title;
-use super::layout::{Layout, Pinned, Shape};
+use super::layout::{Layout, Pinned, Shape, ShardChange};
 use super::transition::{faults, shard_fault};
 use super::{Catalog, CatalogError, NodeInfo};
 use crate::ids::{Generation, ShardId};
@@ -39,6 +39,8 @@ pub(crate) struct Identity {
     cluster: ClusterIdentity,
     /// The wait of CAT-3 is over.
     pub joined: bool,
+    /// No peer has confirmed `layout`: it is only what the file said when the directory was new.
+    unconfirmed: bool,
     /// Of the last accepted catalog.
     pub layout: Layout,
     /// Names that left the catalog while this directory had their data.
@@ -48,6 +50,14 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
+    /// A new directory may have started on a file that the other brokers refused. It must be able to follow
+    /// the corrected one, for shards that it has not led.
+    fn may_be_correction(&self, change: &ShardChange) -> bool {
+        let leads = [change.was.leader(), change.is.leader()].contains(&self.node.as_str());
+        let was_never_served = !self.joined && change.was.pinned == Pinned::Nothing;
+        was_never_served || (self.unconfirmed && !leads && !change.is_drift)
+    }
+
     /// The names in `catalog` that were removed earlier and left their data here.
     pub fn declared_again(&self, catalog: &Catalog) -> Vec<CatalogError> {
         let specs = catalog.sharded.iter();
@@ -128,9 +138,7 @@ impl Guard {
             }
         }
         errors.extend(faults(&before, next, |change| {
-            // Until it has joined, what hashing gave a broker may never have been the cluster's placement.
-            let was_in_force = known.joined || change.was.pinned != Pinned::Nothing;
-            shard_fault(change, Some(&self.node)).filter(|_| was_in_force)
+            shard_fault(change, Some(&self.node)).filter(|_| !known.may_be_correction(change))
         }));
         let mut explained = known.declared_again(next);
         explained.retain(|note| errors.iter().any(|error| error.line == note.line));
@@ -165,6 +173,7 @@ impl Guard {
     pub fn accept(&mut self, next: &Catalog, now: MonoTime) -> Vec<Lowered> {
         let known = self.identity.get_or_insert_with(|| Identity {
             joined: !self.stored.is_empty(),
+            unconfirmed: self.stored.is_empty(),
             ..Identity::default()
         });
         known.node.clone_from(&self.node);
@@ -172,6 +181,7 @@ impl Guard {
         known.cluster = ClusterIdentity::of(next, &self.authorities);
         known.cluster.name = name;
         let before = std::mem::replace(&mut known.layout, Layout::of(next));
+        known.unconfirmed &= !known.joined || before == known.layout;
         let is_held = |shape: &Shape| shape.shards.iter().any(|shard| shard.holds(&self.node));
         known
             .removed
@@ -234,8 +244,14 @@ impl Guard {
     }
 
     fn join_if_agreed(&mut self, accepted: &Catalog) {
-        if self.awaited(accepted).is_empty() || self.withheld(accepted).is_empty() {
+        if self.has_joined() {
+            return;
+        }
+        if self.awaited(accepted).is_empty() {
             self.join();
+        } else if self.withheld(accepted).is_empty() {
+            // There is nothing to ask about, and so nothing is confirmed.
+            self.identity.get_or_insert_default().joined = true;
         }
     }
 
@@ -243,6 +259,7 @@ impl Guard {
     pub fn join(&mut self) {
         if let Some(known) = &mut self.identity {
             known.joined = true;
+            known.unconfirmed = false;
         }
     }
 
