@@ -77,7 +77,12 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
         member.ack(3).await,
         refused("stale_claim", RetryClass::Retry)
     );
-    assert_eq!(member.poll(10, 0).await, [(2, 1), (3, 1), (4, 1), (5, 1)]);
+    // The failure of 3 may have been written before the kill.
+    let again = member.poll(10, 0).await;
+    assert!(
+        matches!(again[..], [(2, 1), (3, 1 | 2), (4, 1), (5, 1)]),
+        "{again:?}"
+    );
     let info = member.describe().await;
     assert_eq!((info.committed, info.tail, info.in_flight), (Some(2), 6, 4));
     for offset in 2..6 {
@@ -228,4 +233,21 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
         let answer = within(Duration::from_secs(20), "an end", waiting.answers.answer()).await;
         assert_eq!(GroupClient::records(answer).expect("no records").len(), 0);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn attempts_are_counted_across_restarts() {
+    let mut brokers = Brokers::start(1);
+    publish(&brokers, 0, FIRST, 0..2).await;
+    for attempt in 1..=5 {
+        let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+        assert_eq!(member.poll(1, 0).await, [(0, attempt)]);
+        assert_eq!(member.nack(0, attempt).await, Ok(()));
+        drop(member);
+        brokers.cluster.stop().expect("stopped");
+        brokers.start_node(0);
+    }
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    assert_eq!(member.dead_letters().await, [0]);
+    assert_eq!(member.poll(1, 0).await, [(1, 1)]);
 }

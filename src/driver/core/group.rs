@@ -24,6 +24,7 @@ use storage_uring::LogRef;
 use crate::ids::{Generation, ShardId};
 use crate::limits::{MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
 use crate::proto::cache::{CacheFailure, CacheLog};
+use crate::proto::group::attempts::{stored_failures, Failures};
 use crate::proto::group::entry::{restore, EntryFault, KnownEnds};
 use crate::proto::group::{Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, Restored};
 use crate::proto::replication::leader::Readable;
@@ -222,7 +223,7 @@ impl Core {
         if self.groups.running >= MAX_GROUPS_PER_CORE {
             return Err(GroupRefusal::Log(CacheFailure::Overloaded));
         }
-        let restored = match self.restored_group(at, log) {
+        let (restored, failures) = match self.restored_group(at, log) {
             Ok(restored) => restored,
             Err(fault) => {
                 tracing::error!(shard = %at.0, group = %at.1, %fault, "a consumer group cannot be read from its logs");
@@ -235,7 +236,7 @@ impl Core {
         }
         let (base, tail) = (self.storage.base(log), self.readable_end(log));
         let limits = GroupLimits::default();
-        let machine = Group::new(limits, self.mono, restored, base, tail);
+        let machine = Group::new(limits, self.mono, restored, base, tail).with_failures(failures);
         let running = Running {
             machine,
             generation,
@@ -253,7 +254,7 @@ impl Core {
         &self,
         (shard, group): &GroupAt,
         log: LogRef,
-    ) -> Result<Restored, EntryFault> {
+    ) -> Result<(Restored, Failures), EntryFault> {
         let index = |log| {
             let state = self.caches.get(&(Arc::clone(shard), log))?;
             state.index.values()
@@ -275,6 +276,7 @@ impl Core {
             cursor.map(|value| value.as_ref()),
             letters.flat_map(|letters| letters.iter()),
         )
+        .map(|restored| (restored, stored_failures(cursor, &ends)))
     }
 
     /// One past the last record of a log that readers may see; 0 while that is not known.
@@ -379,6 +381,7 @@ impl Core {
     pub(super) fn end_group_waits(&mut self) {
         for at in self.groups.all() {
             self.with_group(&at, Group::end_waits);
+            self.with_group(&at, Group::save_failures);
         }
     }
 

@@ -88,6 +88,7 @@ impl Group {
             self.drop_delivery(open);
         }
         self.ahead.clear();
+        self.forget_failures();
         self.position = offset;
         self.next = offset;
         self.skipped = 0;
@@ -123,6 +124,7 @@ impl Group {
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
+        self.forget_failures();
         self.deleting = Some(Deleting {
             ticket,
             existed,
@@ -185,6 +187,7 @@ impl Group {
     pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
         self.deleting = None;
         self.ahead.clear();
+        self.cursor.has_new_counts = false;
         self.cursor.is_dirty = false;
         self.cursor.retry_at = None;
         self.skipped = 0;

@@ -1,7 +1,8 @@
 //! What a group keeps in its shard's two logs: keys and values of records of the cache log's shape.
 //!
 //! * The cursor log has one key a group, its name; the value is the position and the generation it
-//!   was written at, eight little-endian bytes each. A delete forgets the group.
+//!   was written at, eight little-endian bytes each, then an offset (eight) and a count (four) for
+//!   records whose deliveries failed. A delete forgets the group.
 //! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash,
 //!   the group's name. The value is one byte, 0 dead, 1 redriven, and the generation. A delete is an
 //!   entry that was discarded, or finished after a redrive.
@@ -19,12 +20,15 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::attempts::COUNT_BYTES;
 use super::Restored;
 use crate::ids::Generation;
 
 /// Digits of an offset in a key: as many as the largest needs, so that keys sort as offsets do.
 const OFFSET_DIGITS: usize = 20;
 const GENERATION_BYTES: usize = 8;
+/// A position and its generation.
+pub(super) const POSITION_BYTES: usize = 16;
 const DEAD: u8 = 0;
 const REDRIVEN: u8 = 1;
 
@@ -116,7 +120,7 @@ pub fn of_dead_key(key: &str) -> Result<(u64, &str), EntryFault> {
 
 /// The value of a cursor's record.
 pub fn position_value(position: u64, generation: Generation) -> Bytes {
-    let mut value = BytesMut::with_capacity(2 * GENERATION_BYTES);
+    let mut value = BytesMut::with_capacity(POSITION_BYTES);
     value.put_u64_le(position);
     value.put_u64_le(generation.0);
     value.freeze()
@@ -124,6 +128,10 @@ pub fn position_value(position: u64, generation: Generation) -> Bytes {
 
 /// Reads a stored position, and the generation it was written at.
 pub fn of_position_value(value: &[u8]) -> Result<(u64, Generation), EntryFault> {
+    let (value, counts) = value.split_at(value.len().min(POSITION_BYTES));
+    if counts.len() % COUNT_BYTES != 0 {
+        return Err(EntryFault::Position);
+    }
     let (position, rest) = value.split_first_chunk().ok_or(EntryFault::Position)?;
     let generation = of_generation(rest).ok_or(EntryFault::Position)?;
     Ok((u64::from_le_bytes(*position), generation))

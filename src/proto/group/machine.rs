@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::admin::Deleting;
+use super::attempts::Failures;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::settle::{CursorWriter, EntryWrite};
 use super::{
@@ -73,6 +74,8 @@ pub struct Group {
     pub(super) dead: BTreeSet<u64>,
     /// Finished records at or past `next`: redriven and acked, or discarded, since a rebuild.
     pub(super) ahead: BTreeSet<u64>,
+    /// Of unfinished records, those not handed out since the group was read from its logs included.
+    pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
     pub(super) cursor: CursorWriter,
     pub(super) polls: VecDeque<WaitingPoll>,
@@ -105,6 +108,7 @@ impl Group {
             due: BTreeSet::new(),
             dead: BTreeSet::new(),
             ahead: BTreeSet::new(),
+            failures: Failures::new(),
             entry_writes: BTreeMap::new(),
             cursor: CursorWriter::new(restored.position),
             polls: VecDeque::new(),
@@ -195,9 +199,13 @@ impl Group {
             .min()
     }
 
-    /// Whether the group may be forgotten: nobody asked for a while, and nothing is on its way.
+    /// Whether the group may be forgotten: nobody asked for a while, no claim stands, and nothing is
+    /// pending.
     pub fn is_idle(&self, now: MonoTime) -> bool {
-        now.since(self.last_asked) >= self.limits.idle && self.is_still()
+        now.since(self.last_asked) >= self.limits.idle
+            && self.is_still()
+            && !self.cursor.has_new_counts
+            && self.describe().in_flight == 0
     }
 
     /// Whether nothing of the group is on its way: no write, no read, no poll.
@@ -291,6 +299,7 @@ impl Group {
 
     /// Forgets an unsettled record.
     pub(super) fn drop_delivery(&mut self, offset: u64) {
+        self.cursor.has_new_counts |= self.failures.remove(&offset).is_some();
         let delivery = self
             .open
             .remove(&offset)
@@ -342,6 +351,7 @@ impl Group {
             // What remains of it is its entry; nobody waits for that to go.
             self.write_entry(offset, EntryWrite::Tidy);
         }
+        self.failures = self.failures.split_off(&base);
         self.ahead = self.ahead.split_off(&base);
         if self.next < base {
             self.skipped += base - self.next;

@@ -3,7 +3,7 @@
 //! The members of a group share the records of a shard. A poll claims records; an ack finishes
 //! one; a nack, or a claim that lapses, owes it again; a record that was delivered too often is a
 //! dead letter. The group's *position* is the lowest offset not finished. It and the dead letters
-//! are in logs; claims, attempts and who holds what are in memory only and are rebuilt from the
+//! are in logs, as are the counts of failed deliveries; claims are in memory only and are rebuilt from the
 //! position, which costs a delivery again and never a record.
 //!
 //! The machine is told the time, the bounds of the shard's log, requests, what reads brought and
@@ -21,6 +21,7 @@
 //!   its unsettled records, dead letters and waiting polls cost.
 
 mod admin;
+pub(crate) mod attempts;
 pub mod entry;
 mod machine;
 mod polls;

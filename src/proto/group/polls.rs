@@ -107,6 +107,7 @@ impl Group {
 
     /// Starts the next poll there is work for, and answers those whose time is up.
     pub(super) fn run_polls(&mut self, now: MonoTime) {
+        self.schedule_saving_failures(now);
         if self.active.is_some() || self.deleting.is_some() {
             return;
         }
@@ -307,9 +308,10 @@ impl Group {
             skipped_before = std::mem::take(&mut self.skipped);
         }
         self.set_state(offset, DeliveryState::Taken);
+        let failed = self.failures.get(&offset).copied().unwrap_or(0);
         let mut attempts = 0;
         if let Some(delivery) = self.delivery_mut(offset) {
-            delivery.attempts = delivery.attempts.saturating_add(1);
+            delivery.attempts = delivery.attempts.max(failed).saturating_add(1);
             attempts = delivery.attempts;
         }
         Delivered {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::admin::AfterWrite;
+use super::attempts::Failures;
 use super::machine::{DeliveryState, Group};
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
 use crate::proto::cache::CacheFailure;
@@ -59,6 +60,7 @@ impl EntryWrite {
 pub(super) struct CursorWrite {
     /// `None` forgets the group.
     position: Option<u64>,
+    pub counts: Failures,
     pub waiters: Vec<(u64, AfterWrite)>,
 }
 
@@ -67,12 +69,16 @@ pub(super) struct CursorWrite {
 pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
+    /// The counts stored with it.
+    pub committed_counts: Failures,
     pub writing: Option<CursorWrite>,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
+    /// The counts of failed deliveries changed since the last write began.
+    pub has_new_counts: bool,
     /// Who waits for the next write.
     pub waiting: Vec<(u64, AfterWrite)>,
-    /// When to try again after a failure.
+    /// When to try again after a failure, or to write new counts.
     pub retry_at: Option<MonoTime>,
 }
 
@@ -80,8 +86,10 @@ impl CursorWriter {
     pub fn new(committed: Option<u64>) -> Self {
         Self {
             committed,
+            committed_counts: Failures::new(),
             writing: None,
             is_dirty: false,
+            has_new_counts: false,
             waiting: Vec::new(),
             retry_at: None,
         }
@@ -224,6 +232,7 @@ impl Group {
         if is_spent {
             return self.bury(now, offset, None);
         }
+        self.note_failure(offset);
         let state = match delay.is_zero() {
             true => DeliveryState::Ready,
             false => DeliveryState::Delayed {
@@ -354,7 +363,11 @@ impl Group {
             Some(_) => return,
         };
         let waiters = std::mem::take(&mut self.cursor.waiting);
-        if position.is_some() && position == self.cursor.committed {
+        self.cursor.has_new_counts = false;
+        let counts = self.failures_to_store();
+        let is_durable =
+            position == self.cursor.committed && counts == self.cursor.committed_counts;
+        if position.is_some() && is_durable {
             self.cursor.is_dirty = false;
             self.cursor.retry_at = None;
             for (ticket, after) in waiters {
@@ -362,7 +375,11 @@ impl Group {
             }
             return;
         }
-        self.cursor.writing = Some(CursorWrite { position, waiters });
+        self.cursor.writing = Some(CursorWrite {
+            position,
+            counts,
+            waiters,
+        });
         self.cursor.is_dirty = false;
         self.cursor.retry_at = None;
         self.actions
@@ -371,12 +388,21 @@ impl Group {
 
     /// What became of the write of the position.
     pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), CacheFailure>) {
-        let Some(CursorWrite { position, waiters }) = self.cursor.writing.take() else {
+        let Some(CursorWrite {
+            position,
+            counts,
+            waiters,
+        }) = self.cursor.writing.take()
+        else {
             return;
         };
         match result {
-            Ok(()) => self.cursor.committed = position,
+            Ok(()) => {
+                self.cursor.committed = position;
+                self.cursor.committed_counts = counts;
+            }
             Err(_) => {
+                self.cursor.has_new_counts |= counts != self.cursor.committed_counts;
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
             }
@@ -401,7 +427,7 @@ impl Group {
     pub(super) fn retry_cursor(&mut self, now: MonoTime) {
         if self.cursor.retry_at.is_some_and(|at| at <= now) {
             self.cursor.retry_at = None;
-            self.write_cursor();
+            self.save_failures();
         }
     }
 }

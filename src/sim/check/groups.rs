@@ -217,7 +217,8 @@ impl Judge {
         if !is_own {
             self.count("group_positions", 1);
             // After a failover it may have to go back to what is still there.
-            let is_back = before.is_some_and(|before| before.offset >= position);
+            let is_back =
+                before.is_some_and(|before| before.offset > position || before == written);
             if is_back && before.is_some_and(|before| before.generation >= written.generation) {
                 let seen = format!("n{node} {key:?} g{group}: {before:?}, then {position}");
                 self.fail(45, seen);
@@ -338,6 +339,8 @@ fn key_of(shard: usize, log: SimLog) -> LogKey {
 struct Written {
     offset: u64,
     generation: Generation,
+    /// Of the whole value: a position is written again only with other counts of failed deliveries.
+    checksum: u32,
 }
 
 impl Written {
@@ -359,7 +362,14 @@ fn position_of(record: &[u8]) -> Option<(usize, Written)> {
     };
     let group = (0..2).find(|group| group_name(*group) == key)?;
     let (offset, generation) = of_position_value(value).ok()?;
-    Some((group, Written { offset, generation }))
+    Some((
+        group,
+        Written {
+            offset,
+            generation,
+            checksum: crc32fast::hash(value),
+        },
+    ))
 }
 
 /// A group's last position below `end` of a cursor log.

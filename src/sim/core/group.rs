@@ -11,7 +11,8 @@ use super::readers::stream_of;
 use super::{Core, CoreInput};
 use crate::ids::Generation;
 use crate::proto::cache::{CacheFailure, CacheLog, CacheRequest, Operation};
-use crate::proto::group::entry::{dead_key, position_value, restore, KnownEnds};
+use crate::proto::group::attempts::{stored_failures, Failures};
+use crate::proto::group::entry::{dead_key, restore, KnownEnds};
 use crate::proto::group::{
     Delivered, Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Restored,
 };
@@ -112,11 +113,12 @@ impl Core {
             let ready = self.ensure_state(log_key(at.shard, log), generation.0);
             ready.map_err(|_| refused(CacheFailure::NotReady))?;
         }
-        let restored = self.restored_group(env, at);
+        let (restored, failures) = self.restored_group(env, at);
         env.judge
             .on_group_made(self.at.node, at, &restored, &self.journal);
         let (base, tail) = self.bounds_of(env, at.shard);
-        let machine = Group::new(LIMITS, self.now(env), restored, base, tail);
+        let machine =
+            Group::new(LIMITS, self.now(env), restored, base, tail).with_failures(failures);
         let life = self.token();
         env.judge.count("groups_made", 1);
         let running = Running {
@@ -128,7 +130,7 @@ impl Core {
         Ok(life)
     }
 
-    fn restored_group(&self, env: &Env, at: GroupAt) -> Restored {
+    fn restored_group(&self, env: &Env, at: GroupAt) -> (Restored, Failures) {
         let name = group_name(at.group);
         let index = |log| {
             let state = self.caches.states.get(&log_key(at.shard, log))?;
@@ -149,6 +151,7 @@ impl Core {
             cursor.map(|value| value.as_ref()),
             letters.flat_map(|letters| letters.iter()),
         )
+        .map(|restored| (restored, stored_failures(cursor, &ends)))
         .expect("entries of our own")
     }
 
@@ -191,7 +194,8 @@ impl Core {
                 }
                 GroupAction::WriteCursor { position } => {
                     let key = (CacheLog::Cursors, group_name(of.at.group).into());
-                    let value = position.map(|position| position_value(position, generation));
+                    let value =
+                        position.map(|position| running.machine.cursor_value(position, generation));
                     self.write_group(env, (of, generation), key, value, GroupWrite::Cursor);
                 }
                 GroupAction::WriteEntry { offset, entry } => {

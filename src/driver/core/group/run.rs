@@ -14,7 +14,7 @@ use super::super::Core;
 use super::{GroupAt, GroupWrite};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::{CacheFailure, CacheLog, CacheRequest, Operation};
-use crate::proto::group::entry::{dead_key, position_value, DeadEntry};
+use crate::proto::group::entry::{dead_key, DeadEntry};
 use crate::proto::group::{Group, GroupAction, GroupReply};
 
 impl Core {
@@ -44,7 +44,8 @@ impl Core {
                     self.read_records(&at.0, log, from, max_bytes, waiter);
                 }
                 GroupAction::WriteCursor { position } => {
-                    let value = position.map(|position| position_value(position, generation));
+                    let value =
+                        position.map(|position| running.machine.cursor_value(position, generation));
                     let key = Arc::clone(&at.1);
                     let write = GroupWrite::Cursor;
                     self.write_group(at, generation, CacheLog::Cursors, key, value, write);
