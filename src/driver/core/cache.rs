@@ -200,7 +200,7 @@ impl Core {
         request: CacheRequest,
         waiter: CacheWaiter,
     ) {
-        let now_ms = self.cache_clock.at_wall_us(self.wall_us);
+        let now_ms = self.cache_clock.at(self.wall_us, self.mono);
         let is_full = self.cache_memory.is_full();
         let Some(state) = self.caches.get_mut(at) else {
             self.metrics.internal_faults.inc();
@@ -244,7 +244,7 @@ impl Core {
     /// A write is durable, or it is known that it will not be.
     pub(super) fn settle_cache_write(&mut self, write: CacheWrite, result: AppendResult) {
         let CacheWrite { at, staged, waiter } = write;
-        let now_ms = self.cache_clock.at_wall_us(self.wall_us);
+        let now_ms = self.cache_clock.at(self.wall_us, self.mono);
         let key = staged.key();
         let Some(state) = self.caches.get_mut(&at) else {
             unreachable_state(&self.metrics);
@@ -382,7 +382,13 @@ impl Core {
         if self.is_draining {
             return;
         }
-        let now_ms = self.cache_clock.at_wall_us(self.wall_us);
+        let now_ms = self.cache_clock.at(self.wall_us, self.mono);
+        if let (0, Some(by_ms)) = (self.index, self.cache_clock.take_step_back(self.wall_us)) {
+            tracing::warn!(
+                by_ms,
+                "the wall clock was set back; TTLs go on by the monotonic clock"
+            );
+        }
         let mut expired = Vec::new();
         for (at, state) in &mut self.caches {
             let route = self.routes.shard(&at.0).filter(|route| route.is_local);

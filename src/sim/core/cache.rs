@@ -97,7 +97,10 @@ impl Core {
         if let Err(refusal) = self.ensure_state(key, generation.0) {
             return self.finish(env, waiter, Err(refusal));
         }
-        let now_ms = self.caches.clock.at_wall_us(env.wall_us(self.at.node));
+        let now_ms = self
+            .caches
+            .clock
+            .at(env.wall_us(self.at.node), self.now(env));
         let Some(state) = self.caches.states.get_mut(&key) else {
             return;
         };
@@ -248,7 +251,10 @@ impl Core {
         }
         env.judge
             .on_durable(self.at.node, done.key, *first, records, &self.journal);
-        let now_ms = self.caches.clock.at_wall_us(env.wall_us(self.at.node));
+        let now_ms = self
+            .caches
+            .clock
+            .at(env.wall_us(self.at.node), self.now(env));
         let state = self.caches.states.get_mut(&key);
         let written = state.and_then(|state| state.index.applied(staged, *first, now_ms));
         let result = result_of(written);
@@ -272,7 +278,10 @@ impl Core {
     /// A while after a write: expired entries are deleted, and a log that is too long is compacted.
     pub(super) fn tend_states(&mut self, env: &mut Env) {
         self.caches.is_tended = false;
-        let now_ms = self.caches.clock.at_wall_us(env.wall_us(self.at.node));
+        let now_ms = self
+            .caches
+            .clock
+            .at(env.wall_us(self.at.node), self.now(env));
         let mut expired = Vec::new();
         for (key, state) in &mut self.caches.states {
             let Some(index) = state.index.values_mut() else {
