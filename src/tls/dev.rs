@@ -3,8 +3,8 @@
 use std::fmt;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, KeyPair,
 };
 use time::{Duration, OffsetDateTime};
 
@@ -14,6 +14,20 @@ use super::fault::{TlsFault, TlsFaultKind};
 const DEV_DAYS: i64 = 365;
 /// How far back they start, for hosts whose clocks disagree.
 const BACKDATE: Duration = Duration::hours(1);
+
+// rcgen 0.13 encodes the default `cA = FALSE` and the trailing zero bits of a key usage. DER forbids both,
+// and strict parsers refuse the certificate, so these two extensions are spelt out.
+const BASIC_CONSTRAINTS: &[u64] = &[2, 5, 29, 19];
+const NOT_A_CA: &[u8] = &[0x30, 0];
+const KEY_USAGE: &[u64] = &[2, 5, 29, 15];
+const DIGITAL_SIGNATURE: &[u8] = &[3, 2, 7, 0x80];
+const CERT_AND_CRL_SIGN: &[u8] = &[3, 2, 1, 0x06];
+
+fn critical(oid: &[u64], der: &[u8]) -> CustomExtension {
+    let mut extension = CustomExtension::from_oid_content(oid, der.to_vec());
+    extension.set_criticality(true);
+    extension
+}
 
 /// A certificate and its private key in PEM form. `Debug` hides the key.
 #[derive(Clone)]
@@ -71,12 +85,13 @@ impl IssueRequest {
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_before = self.not_before;
         params.not_after = self.not_after;
-        params.is_ca = if self.is_ca {
-            IsCa::Ca(BasicConstraints::Unconstrained)
-        } else {
-            IsCa::ExplicitNoCa
-        };
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.custom_extensions = vec![critical(KEY_USAGE, DIGITAL_SIGNATURE)];
+        match self.is_ca {
+            true => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
+            false => params
+                .custom_extensions
+                .push(critical(BASIC_CONSTRAINTS, NOT_A_CA)),
+        }
         if self.server {
             let usage = ExtendedKeyUsagePurpose::ServerAuth;
             params.extended_key_usages.push(usage);
@@ -122,7 +137,7 @@ impl DevCa {
             .distinguished_name
             .push(DnType::CommonName, common_name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.custom_extensions = vec![critical(KEY_USAGE, CERT_AND_CRL_SIGN)];
         let now = OffsetDateTime::now_utc();
         params.not_before = now - BACKDATE;
         params.not_after = now + Duration::days(DEV_DAYS * 10);
@@ -193,4 +208,34 @@ pub(super) fn self_signed(names: &[String]) -> Result<SelfSigned, TlsFault> {
         },
         not_after_s: request.not_after.unix_timestamp(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extensions_encode_no_default_and_no_trailing_zero_bits() {
+        let ca = DevCa::generate("ca").unwrap();
+        let leaf = ca
+            .issue(&IssueRequest::for_broker(&["a".into()], 1))
+            .unwrap();
+        for (pem, is_ca) in [(ca.cert_pem(), true), (&leaf.cert_pem, false)] {
+            let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
+            let cert = pem.parse_x509().unwrap();
+            let value = |oid| {
+                let mut all = cert.extensions().iter();
+                all.find(|one| one.oid.to_id_string() == oid).unwrap().value
+            };
+            assert_eq!(cert.is_ca(), is_ca);
+            assert_eq!(value("2.5.29.19").len() > 2, is_ca);
+            let bits = value("2.5.29.15");
+            assert_eq!(bits[bits.len() - 1].trailing_zeros(), u32::from(bits[2]));
+            let usage = cert.key_usage().unwrap().unwrap().value;
+            assert_eq!(
+                (usage.key_cert_sign(), usage.digital_signature()),
+                (is_ca, !is_ca)
+            );
+        }
+    }
 }
