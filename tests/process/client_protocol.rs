@@ -198,3 +198,28 @@ async fn nothing_of_another_tenant_is_read_written_or_told() {
     }
     assert_eq!(brokers.metric(0, "felix_internal_faults_total"), 0.0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unsupported_repeats_the_id_of_the_request() {
+    let brokers = Brokers::start(1);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    for kind in [
+        "producer_init",
+        "cache_put_if",
+        "cache_delete_if",
+        "commit",
+        "state_get",
+        "stream_read",
+        "offset_for_time",
+    ] {
+        let message = json!({"type": kind, "request_id": 77, "tenant_id": TENANT,
+            "namespace": NAMESPACE, "stream": FIRST, "cache": "primary", "key": "k", "value": "",
+            "condition": "absent", "version": 1, "entity_key": "", "event": "", "changes": [],
+            "shard": 0, "from": 0, "at_micros": 0});
+        match ask(&mut stream, &message).await {
+            Answer::Unsupported(answer) => assert_eq!(answer.request_id, Some(77), "{kind}"),
+            other => panic!("{kind}: {other:?}"),
+        }
+    }
+}

@@ -124,14 +124,14 @@ fn classify_request(request: &Request) -> Incoming {
             unserved(request.type_name(), Some(publish.request_id))
         }
         Request::PublishIf(publish) => unserved(request.type_name(), Some(publish.request_id)),
-        Request::ProducerInit(_)
-        | Request::CachePutIf(_)
-        | Request::CacheDeleteIf(_)
-        | Request::CacheWatch(_)
-        | Request::Commit(_)
-        | Request::StateGet(_)
-        | Request::StreamRead(_)
-        | Request::OffsetForTime(_) => unserved(request.type_name(), None),
+        Request::ProducerInit(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::CachePutIf(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::CacheDeleteIf(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::Commit(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::StateGet(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::StreamRead(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::OffsetForTime(m) => unserved(request.type_name(), Some(m.request_id)),
+        Request::CacheWatch(_) => unserved(request.type_name(), None),
     }
 }
 
