@@ -342,3 +342,12 @@ fn keys_round_trip_and_bad_ones_are_refused() {
     let refused = mint(&MintRequest { perms, ..request() }, &key);
     assert!(matches!(refused, Err(MintError::BadPermission { .. })));
 }
+
+#[test]
+fn a_client_is_told_of_a_long_token_and_of_a_list_of_audiences() {
+    let key = SigningKey::generate().expect("a key");
+    let mut verifier = Verifier::new(&catalog(&[("k1", &key)]), 16);
+    let long = verifier.verify(&"a".repeat(16_385), "t1", 0);
+    assert!(long.expect_err("too long").client_text().contains("16 KiB"));
+    assert!(AuthError::BadClaims.client_text().contains("not a list"));
+}

@@ -303,3 +303,20 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn key_sets_are_read_as_other_tools_write_them() {
+    let key = |more: &str| format!(r#"{{"kty":"OKP","crv":"Ed25519","x":"{X}"{more}}}"#);
+    for (start, keys) in [
+        ("", vec![key(r#","alg":"Ed25519""#)]),
+        ("", vec![key(""), key("")]),
+        ("\u{feff}", vec![key("")]),
+    ] {
+        let json = format!(r#"{start}{{"keys":[{}]}}"#, keys.join(","));
+        let catalog = parse_catalog(Path::new("cat.toml"), &good(), &mut |_| Ok(json.clone()));
+        assert_eq!(
+            catalog.expect(&json).tenants()[0].keys.len(),
+            1 + keys.len()
+        );
+    }
+}

@@ -59,17 +59,17 @@ impl AuthError {
         Self::BadPermission,
     ];
 
-    /// What the client may know. Nothing that is decided before the signature has been
-    /// verified is told apart, so nobody can probe for tenants; the rest tells holders of a
+    /// What the client may know. Of what is decided before the signature has been verified
+    /// only the length is told apart, so nobody can probe for tenants; the rest tells holders of a
     /// genuine token what is wrong with it.
     pub fn client_text(self) -> &'static str {
         match self {
-            Self::TooLong
-            | Self::Malformed
+            Self::TooLong => "the token is longer than 16 KiB: use fewer permissions, or wildcards",
+Self::Malformed
             | Self::WrongAlgorithm
             | Self::UnknownTenant
             | Self::BadSignature => "the token does not verify",
-            Self::BadClaims => "the token lacks a required claim",
+            Self::BadClaims => "a claim of the token is missing or has the wrong type: aud must be one string, not a list, and times whole numbers",
             Self::WrongIssuer => "the token is from another issuer",
             Self::WrongAudience => "the token is for another audience",
             Self::WrongTenant => "the token is for another tenant",

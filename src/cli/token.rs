@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::exit::{output_error, CommandError, Exit};
-use crate::auth::{mint, MintError, MintRequest, SigningKey};
+use crate::auth::{mint, AuthError, MintError, MintRequest, SigningKey};
 use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
@@ -71,6 +71,9 @@ pub fn run(args: &TokenArgs, out: &mut dyn Write) -> Result<Exit, CommandError> 
         MintError::BadPermission { .. } | MintError::BadKey => CommandError::usage(error),
         MintError::NoRandom => CommandError::failed(error),
     })?;
+    if token.len() > crate::limits::MAX_CREDENTIAL_BYTES {
+        return Err(CommandError::usage(AuthError::TooLong.client_text()));
+    }
     let line = if args.json {
         json!({
             "token": token, "tenant": request.tenant, "sub": request.sub, "kid": args.kid,
