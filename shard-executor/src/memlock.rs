@@ -19,7 +19,9 @@ const SMALLEST_IO_MEMORY_BYTES: u64 = 64 * 1024;
 /// Bytes `executors` executors of one process lock, as an upper bound.
 pub fn required_bytes(executors: usize, io_memory_bytes: usize, ring_depth: usize) -> u64 {
     let memory = page_up(io_memory_bytes as u64).max(SMALLEST_IO_MEMORY_BYTES);
-    let per_executor = RINGS_PER_EXECUTOR * (memory + ring_bytes(ring_depth));
+    // The storage of a core has one more ring of that depth, without registered memory.
+    let ring = ring_bytes(ring_depth);
+    let per_executor = RINGS_PER_EXECUTOR * (memory + ring) + ring;
     (per_executor * executors as u64).max(EXECUTOR_MINIMUM_BYTES)
 }
 

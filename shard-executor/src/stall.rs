@@ -2,14 +2,15 @@
 //!
 //! Duty: every core beats a counter from a timer on its own loop; a control thread looks at the
 //! counters and reports cores that fell silent and cores that came back. It neither interrupts nor
-//! restarts anything: a core inside a long computation and one stuck in the kernel look the same.
+//! restarts anything. The log line says what the kernel knows the core to be doing.
 //!
 //! Invariants: [`StallWatch`] has no clock (time is an argument); each stall gives exactly one
 //! `Stalled` and, if it ends, one `Recovered` event.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{sync_channel, RecvTimeoutError, SyncSender};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,11 +20,15 @@ use std::time::{Duration, Instant};
 pub struct Heartbeat {
     beats: AtomicU64,
     finished: AtomicBool,
+    /// The directory in /proc of the thread that beats.
+    thread: OnceLock<Option<PathBuf>>,
 }
 
 impl Heartbeat {
     /// The loop turned once more.
     pub fn beat(&self) {
+        self.thread
+            .get_or_init(|| std::fs::canonicalize("/proc/thread-self").ok());
         self.beats.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -35,6 +40,27 @@ impl Heartbeat {
     /// Turns so far.
     pub fn beats(&self) -> u64 {
         self.beats.load(Ordering::Relaxed)
+    }
+
+    /// The system call that the core is blocked in, or that it is running.
+    fn operation(&self) -> Option<String> {
+        let text = std::fs::read_to_string(self.thread.get()?.as_ref()?.join("syscall")).ok()?;
+        let name = match text.split_whitespace().next()?.parse() {
+            Err(_) => "computing, or waiting for a CPU",
+            Ok(-1) => "stopped, or in a page fault",
+            Ok(libc::SYS_openat) => "openat",
+            Ok(libc::SYS_close) => "close",
+            Ok(libc::SYS_read) => "read",
+            Ok(libc::SYS_write) => "write",
+            Ok(libc::SYS_futex) => "futex",
+            Ok(libc::SYS_mmap) => "mmap",
+            Ok(libc::SYS_munmap) => "munmap",
+            Ok(libc::SYS_sendmsg) => "sendmsg",
+            Ok(libc::SYS_recvmmsg) => "recvmmsg",
+            Ok(libc::SYS_io_uring_enter) => "io_uring_enter",
+            Ok(number) => return Some(format!("system call {number}")),
+        };
+        Some(name.to_owned())
     }
 
     fn is_finished(&self) -> bool {
@@ -155,10 +181,10 @@ impl StallMonitor {
         let thread = std::thread::Builder::new()
             .name("stall-monitor".into())
             .spawn(move || {
-                let mut watch = StallWatch::new(threshold, Instant::now(), cores);
+                let mut watch = StallWatch::new(threshold, Instant::now(), cores.clone());
                 while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
                     watch.on_tick(Instant::now(), |event| {
-                        log(event, &counted);
+                        log(event, &counted, &cores);
                         on_event(event);
                     });
                 }
@@ -176,12 +202,15 @@ impl StallMonitor {
     }
 }
 
-fn log(event: StallEvent, stalls: &AtomicU64) {
+fn log(event: StallEvent, stalls: &AtomicU64, cores: &[(usize, Arc<Heartbeat>)]) {
     match event {
         StallEvent::Stalled { core, silent_for } => {
             stalls.fetch_add(1, Ordering::Relaxed);
+            let stalled = cores.iter().find(|(index, _)| *index == core);
+            let operation = stalled.and_then(|(_, heartbeat)| heartbeat.operation());
             tracing::warn!(
                 core,
+                operation,
                 silent_ms = silent_for.as_millis() as u64,
                 "core stalled"
             );
@@ -211,6 +240,23 @@ impl Drop for StallMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_system_call_of_a_blocked_core_is_named() {
+        let heartbeat = &Heartbeat::default();
+        std::thread::scope(|scope| {
+            let (_unblock, blocked) = sync_channel::<()>(1);
+            scope.spawn(move || {
+                heartbeat.beat();
+                blocked.recv()
+            });
+            let deadline = Instant::now() + Duration::from_secs(30);
+            while heartbeat.operation().as_deref() != Some("futex") {
+                assert!(Instant::now() < deadline, "{:?}", heartbeat.operation());
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        });
+    }
 
     const THRESHOLD: Duration = Duration::from_millis(100);
 
