@@ -31,6 +31,8 @@ fn help_is_on_standard_output_with_examples_and_exit_statuses() {
         &["log", "inspect"],
         &["log", "verify"],
         &["log", "dump"],
+        &["log", "accept-loss"],
+        &["log", "delete"],
         &["frame", "decode"],
         &["frame", "encode"],
     ] {

@@ -268,7 +268,7 @@ fn what_a_start_would_do_is_said_and_not_done() {
         .any(|file| file.ends_with(format!("seg-{:016x}.fxl", 0x90))));
     let shortened = after
         .iter()
-        .filter(|(file, bytes)| before[*file].len() > bytes.len());
+        .filter(|(file, bytes)| before.get(*file).is_some_and(|old| old.len() > bytes.len()));
     let lengths: Vec<u64> = shortened.map(|(_, bytes)| bytes.len() as u64).collect();
     assert_eq!(lengths, [cut_at]);
     let listed = json_lines(&felix(&["log", "inspect", path(dir.path()), "--json"]));

@@ -1,7 +1,9 @@
 //! `log inspect`, `log verify` and `log dump`: a data directory read without a broker.
 //!
 //! Read-only, also beside a running broker; memory is bounded by the number of logs, not by
-//! their size. Uses the broker's own decoders.
+//! their size. Uses the broker's own decoders. The commands that change a directory are in `give_up`.
+
+mod give_up;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 use storage_uring::datadir::{Layout, Meta};
 use storage_uring::offline::{GroupView, OfflineLog, Reader, SegmentView};
-use storage_uring::recovery::{CoreVerdict, SettleStep};
+use storage_uring::recovery::{CoreVerdict, Damage, SettleStep};
 use storage_uring::{ReadError, RecoveryProgress, RecoveryReport, StorageError};
 
 use super::exit::{output_error, CommandError, Exit};
@@ -54,6 +56,20 @@ enum LogCommand {
         # A thousand records from an offset, for a script\n  \
         felix-uring log dump /var/lib/felix-uring --only stream/t1/default/events/0 --from 5000 --limit 1000 --json")]
     Dump(DumpArgs),
+    /// Reopen damaged logs of a stopped broker with the records that are left
+    #[command(after_help = "Examples:\n  \
+        felix-uring log accept-loss /var/lib/felix-uring --dry-run\n  \
+        felix-uring log accept-loss /var/lib/felix-uring --yes\n\n\
+        A last resort: first try a backup, or name a broker with a whole replica as the leader.\n\
+        `log dump` saves records that this would drop.")]
+    AcceptLoss(give_up::AcceptLossArgs),
+    /// Delete the data of a stream or cache on a stopped broker, for good
+    #[command(after_help = "Examples:\n  \
+        felix-uring log delete /var/lib/felix-uring --stream t1/default/events --dry-run\n  \
+        felix-uring log delete /var/lib/felix-uring --cache t1/default/primary --shard 0 --yes\n\n\
+        Group positions, dead letters and counters go too; the accepted generation stays. Other\n\
+        brokers keep their replicas. The space comes back while the broker runs.")]
+    Delete(give_up::DeleteArgs),
 }
 
 #[derive(Debug, Args)]
@@ -103,16 +119,18 @@ enum PayloadForm {
     None,
 }
 
-/// Runs one of the three.
+/// Runs the subcommand.
 pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     match &args.command {
         LogCommand::Inspect(args) => inspect(args, out),
         LogCommand::Verify(args) => verify(args, out),
         LogCommand::Dump(args) => dump(args, out),
+        LogCommand::AcceptLoss(args) => give_up::accept_loss(args, out),
+        LogCommand::Delete(args) => give_up::delete(args, out),
     }
 }
 
-fn open(dir: &Path) -> Result<Reader, CommandError> {
+fn check_data_dir(dir: &Path) -> Result<(), CommandError> {
     if !dir.is_dir() {
         return Err(CommandError::usage(format!(
             "{} is not a directory",
@@ -128,6 +146,11 @@ fn open(dir: &Path) -> Result<Reader, CommandError> {
             dir.display()
         )));
     }
+    Ok(())
+}
+
+fn open(dir: &Path) -> Result<Reader, CommandError> {
+    check_data_dir(dir)?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let progress = RecoveryProgress::default();
     let (ended_tx, ended) = mpsc::channel::<()>();
@@ -152,9 +175,10 @@ fn storage_error(error: StorageError) -> CommandError {
         | StorageError::MetaMissing { .. }
         | StorageError::CoreMissing { .. }
         | StorageError::SequencesUsedUp { .. } => Exit::Damaged,
-        StorageError::Config(_) => Exit::Usage,
-        StorageError::Locked { .. }
+        StorageError::Config(_)
         | StorageError::UnknownVersion { .. }
+        | StorageError::CoreEmpty { .. } => Exit::Usage,
+        StorageError::Locked { .. }
         | StorageError::NotAFile { .. }
         | StorageError::Io { .. }
         | StorageError::Ring(_)
@@ -283,14 +307,18 @@ fn print_start(
             .map_err(output_error)?;
         }
         for damage in damages {
-            let (file, at) = (damage.file.display(), damage.position);
-            writeln!(out, "  DAMAGE at {at} of {file}: {}", damage.reason).map_err(output_error)?;
+            writeln!(out, "  {}", damage_line(damage)).map_err(output_error)?;
         }
         for step in &core.steps {
             writeln!(out, "  {}", step_line(*step)).map_err(output_error)?;
         }
     }
     Ok(())
+}
+
+fn damage_line(damage: &Damage) -> String {
+    let (file, at) = (damage.file.display(), damage.position);
+    format!("DAMAGE at {at} of {file}: {}", damage.reason)
 }
 
 fn start_line(core: &CoreVerdict) -> String {
@@ -393,13 +421,20 @@ fn verify(args: &DirArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
             );
         }
     });
-    let clean = report.is_clean() && recovery.damages.is_empty();
+    let headers = reader.damaged_headers().map_err(storage_error)?;
+    let clean = report.is_clean() && headers.is_empty() && recovery.damages.is_empty();
     if args.json {
-        let value = json!({ "clean": clean, "verify": report, "recovery": recovery });
+        let value = json!({ "clean": clean, "verify": report, "recovery": recovery, "damaged_headers": headers });
         writeln!(out, "{value}").map_err(output_error)?;
     } else {
         for (log, damage) in &report.damaged {
             writeln!(out, "DAMAGED {log}: {damage}").map_err(output_error)?;
+        }
+        for damage in &recovery.damages {
+            writeln!(out, "{}", damage_line(damage)).map_err(output_error)?;
+        }
+        for file in &headers {
+            writeln!(out, "DAMAGE in the header of {}", file.display()).map_err(output_error)?;
         }
         for log in &report.given_back {
             writeln!(
@@ -419,7 +454,7 @@ fn verify(args: &DirArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
             report.payload_bytes,
             if clean { "good" } else { "DAMAGED" },
             recovery.cuts.len(),
-            recovery.damages.len(),
+            recovery.damages.len() + headers.len(),
         )
         .map_err(output_error)?;
     }
@@ -455,6 +490,11 @@ fn dump(args: &DumpArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
             Err(error) => return Err(error),
         }
     }
+    let mut damages = reader.report().damages.iter();
+    if let Some(damage) = damages.find(|it| it.logs.is_empty() && args.logs.is_empty()) {
+        let message = format!("whole logs may be missing: {}", damage_line(damage));
+        first_error.get_or_insert(CommandError::new(Exit::Damaged, message));
+    }
     first_error.map_or(Ok(Exit::Done), Err)
 }
 
@@ -472,7 +512,11 @@ fn dump_log(
             .read(log.id, next, BATCH_BYTES)
             .map_err(|error| read_error(name, &error))?;
         if batch.records.is_empty() {
-            return Ok(());
+            let Some(damage) = &log.damage else {
+                return Ok(());
+            };
+            let message = format!("{name} is damaged, the dump ends at offset {next}: {damage}");
+            return Err(CommandError::new(Exit::Damaged, message));
         }
         for (offset, payload) in (batch.first_offset..).zip(&batch.records) {
             if left == 0 {

@@ -70,8 +70,11 @@ fn storage_error(error: StorageError) -> ServeError {
         | StorageError::MetaMissing { .. }
         | StorageError::CoreMissing { .. }
         | StorageError::SequencesUsedUp { .. } => ServeError::Damaged(error.to_string()),
+        // Starting again does not help.
+        StorageError::UnknownVersion { .. } | StorageError::CoreEmpty { .. } => {
+            ServeError::CatalogTooOld(error.to_string())
+        }
         StorageError::Locked { .. }
-        | StorageError::UnknownVersion { .. }
         | StorageError::NotAFile { .. }
         | StorageError::Io { .. }
         | StorageError::Config(_)

@@ -117,6 +117,7 @@ pub(super) fn storage_config(config: &Config, core_index: u16) -> StorageConfig 
         refill_below_segments: storage.prewritten_segments.div_ceil(2),
         recent_bytes: storage.recent_bytes,
         reserve_bytes: storage.reserve_bytes,
+        queue_depth: config.executor.queue_depth,
         faults: injected_faults(),
         ..StorageConfig::new(&config.data_dir, core_index, core_count)
     }

@@ -68,6 +68,8 @@ pub struct StorageConfig {
     pub recent_bytes: usize,
     /// Reads of older data under way at once.
     pub max_reads: usize,
+    /// Entries of the ring: the most reads, writes and flushes the kernel has at once.
+    pub queue_depth: u32,
     /// Free space that is never used for segments, but for the first of a start, which then takes nothing but
     /// events: they give space back.
     pub reserve_bytes: u64,
@@ -98,6 +100,7 @@ impl StorageConfig {
             refill_below_segments: 2,
             recent_bytes: 16 << 20,
             max_reads: 256,
+            queue_depth: 256,
             reserve_bytes: 64 << 20,
             low_space_bytes: 1 << 30,
             faults: None,
@@ -139,8 +142,10 @@ impl StorageConfig {
         if self.max_queued_bytes < self.commit_max_bytes {
             return refuse("the queue must hold at least one commit".to_owned());
         }
-        if self.prewritten_segments == 0 || self.max_reads == 0 {
-            return refuse("prewritten segments and reads must be at least 1".to_owned());
+        if self.prewritten_segments == 0 || self.max_reads == 0 || self.queue_depth == 0 {
+            return refuse(
+                "prewritten segments, reads and the queue depth must be at least 1".to_owned(),
+            );
         }
         Ok(())
     }

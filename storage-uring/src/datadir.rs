@@ -5,6 +5,8 @@
 //! <data>/meta                            uuid, format version, boot epoch
 //! <data>/core-log/<core>/seg-<seq>.fxl   segments, sequence in 16 hex digits
 //! <data>/core-log/<core>/freed           segments that were given back
+//! <data>/core-log/<core>/end-<numbers>   what the last start is known to have written
+//! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
 //! <data>/core-log/<core>/spare-<n>.fxs   zeroed files on their way to becoming segments
 //! <data>/core-log/<core>/seg-<seq>.short   a start found this segment shorter than it was made
 //! <data>/core-log/<core>/rewrite-<seq>.fxs  a rewritten segment that has not taken its place yet
@@ -248,38 +250,52 @@ fn parse_name(name: &str, suffix: &str) -> Option<u64> {
 /// Cores a set of them has room for: what is above is not noted.
 const CORES_NOTED: usize = 1024;
 const CORES_AT: usize = 40;
+const MARKED_AT: usize = CORES_AT + CORES_NOTED / 8;
 
 /// Cores whose directory was made, durably: one that is missing is lost. Empty in directories of older builds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CoreSet([u64; CORES_NOTED / 64]);
+pub struct CoreSet {
+    present: [u64; CORES_NOTED / 64],
+    /// Those with an end marker. A build that keeps no markers clears these bits, which voids stale ones.
+    marked: [u64; CORES_NOTED / 64],
+}
 
 impl CoreSet {
-    /// Adds a core; false when it was there or has no room.
+    /// Adds a core that has an end marker; false when it was there or has no room.
     fn add(&mut self, core: u16) -> bool {
-        let Some(word) = self.0.get_mut(usize::from(core / 64)) else {
+        let Some(word) = self.marked.get_mut(usize::from(core / 64)) else {
             return false;
         };
         let bit = 1 << (core % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
+        self.present[usize::from(core / 64)] |= bit;
         is_new
     }
 
+    /// Whether the directory of this core was given an end marker.
+    pub(crate) fn is_marked(&self, core: u16) -> bool {
+        let word = self.marked.get(usize::from(core / 64));
+        word.is_some_and(|word| word & (1 << (core % 64)) != 0)
+    }
+
     fn iter(&self) -> impl Iterator<Item = u16> + '_ {
-        let is_in = |core: &u16| self.0[usize::from(core / 64)] & (1 << (core % 64)) != 0;
+        let is_in = |core: &u16| self.present[usize::from(core / 64)] & (1 << (core % 64)) != 0;
         (0..CORES_NOTED as u16).filter(is_in)
     }
 
     fn encode(&self, out: &mut [u8]) {
-        for (i, word) in self.0.iter().enumerate() {
+        for (i, word) in self.present.iter().enumerate() {
             put_u64(out, CORES_AT + i * 8, *word);
+            put_u64(out, MARKED_AT + i * 8, self.marked[i]);
         }
     }
 
     fn decode(bytes: &[u8]) -> Self {
         let mut set = Self::default();
-        for (i, word) in set.0.iter_mut().enumerate() {
+        for (i, word) in set.present.iter_mut().enumerate() {
             *word = get_u64(bytes, CORES_AT + i * 8);
+            set.marked[i] = get_u64(bytes, MARKED_AT + i * 8);
         }
         set
     }
@@ -394,6 +410,22 @@ pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Makes the entry of `dir` in `parent` durable. A parent that may be entered and not read cannot be opened for
+/// that; the whole file system is synced instead.
+fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
+    match sync_dir(parent) {
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            let dir = File::open(dir)?;
+            // SAFETY: a system call on a descriptor we own.
+            match unsafe { libc::syncfs(dir.as_raw_fd()) } {
+                0 => Ok(()),
+                _ => Err(std::io::Error::last_os_error()),
+            }
+        }
+        synced => synced,
+    }
+}
+
 /// A locked data directory with this start's epoch.
 #[derive(Debug)]
 pub struct DataDir {
@@ -455,14 +487,14 @@ impl DataDir {
             } else {
                 parent
             };
-            sync_dir(parent).map_err(|error| StorageError::io("syncing", parent, error))?;
+            sync_entry(parent, dir).map_err(|error| StorageError::io("syncing", parent, error))?;
         }
         Ok(())
     }
 }
 
 impl DataDir {
-    /// Notes that a core has a directory, once that is durable and before anything is in it. It is an aid
+    /// Notes that a core has a directory and an end marker, once both are durable. It is an aid
     /// against a loss, and nothing depends on it: it does not keep a start on a full disk from coming up.
     pub(crate) fn note_core(&self, core: u16) {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);

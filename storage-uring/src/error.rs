@@ -42,9 +42,15 @@ pub enum StorageError {
         dir: PathBuf,
     },
     /// A directory with a core's log is gone.
-    #[error("{} is missing although there were core logs in it; restore it from a copy: without it offsets that were acknowledged would be given out again (an empty directory in its place gives up what was in it)", dir.display())]
+    #[error("{} is missing although there were core logs in it; restore it from a copy: without it offsets that were acknowledged would be given out again (to give up what was in it, create an empty directory in its place and run `felix-uring log accept-loss` on the data directory)", dir.display())]
     CoreMissing {
         /// The missing directory.
+        dir: PathBuf,
+    },
+    /// A core's directory is there and has lost all its files.
+    #[error("{} is empty although a core log was in it: is its disk mounted? Mount or restore it; to give up what was in it, run `felix-uring log accept-loss` on the data directory", dir.display())]
+    CoreEmpty {
+        /// The empty directory.
         dir: PathBuf,
     },
     /// Something else has the name of a file.

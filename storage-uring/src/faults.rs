@@ -22,10 +22,14 @@ pub enum FaultOp {
     SyncDirectory,
     /// Syncs of rewritten segments, before they take their place.
     SyncRewritten,
+    /// Handing queued operations to the ring.
+    Submit,
+    /// Opening a segment for reading.
+    Open,
 }
 
 /// Number of kinds of operations.
-const KINDS: usize = 6;
+const KINDS: usize = 8;
 
 /// What happens instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

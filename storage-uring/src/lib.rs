@@ -10,11 +10,13 @@
 
 #[cfg(feature = "runtime")]
 pub mod bench;
+mod blocking;
 pub mod config;
 pub mod datadir;
 pub mod dir_probe;
 #[cfg(feature = "runtime")]
 mod driver;
+mod end_marker;
 pub mod error;
 pub mod faults;
 pub mod format;

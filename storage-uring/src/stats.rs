@@ -57,7 +57,7 @@ pub struct StorageStats {
     pub index_entries: u64,
     /// Why the core log failed, if it did.
     pub failure: Option<String>,
-    /// Logs that take no writes: all of them after a failure, else the damaged ones.
+    /// All logs after a failure; else those that recovery refused or in which a reader met damage.
     pub failed_logs: Vec<String>,
 }
 

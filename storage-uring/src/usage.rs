@@ -192,6 +192,21 @@ impl SegmentTable {
         self.held_bytes
     }
 
+    /// Bytes of a log in the segments where it reaches beyond `offset`.
+    pub(crate) fn bytes_behind(&self, log: LogId, offset: u64) -> u64 {
+        let entries = self.segments.iter().filter_map(|(seq, segment)| {
+            let at = match *seq == self.current {
+                true => *self.slots.get(&log)?,
+                false => segment.logs.binary_search_by_key(&log, |it| it.log).ok()?,
+            };
+            segment.logs.get(at)
+        });
+        entries
+            .filter(|it| it.end > offset)
+            .map(|it| it.bytes)
+            .sum()
+    }
+
     /// Sets what one entry counts with.
     pub fn set_bytes(&mut self, seq: u64, at: usize, bytes: u64) {
         let segment = self.segments.get_mut(&seq);

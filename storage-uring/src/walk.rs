@@ -146,8 +146,11 @@ impl ReadWalk {
                 self.found.push(found);
                 return Ok(WalkStep::Read(read));
             };
-            if !self.take(&found, &bytes)? {
-                break;
+            match self.take(&found, &bytes) {
+                Ok(true) => {}
+                Err(error) if self.batch.records.is_empty() => return Err(error),
+                // Good records before a bad one are delivered; the next read meets the damage.
+                Ok(false) | Err(_) => break,
             }
         }
         Ok(WalkStep::Done(std::mem::take(&mut self.batch)))

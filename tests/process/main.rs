@@ -44,6 +44,7 @@ mod retry_rows;
 mod serving;
 mod soak;
 mod stop;
+mod storage;
 mod stream_resets;
 mod subscriptions;
 mod three_brokers;

@@ -5,7 +5,7 @@
 //! without holding up the loop. Only durable records are ever read.
 //!
 //! Bounds: one read in flight for each subscription; disk reads of a core at once
-//! ([`MAX_DISK_READS`]), the rest wait their turn.
+//! (a quarter of the queue depth), the rest wait their turn.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -22,8 +22,8 @@ use super::event_run::EventRun;
 use super::message::{EventRead, LaneMsg, LaneRead, ReadAsk, ReadResult};
 use super::Core;
 
-/// Disk reads of one core in flight at once.
-const MAX_DISK_READS: usize = 32;
+/// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
+const MAX_DISK_READS: usize = 192;
 
 /// Who is told what a read came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -202,7 +202,9 @@ impl Core {
     }
 
     fn start_disk_reads(&mut self) {
-        while self.disk_reads.running < MAX_DISK_READS {
+        // The rest of the ring is for commits and for reading ahead.
+        let limit = (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS);
+        while self.disk_reads.running < limit {
             let Some(read) = self.disk_reads.waiting.pop_front() else {
                 return;
             };

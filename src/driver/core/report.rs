@@ -4,6 +4,7 @@ use crate::admin::{
     AcceptedPeersSnapshot, CertificateConnections, CoreSnapshot, HeldSnapshot, PathSnapshot,
     PeerSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot,
 };
+use crate::driver::identity::shard_of;
 use crate::proto::peer::LinkPhase;
 
 use super::peer_server::PeerConn;
@@ -13,6 +14,11 @@ use super::Core;
 const MAX_LISTED_SHARDS: usize = 256;
 /// Holders of certificates listed in a status report.
 const MAX_LISTED_CERTIFICATES: usize = 64;
+
+const DAMAGE_REMEDY: &str =
+    "a follower's replica is rebuilt by its leader; otherwise make a broker with a whole replica \
+    the leader, or stop this one and restore a backup, or give up what is lost: \
+    `felix-uring log accept-loss DIR --dry-run`";
 
 impl Core {
     /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
@@ -181,6 +187,7 @@ impl Core {
             free_bytes: stats.free_bytes,
             segments: stats.segments_made,
             unflushed_bytes: 0,
+            queue_depth: self.storage.queue_depth() as u64,
             failure: stats.failure,
         }
     }
@@ -241,9 +248,36 @@ impl Core {
         }
     }
 
+    fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> {
+        let known = self
+            .storage
+            .damaged_logs()
+            .into_iter()
+            .take(MAX_LISTED_SHARDS)
+            .map(|(log, detail)| {
+                let shard = shard_of(&log).map_or_else(|| log.to_string(), |it| it.to_string());
+                (
+                    shard,
+                    format!("its {} log is damaged: {detail}", log.kind.word()),
+                )
+            });
+        let unknown = self.storage.unattributed_loss().map(|detail| {
+            (
+                format!("any shard of core {} with no log on disk", self.index),
+                detail,
+            )
+        });
+        known.chain(unknown).map(|(shard, error)| ShardFailure {
+            shard,
+            error,
+            remedy: DAMAGE_REMEDY.to_owned(),
+        })
+    }
+
     fn failures(&self) -> Vec<ShardFailure> {
         let mut failures: Vec<ShardFailure> = self.shard_failures.values().cloned().collect();
         failures.extend(self.refused_leads());
+        failures.extend(self.damage_failures());
         if let Some(why) = self.storage.failure() {
             failures.push(ShardFailure {
                 shard: format!("all shards of core {}", self.index),

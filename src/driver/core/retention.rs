@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use storage_uring::{LogKind, LogRef, Retention};
 
-use crate::catalog::Consistency;
+use crate::catalog::{core_of, Consistency};
+use crate::driver::identity::shard_of;
 use crate::ids::{ShardId, ShardKind};
 
 use super::append::log_name;
@@ -66,7 +67,7 @@ impl Core {
 
     /// Tells the storage of every open stream anew: the catalog changed, and with it roles or lengths.
     pub(super) fn retention_after_catalog(&mut self) {
-        self.open_kept_streams();
+        self.open_routed_streams();
         for (shard, open) in &self.logs {
             self.apply_retention(shard, open.log);
         }
@@ -75,8 +76,21 @@ impl Core {
         }
     }
 
-    /// Opens the streams that have records here, so that retention looks at them before they are used.
+    /// At the start: opens the logs of this core, so that retention looks at them before they are used.
     pub(super) fn open_kept_streams(&mut self) {
+        let index = self.index;
+        // A log that no core has open keeps its segments, and the number of cores may have changed.
+        for name in self.storage.recovered_logs() {
+            if shard_of(&name).is_some_and(|shard| core_of(&shard, self.settings.cores).0 == index)
+            {
+                // Whoever uses it hears why it cannot be opened.
+                let _ = self.storage.open_log(&name);
+            }
+        }
+        self.open_routed_streams();
+    }
+
+    fn open_routed_streams(&mut self) {
         let routes = Arc::clone(&self.routes);
         let index = self.index;
         let held = routes.shards().filter(|route| {

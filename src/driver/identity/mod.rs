@@ -133,7 +133,7 @@ fn stored_shards(logs: impl Iterator<Item = (LogName, u64)>) -> Stored {
 }
 
 /// A name that no catalog can declare belongs to no shard.
-fn shard_of(log: &LogName) -> Option<ShardId> {
+pub(super) fn shard_of(log: &LogName) -> Option<ShardId> {
     Some(ShardId {
         kind: match log.kind {
             LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,

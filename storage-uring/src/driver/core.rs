@@ -9,21 +9,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::ahead::ReadsAhead;
-use super::reading::{OpenSegment, Reading};
+use super::opener::Opener;
+use super::reading::Reading;
+use super::retired::RetiredCores;
 use super::rewriting::Rewriting;
 use super::ring::{ring_bell, Done, Op, ReadOp, Ring};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::error::{LogError, StorageError};
 use crate::faults::{FaultEffect, FaultOp, FaultState};
-use crate::machine::{Action, CommitMachine, LogRef, MachineConfig, ReadySegment};
+use crate::machine::{Action, CommitMachine, LogRef, ReadySegment};
 use crate::name::LogName;
 use crate::recovery::RecoveredSet;
-use crate::segment_pool::{PoolEvent, SegmentPool, SegmentPoolConfig};
+use crate::segment_pool::{PoolEvent, SegmentPool};
 use crate::slab::Draft;
 use crate::stats::StorageStats;
 
 /// Segments asked for ahead of need.
 const SEGMENTS_AHEAD: usize = 2;
+/// When to submit again what the kernel had no room for, unless a completion comes first.
+const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
 /// How long appends may wait for a segment once there is no space (an answer within a second).
 const SPACE_WAIT_US: u64 = 400_000;
 /// Entries (log and segment) the reclaiming sweep looks at in one go, and when space is short: tens of
@@ -39,10 +43,17 @@ struct Leaving {
     reads_before: u64,
 }
 
+/// A record that could not be read. It counts until it is trimmed or the log is cut.
+pub(super) struct ReadDamage {
+    pub offset: u64,
+    pub cuts: u32,
+    pub detail: String,
+}
+
 pub(super) struct Core {
     pub machine: CommitMachine,
     pub(super) config: StorageConfig,
-    ring: Ring,
+    pub(super) ring: Ring,
     pub(super) pool: SegmentPool,
     recovered: Arc<RecoveredSet>,
     faults: Option<FaultState>,
@@ -50,6 +61,9 @@ pub(super) struct Core {
     pub(super) files: HashMap<u64, Rc<File>>,
     pub(super) reading: Reading,
     pub ahead: ReadsAhead,
+    /// Damage that a reader met, by log.
+    pub(super) read_damage: HashMap<LogRef, ReadDamage>,
+    retired: Option<RetiredCores>,
     requested: usize,
     heard_of_segments: bool,
     done: Vec<Done>,
@@ -72,54 +86,21 @@ pub(super) struct Core {
 
 impl Core {
     pub fn open(config: StorageConfig, recovered: Arc<RecoveredSet>) -> Result<Self, StorageError> {
-        let ring = Ring::new().map_err(StorageError::Ring)?;
+        let ring = Ring::new(config.queue_depth).map_err(StorageError::Ring)?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
-        let end = recovered.core_end(config.core_index);
-        let o_dsync = config.sync == SyncMethod::ODsync;
-        let pool = SegmentPool::start(
-            SegmentPoolConfig {
-                data_dir: Arc::clone(&recovered.data_dir),
-                core: config.core_index,
-                core_count: config.core_count,
-                segment_bytes: config.segment_bytes,
-                spares: config.prewritten_segments,
-                refill_below: config.refill_below_segments,
-                zeros: config.segment_zeros,
-                reserve_bytes: config.reserve_bytes,
-                low_space_bytes: config.low_space_bytes,
-                direct_io: config.direct_io,
-                o_dsync,
-                first_seq: end.next_segment,
-                faults: config.faults.clone(),
-            },
-            move || ring_bell(&bell),
-        )?;
-        let mut machine = CommitMachine::new(MachineConfig {
-            uuid: recovered.data_dir.meta.uuid,
-            core: config.core_index,
-            boot_epoch: recovered.data_dir.meta.boot_epoch,
-            segment_bytes: config.segment_bytes,
-            commit_max_bytes: config.commit_max_bytes,
-            early_commit_bytes: config.early_commit_bytes,
-            commit_max_delay_us: config.commit_max_delay_us,
-            commits_in_flight: config.commits_in_flight,
-            max_transfer_bytes: config.max_transfer_bytes,
-            max_queued_bytes: config.max_queued_bytes,
-            recent_bytes: config.recent_bytes,
-            flush_after_write: !o_dsync,
-            next_group: end.next_group,
-            log_end: end.log_end,
-        });
-        let (segments, freed) = recovered.take_segments(config.core_index);
-        machine.adopt_segments(segments, freed);
+        let (machine, pool) = recovered.resume_core(&config, move || ring_bell(&bell))?;
+        let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
+        let opener = Opener::start(&recovered, config.faults.clone(), move || ring_bell(&bell))?;
         Ok(Self {
+            retired: RetiredCores::start(&recovered, &config)?,
+            read_damage: HashMap::new(),
             machine,
             ring,
             pool,
             recovered,
             faults: config.faults.clone().map(FaultState::new),
             files: HashMap::new(),
-            reading: Reading::new(),
+            reading: Reading::new(opener),
             ahead: ReadsAhead::default(),
             requested: 0,
             heard_of_segments: false,
@@ -192,8 +173,15 @@ impl Core {
         if !name.fits() {
             return Err(LogError::too_long(name));
         }
-        let seed = self.recovered.take(name, self.config.core_index)?;
-        self.machine.add_log(name, seed)
+        let seed =
+            self.recovered
+                .take_of(name, self.config.core_index, Some(self.config.core_count))?;
+        let log = self.machine.add_log(name, seed)?;
+        let elsewhere = self
+            .recovered
+            .take_elsewhere(name.id(), self.config.core_index);
+        self.machine.adopt_elsewhere(log, elsewhere);
+        Ok(log)
     }
 
     /// Opens the logs that lived on this core and still do: segments can only be given back when every log
@@ -211,12 +199,17 @@ impl Core {
     pub fn turn(&mut self) {
         self.take_results();
         self.take_pool_events();
+        self.reading.take_opened();
         self.start_actions();
         self.give_back();
         self.end_rewriting();
         self.ask_for_segments();
         self.tell_pool_of_commits();
-        if let Err(error) = self.ring.submit() {
+        self.submit();
+    }
+
+    fn submit(&mut self) {
+        if let Err(error) = self.ring.submit(self.faults.as_mut()) {
             self.machine
                 .fail(format!("io_uring does not take submissions: {error}"));
         }
@@ -228,6 +221,9 @@ impl Core {
         gauges.commits.store(stats.commits, Ordering::Relaxed);
         let bytes = stats.committed_bytes;
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
+        gauges
+            .durable_group
+            .store(self.machine.needed_group(), Ordering::Relaxed);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
     }
 
@@ -247,6 +243,9 @@ impl Core {
             u64::try_from(wall.as_micros()).unwrap_or(u64::MAX)
         });
         let now_us = self.now_us();
+        self.machine.expire_elsewhere(wall_us, now_us);
+        self.machine.exchange_releases(&self.recovered.releases);
+        self.machine.expire_newest_segment(wall_us, now_us);
         self.machine.reclaim(wall_us, now_us, entries)
     }
 
@@ -303,7 +302,11 @@ impl Core {
         } else {
             None
         };
-        let wanted = [by_delay, by_policy].into_iter().flatten().min();
+        let is_refused = self.ring.has_unsubmitted() && self.machine.failure().is_none();
+        let wanted = [by_delay, by_policy, is_refused.then_some(RESUBMIT_AFTER)]
+            .into_iter()
+            .flatten()
+            .min();
         self.timer_armed = wanted.is_some();
         wanted
     }
@@ -430,10 +433,9 @@ impl Core {
             match action {
                 Action::Write { segment, .. } => self.start_write(action, segment),
                 Action::Flush { id, segment } => {
-                    let Some(file) = self.file_for_write(segment) else {
-                        self.machine.fail(format!(
-                            "segment {segment} cannot be opened again for a flush"
-                        ));
+                    let Some(file) = self.files.get(&segment).cloned() else {
+                        self.machine
+                            .fail(format!("segment {segment} is not open for a flush"));
                         continue;
                     };
                     let fault = self
@@ -451,12 +453,9 @@ impl Core {
                 }
                 Action::Rewrite { plan } => self.start_rewriting(plan),
                 Action::SegmentDone { segment } => {
-                    // Operations under way hold their own handle.
-                    if self.config.sync == SyncMethod::ODsync {
-                        self.files.remove(&segment);
-                    } else {
-                        self.files.retain(|seq, _| *seq + 4 > segment);
-                    }
+                    // A group in flight may still need a flush, or a write again.
+                    let oldest = self.machine.oldest_segment_in_flight().unwrap_or(segment);
+                    self.files.retain(|seq, _| *seq >= oldest);
                 }
             }
         }
@@ -467,12 +466,10 @@ impl Core {
             return;
         };
         let mut len = data.len();
-        // A repeated write after its segment was done would find no file; writes of a segment all start
-        // before the next one is entered, and retries are rare: look it up by name then.
-        let Some(file) = self.file_for_write(segment) else {
-            self.machine.fail(format!(
-                "segment {segment} cannot be opened again for a repeated write"
-            ));
+
+        let Some(file) = self.files.get(&segment).cloned() else {
+            self.machine
+                .fail(format!("segment {segment} is not open for a write"));
             return;
         };
         let syncs = self.config.sync == SyncMethod::ODsync;
@@ -484,34 +481,6 @@ impl Core {
             len = bytes.min(len);
         }
         self.start(Op::Write { action, file, len }, fault);
-    }
-
-    fn file_for_write(&mut self, segment: u64) -> Option<Rc<File>> {
-        if let Some(file) = self.files.get(&segment) {
-            return Some(Rc::clone(file));
-        }
-        use std::os::unix::fs::OpenOptionsExt;
-        let mut flags = if self.config.direct_io {
-            libc::O_DIRECT
-        } else {
-            0
-        };
-        if self.config.sync == SyncMethod::ODsync {
-            flags |= libc::O_DSYNC;
-        }
-        let path = self
-            .recovered
-            .data_dir
-            .layout
-            .segment(self.config.core_index, segment);
-        let opened = std::fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(flags)
-            .open(path);
-        let file = Rc::new(opened.ok()?);
-        self.files.insert(segment, Rc::clone(&file));
-        Some(file)
     }
 
     /// Hands an operation to the kernel, or answers it at once when a fault says so.
@@ -541,15 +510,7 @@ impl Core {
         self.reads += 1;
         self.read_bytes += read.len as u64;
         self.start(Op::Read(read), fault);
-        if let Err(error) = self.ring.submit() {
-            self.machine
-                .fail(format!("io_uring does not take submissions: {error}"));
-        }
-    }
-
-    /// A segment of any core, open for reading.
-    pub fn read_segment(&mut self, core: u16, segment: u64) -> std::io::Result<Rc<OpenSegment>> {
-        self.reading.segment(&self.recovered, core, segment)
+        self.submit();
     }
 
     /// Memory for a read.
@@ -566,6 +527,8 @@ impl Core {
     }
 
     pub fn stats(&self) -> StorageStats {
+        let [segments, segment_bytes, held_bytes] =
+            self.retired.as_ref().map_or([0; 3], RetiredCores::totals);
         let gauges = &self.pool.gauges;
         StorageStats {
             core: self.config.core_index,
@@ -579,9 +542,9 @@ impl Core {
             segments_recycled: gauges.segments_recycled.load(Ordering::Relaxed),
             free_failures: gauges.free_failures.load(Ordering::Relaxed),
             rewrite_failures: gauges.rewrite_failures.load(Ordering::Relaxed),
-            segments: self.machine.segment_count() as u64,
-            segment_bytes: self.machine.segment_bytes(),
-            held_bytes: self.machine.held_bytes(),
+            segments: self.machine.segment_count() as u64 + segments,
+            segment_bytes: self.machine.segment_bytes() + segment_bytes,
+            held_bytes: self.machine.held_bytes() + held_bytes,
             free_bytes: gauges.free_bytes.load(Ordering::Relaxed),
             low_space: gauges.low_space.load(Ordering::Relaxed),
             no_space: gauges.no_space.load(Ordering::Relaxed),
@@ -602,13 +565,35 @@ impl Core {
         }
     }
 
-    fn failed_logs(&self) -> Vec<String> {
-        let all = self.machine.failure().is_some();
-        let failed = self
+    /// Logs that recovery refused or in which a reader met damage, with what is wrong.
+    pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
+        let refused = self
             .machine
             .each_log()
-            .filter(|log| all || log.damage.is_some());
-        failed.map(|log| log.name.to_string()).collect()
+            .filter_map(|log| Some((log, log.damage.as_deref()?)));
+        let met = self.read_damage.iter().filter_map(|(log, met)| {
+            let log = self.machine.log_state(*log);
+            (met.offset >= log.base && met.cuts == log.cuts).then_some((log, met.detail.as_str()))
+        });
+        refused
+            .chain(met)
+            .map(|(log, detail)| (LogName::clone(&log.name), detail.to_owned()))
+            .collect()
+    }
+
+    fn failed_logs(&self) -> Vec<String> {
+        match self.machine.failure() {
+            Some(_) => self
+                .machine
+                .each_log()
+                .map(|log| log.name.to_string())
+                .collect(),
+            None => self
+                .damaged_logs()
+                .iter()
+                .map(|(name, _)| name.to_string())
+                .collect(),
+        }
     }
 }
 

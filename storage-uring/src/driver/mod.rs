@@ -8,8 +8,10 @@
 
 mod ahead;
 mod core;
+mod opener;
 mod read;
 mod reading;
+mod retired;
 mod rewriting;
 mod ring;
 
@@ -89,6 +91,31 @@ impl Storage {
     /// Opens a log; an empty one when it was never written. No I/O.
     pub fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
         self.shared.core.borrow_mut().open_log(name)
+    }
+
+    /// Names of the logs that recovery found, on any core. After the number of cores has changed, each core must open
+    /// those that are now its own: until then their segments are kept.
+    pub fn recovered_logs(&self) -> Vec<LogName> {
+        self.shared.core.borrow().recovered().log_names()
+    }
+
+    /// Open logs that recovery refused or in which a reader met damage, with what is wrong.
+    pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
+        self.shared.core.borrow().damaged_logs()
+    }
+
+    /// Why this core refuses logs of which recovery found nothing, if it does.
+    pub fn unattributed_loss(&self) -> Option<String> {
+        let core = self.shared.core.borrow();
+        let seed = core
+            .recovered()
+            .unknown_seed(core.config.core_index, Some(core.config.core_count));
+        seed.damage.as_deref().map(str::to_owned)
+    }
+
+    /// The most operations that the kernel has at once.
+    pub fn queue_depth(&self) -> usize {
+        self.shared.core.borrow().ring.depth
     }
 
     /// Queues records and says which offsets they got. Never blocks; copies each payload once, and starts a
@@ -355,6 +382,7 @@ async fn reclaim(shared: Weak<Shared>) {
             break;
         }
         shared.core.borrow_mut().reclaim();
+        shared.core.borrow_mut().reading.on_tick();
         turn(&shared);
         drop(shared);
         shard_executor::rt::sleep(RECLAIM_TICK).await;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
+use super::core::ReadDamage;
 use super::ring::{ReadOp, ReadSlot};
 use super::Shared;
 use crate::error::ReadError;
@@ -102,7 +103,9 @@ async fn from_disk(
             return Ok(None);
         };
         let result = run(&Permit::take(shared)?, walk, |_| true).await;
-        if cuts() != cuts_before {
+        // What is trimmed meanwhile may be gone from a file that was opened since.
+        let is_trimmed = result.is_err() && from < shared.core.borrow().machine.base(log);
+        if cuts() != cuts_before || is_trimmed {
             continue;
         }
         match result {
@@ -110,6 +113,15 @@ async fn from_disk(
             // others' blocks: none of these has to be readable.
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
+            }
+            Err(error @ ReadError::Damaged { .. }) => {
+                let met = ReadDamage {
+                    offset: from,
+                    cuts: cuts_before,
+                    detail: format!("offset {from} cannot be read: {error}"),
+                };
+                shared.core.borrow_mut().read_damage.insert(log, met);
+                return Err(error);
             }
             result => return result.map(Some),
         }
@@ -340,12 +352,15 @@ fn start(
 
 /// Reads a stretch of a segment, wherever its bytes are.
 async fn fetch(shared: &Rc<Shared>, wanted: WantedRead) -> Result<Bytes, ReadError> {
-    let io = |error: std::io::Error| ReadError::Io(error.to_string());
-    let segment = shared
-        .core
-        .borrow_mut()
-        .read_segment(wanted.core, wanted.segment)
-        .map_err(io)?;
+    let key = (wanted.core, wanted.segment);
+    let open = shared.core.borrow_mut().reading.segment(key);
+    let segment = match open {
+        Some(segment) => segment,
+        None => {
+            let opening = shared.core.borrow_mut().reading.start_opening(key)?;
+            poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
+        }
+    };
     let Some(map) = &segment.map else {
         return transfer(shared, &segment.file, wanted.position, wanted.len).await;
     };

@@ -1,11 +1,14 @@
 //! What reads of older data need besides the ring: open files and memory.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 
-use crate::recovery::{open_for_reading, RecoveredSet};
+use super::opener::{Opener, Request};
+use crate::error::ReadError;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
 
@@ -18,22 +21,44 @@ const BUFFERS: usize = 4;
 const POOLED_BYTES_MIN: usize = 64 << 10;
 /// Files kept open.
 const FILES: usize = 64;
+/// Ticks after which an unused file is closed: another core may have removed it, and it keeps its space while open.
+const IDLE_TICKS: u32 = 10;
 
 /// A segment open for reading.
 pub(super) struct OpenSegment {
     pub file: Rc<File>,
     /// How to read it, if it was rewritten.
     pub map: Option<Arc<RewrittenMap>>,
+    idle_ticks: Cell<u32>,
+}
+
+/// Where the readers of a segment wait while it is opened.
+#[derive(Default)]
+pub(super) struct Opening {
+    result: Option<Result<Rc<OpenSegment>, ReadError>>,
+    wakers: Vec<Waker>,
+}
+
+impl Opening {
+    pub fn poll(&mut self, waker: &Waker) -> Poll<Result<Rc<OpenSegment>, ReadError>> {
+        if let Some(result) = &self.result {
+            return Poll::Ready(result.clone());
+        }
+        if !self.wakers.iter().any(|it| it.will_wake(waker)) {
+            self.wakers.push(waker.clone());
+        }
+        Poll::Pending
+    }
 }
 
 /// A core directory and a segment in it.
-type Key = (u16, u64);
+pub(super) type Key = (u16, u64);
 
 /// Files and buffers of one core's reads.
 pub(super) struct Reading {
     files: VecDeque<(Key, Rc<OpenSegment>)>,
-    /// The segment that is being rewritten, as it was: another file may have its name already.
-    held: Option<(Key, Rc<OpenSegment>)>,
+    opener: Opener,
+    opening: HashMap<Key, Rc<RefCell<Opening>>>,
     /// How to read those that were rewritten since the start.
     maps: HashMap<Key, Arc<RewrittenMap>>,
     /// Used again once nobody holds a record of them.
@@ -43,10 +68,11 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    pub fn new() -> Self {
+    pub fn new(opener: Opener) -> Self {
         Self {
             files: VecDeque::new(),
-            held: None,
+            opener,
+            opening: HashMap::new(),
             maps: HashMap::new(),
             buffers: SlabPool::new(BUFFER_BYTES, BUFFERS),
             // As good as full: a core that never reads has no buffer.
@@ -54,62 +80,81 @@ impl Reading {
         }
     }
 
-    /// A segment of any core, open for reading.
-    pub fn segment(
-        &mut self,
-        recovered: &RecoveredSet,
-        core: u16,
-        segment: u64,
-    ) -> std::io::Result<Rc<OpenSegment>> {
-        let key = (core, segment);
-        if let Some((_, held)) = self.held.as_ref().filter(|(held, _)| *held == key) {
-            return Ok(Rc::clone(held));
+    /// A segment of any core, if it is open.
+    pub fn segment(&mut self, key: Key) -> Option<Rc<OpenSegment>> {
+        let at = self.files.iter().position(|(held, _)| *held == key)?;
+        let (_, open) = self.files.remove(at)?;
+        open.idle_ticks.set(0);
+        self.files.push_back((key, Rc::clone(&open)));
+        Some(open)
+    }
+
+    /// Has a segment opened, unless that is pending already.
+    pub fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
+        let map = self.maps.get(&key).cloned();
+        if !self.opening.contains_key(&key) && !self.opener.request(Request::Open(key, map)) {
+            return Err(ReadError::Overloaded);
         }
-        if let Some(at) = self.files.iter().position(|(held, _)| *held == key) {
-            if let Some(entry) = self.files.remove(at) {
-                let open = Rc::clone(&entry.1);
-                self.files.push_back(entry);
-                return Ok(open);
+        Ok(Rc::clone(self.opening.entry(key).or_default()))
+    }
+
+    /// Wakes the readers whose segment has been opened.
+    pub fn take_opened(&mut self) {
+        while !self.opening.is_empty() {
+            let Ok((key, opened)) = self.opener.opened.try_recv() else {
+                return;
+            };
+            let result = opened.map(|(file, map)| self.keep(key, file, map));
+            if let Some(opening) = self.opening.remove(&key) {
+                let mut opening = opening.borrow_mut();
+                opening.result = Some(result.map_err(|error| ReadError::Io(error.to_string())));
+                opening.wakers.drain(..).for_each(Waker::wake);
             }
         }
-        let path = recovered.data_dir.layout.segment(core, segment);
-        let map = self.maps.get(&key).cloned();
-        let open = Rc::new(OpenSegment {
-            file: Rc::new(open_for_reading(&path)?),
-            map: map.or_else(|| recovered.rewritten_map(core, segment)),
-        });
-        self.keep(key, Rc::clone(&open));
-        Ok(open)
     }
 
-    fn keep(&mut self, key: Key, open: Rc<OpenSegment>) {
+    fn keep(&mut self, key: Key, file: File, map: Option<Arc<RewrittenMap>>) -> Rc<OpenSegment> {
         if self.files.len() == FILES {
-            self.files.pop_front();
+            self.close_oldest();
         }
-        self.files.push_back((key, open));
-    }
-
-    /// Keeps a segment open as it is until `replace` or `let_go`.
-    pub fn hold(&mut self, core: u16, segment: u64, open: Rc<OpenSegment>) {
-        self.held = Some(((core, segment), open));
-    }
-
-    /// The segment was not rewritten.
-    pub fn let_go(&mut self) {
-        self.held = None;
-    }
-
-    /// A rewritten file took the place of the segment that was held.
-    pub fn replace(&mut self, core: u16, segment: u64, file: File, map: RewrittenMap) {
-        self.let_go();
-        self.forget(core, segment);
-        let map = Arc::new(map);
-        self.maps.insert((core, segment), Arc::clone(&map));
-        let open = OpenSegment {
+        self.maps.extend(map.clone().map(|map| (key, map)));
+        let open = Rc::new(OpenSegment {
             file: Rc::new(file),
-            map: Some(map),
-        };
-        self.keep((core, segment), Rc::new(open));
+            map,
+            idle_ticks: Cell::new(0),
+        });
+        self.files.push_back((key, Rc::clone(&open)));
+        open
+    }
+
+    fn close_oldest(&mut self) {
+        let open = self
+            .files
+            .pop_front()
+            .and_then(|(_, open)| Rc::into_inner(open));
+        if let Some(file) = open.and_then(|open| Rc::into_inner(open.file)) {
+            self.opener.request(Request::Close(file));
+        }
+    }
+
+    /// Closes the files that nobody has read for a while.
+    pub fn on_tick(&mut self) {
+        for (_, open) in &self.files {
+            open.idle_ticks.set(open.idle_ticks.get() + 1);
+        }
+        while self
+            .files
+            .front()
+            .is_some_and(|(_, open)| open.idle_ticks.get() > IDLE_TICKS)
+        {
+            self.close_oldest();
+        }
+    }
+
+    /// A rewritten file took the place of a segment.
+    pub fn replace(&mut self, core: u16, segment: u64, file: File, map: RewrittenMap) {
+        self.forget(core, segment);
+        self.keep((core, segment), file, Some(Arc::new(map)));
     }
 
     /// Closes a segment that goes.

@@ -1,5 +1,5 @@
-//! The core's part in rewriting a segment: readers see the old file until those that may need what goes have
-//! ended.
+//! The core's part in rewriting a segment: readers that have the old file open keep it until those that may
+//! need what goes have ended.
 
 use super::core::Core;
 use crate::rewrite::{RewriteFault, RewritePlan};
@@ -14,25 +14,16 @@ pub(super) struct Rewriting {
 }
 
 impl Core {
-    /// Hands a segment to the segment thread to be rewritten. It stays open as it is: what is under its name
-    /// may change at any moment from now on.
+    /// Hands a segment to the segment thread to be rewritten.
     pub(super) fn start_rewriting(&mut self, plan: Box<RewritePlan>) {
-        let (core, segment) = (self.config.core_index, plan.segment);
-        let is_begun = match self.read_segment(core, segment) {
-            Ok(open) => {
-                self.reading.hold(core, segment, open);
-                self.rewriting.reads_before = self.next_read + 1;
-                self.pool.request_rewrite(plan)
-            }
-            Err(_) => false,
-        };
-        if !is_begun {
+        let segment = plan.segment;
+        self.rewriting.reads_before = self.next_read + 1;
+        if !self.pool.request_rewrite(plan) {
             self.on_not_rewritten(segment, None);
         }
     }
 
     pub(super) fn on_not_rewritten(&mut self, segment: u64, fault: Option<RewriteFault>) {
-        self.reading.let_go();
         self.machine.on_rewrite_failed(segment, fault);
     }
 

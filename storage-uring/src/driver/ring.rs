@@ -17,11 +17,9 @@ use std::task::Waker;
 
 use io_uring::{cqueue, opcode, types, IoUring};
 
+use crate::faults::{FaultOp, FaultState};
 use crate::machine::{Action, IoId};
 use crate::slab::Draft;
-
-/// Room for results of operations submitted and not reaped.
-const ENTRIES: u32 = 256;
 
 /// Where a read leaves its result.
 #[derive(Default)]
@@ -86,6 +84,8 @@ pub struct Ring {
     free: Vec<usize>,
     backlog: VecDeque<Op>,
     in_kernel: usize,
+    /// Bound of `in_kernel`.
+    pub depth: usize,
     unsubmitted: bool,
     /// Reused from call to call.
     entries: Vec<cqueue::Entry>,
@@ -93,8 +93,9 @@ pub struct Ring {
 
 impl Ring {
     /// A ring with its eventfd.
-    pub fn new() -> io::Result<Self> {
-        let ring = IoUring::builder().setup_clamp().build(ENTRIES)?;
+    pub fn new(depth: u32) -> io::Result<Self> {
+        let ring = IoUring::builder().setup_clamp().build(depth)?;
+        let depth = depth.min(ring.params().sq_entries()) as usize;
         // SAFETY: plain system call without pointers.
         let raw = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if raw < 0 {
@@ -106,10 +107,11 @@ impl Ring {
         Ok(Self {
             ring,
             eventfd,
-            ops: Vec::with_capacity(ENTRIES as usize),
-            free: Vec::with_capacity(ENTRIES as usize),
+            ops: Vec::with_capacity(depth),
+            free: Vec::with_capacity(depth),
             backlog: VecDeque::new(),
             in_kernel: 0,
+            depth,
             unsubmitted: false,
             entries: Vec::new(),
         })
@@ -122,8 +124,15 @@ impl Ring {
 
     /// Queues an operation; `submit` hands it to the kernel.
     pub fn push(&mut self, op: Op) {
-        if self.in_kernel >= ENTRIES as usize {
-            self.backlog.push_back(op);
+        if self.in_kernel >= self.depth {
+            // A commit does not wait behind readers.
+            let at = match op {
+                Op::Read(_) => self.backlog.len(),
+                Op::Write { .. } | Op::Flush { .. } => self
+                    .backlog
+                    .partition_point(|it| !matches!(it, Op::Read(_))),
+            };
+            self.backlog.insert(at, op);
             return;
         }
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -163,17 +172,24 @@ impl Ring {
         self.unsubmitted = true;
     }
 
-    /// Hands queued operations to the kernel.
-    pub fn submit(&mut self) -> io::Result<()> {
+    /// Whether operations are queued that the kernel has not taken.
+    pub fn has_unsubmitted(&self) -> bool {
+        self.unsubmitted
+    }
+
+    /// Hands queued operations to the kernel. What it has no room for stays queued for the next call.
+    pub fn submit(&mut self, mut faults: Option<&mut FaultState>) -> io::Result<()> {
         if !self.unsubmitted {
             return Ok(());
         }
         loop {
-            match self.ring.submit() {
+            let fault = faults
+                .as_mut()
+                .map_or(Ok(()), |it| it.error_of_next(FaultOp::Submit));
+            match fault.and_then(|()| self.ring.submit()) {
                 Ok(_) => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The completion queue is full; reaping makes room and the next call submits the rest.
-                Err(error) if error.raw_os_error() == Some(libc::EBUSY) => return Ok(()),
+                Err(error) if is_transient(&error) => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
@@ -197,7 +213,7 @@ impl Ring {
             }
         }
         self.entries = entries;
-        while self.in_kernel < ENTRIES as usize {
+        while self.in_kernel < self.depth {
             let Some(op) = self.backlog.pop_front() else {
                 break;
             };
@@ -223,13 +239,21 @@ pub fn ring_bell(eventfd: &OwnedFd) {
     let _written = unsafe { libc::write(eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
 }
 
+/// The completion queue is full, or the kernel is short of memory for requests.
+fn is_transient(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EBUSY | libc::EAGAIN | libc::ENOMEM)
+    )
+}
+
 impl Drop for Ring {
     fn drop(&mut self) {
         let mut done = Vec::new();
         self.backlog.clear();
         while self.in_kernel > 0 {
             if let Err(error) = self.ring.submit_and_wait(1) {
-                if error.kind() != io::ErrorKind::Interrupted {
+                if error.kind() != io::ErrorKind::Interrupted && !is_transient(&error) {
                     // The kernel may still write to the buffers: keep them for ever rather than free them.
                     tracing::error!(%error, "operations could not be waited for; their buffers are kept");
                     std::mem::forget(std::mem::take(&mut self.ops));

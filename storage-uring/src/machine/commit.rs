@@ -256,7 +256,9 @@ impl CommitMachine {
             time_us: closed
                 .lists
                 .extents
-                .first()
+                .iter()
+                .find(|extent| extent.kind == ExtentKind::Records)
+                .or(closed.lists.extents.first())
                 .map_or(0, |extent| extent.time_us),
             core: self.config.core,
             flags: closed.flags,
@@ -354,7 +356,13 @@ impl CommitMachine {
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());
         self.closed |= flight.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
         self.count(&flight, now_us);
-        let time_us = flight.lists.extents.last().map_or(0, |last| last.time_us);
+        // Events do not make the records of a segment younger.
+        let newest = flight
+            .lists
+            .extents
+            .iter()
+            .rfind(|it| it.kind == ExtentKind::Records);
+        let time_us = newest.map_or(0, |last| last.time_us);
         let group = GroupUse {
             group: flight.group,
             link: flight.prev_end,
@@ -441,7 +449,8 @@ impl CommitMachine {
         let state = self.logs.get_mut(log);
         state.control.changes = extent.changes;
         state.control.apply(change);
-        if change.cuts_from().is_some() {
+        if let Some(offset) = change.cuts_from() {
+            self.moved.on_cut(log, offset);
             state.on_cut_over();
         }
         self.segments

@@ -38,7 +38,7 @@ pub struct LogSeed {
     pub generation: u64,
     /// Accepted generation and history.
     pub control: Control,
-    /// Core directory it last wrote to, and number of cores of that start.
+    /// Core directory it last wrote to, and number of cores of that start (0: not known).
     pub home: Option<(u16, u16)>,
     /// Bytes of records at or above the base.
     pub held_bytes: u64,
@@ -48,9 +48,20 @@ pub struct LogSeed {
     pub index: LogIndex,
     /// Set when the log must be refused.
     pub damage: Option<Arc<str>>,
+    /// What could be kept of it then.
+    pub intact: Intact,
 }
 
-/// How long a log's records are kept. Only whole stretches in finished segments are given up.
+/// The unbroken runs of records at both ends of a log; both are the whole log when it has no hole.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Intact {
+    /// From the base to the first hole.
+    pub oldest: std::ops::Range<u64>,
+    /// From the last hole to the highest offset known to have been given out.
+    pub newest: std::ops::Range<u64>,
+}
+
+/// How long a log's records are kept. What one segment holds of a log expires as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
     /// Bytes to keep at least; 0: no bound.
@@ -59,6 +70,13 @@ pub struct Retention {
     pub age_us: u64,
     /// Nothing at or above this offset is given up, whatever the bounds say.
     pub below: u64,
+}
+
+impl Retention {
+    /// Whether records written at `time_us` have reached the age limit.
+    pub(crate) fn is_expired(&self, time_us: u64, wall_us: u64) -> bool {
+        self.age_us > 0 && time_us.saturating_add(self.age_us) <= wall_us
+    }
 }
 
 impl Default for Retention {
@@ -105,6 +123,8 @@ pub(crate) struct LogState {
     /// Bytes of durable records not given up, as far as segments are finished.
     pub held_bytes: u64,
     pub retention: Retention,
+    /// Wall-clock microseconds of its newest durable extent of records; 0: none since the start.
+    pub newest_time_us: u64,
     /// The base rose and nobody asked since.
     pub base_is_news: bool,
     /// Last sweep of the segments that found something to keep.
@@ -148,6 +168,7 @@ impl LogState {
             commit_is_unsaved: false,
             held_bytes: seed.held_bytes,
             retention: Retention::default(),
+            newest_time_us: 0,
             base_is_news: false,
             kept_in_sweep: u64::MAX,
             last_sealed: seed.index.last(),
@@ -192,6 +213,7 @@ impl LogState {
         self.index
             .on_extent(extent.first_offset, extent.place, extent.prev, bytes);
         self.held_bytes += bytes;
+        self.newest_time_us = extent.time_us;
     }
 }
 
@@ -243,6 +265,25 @@ impl LogTable {
         self.by_id.insert(state.id, log);
         self.logs.push(state);
         Ok(log)
+    }
+
+    /// Adds a log whose name was lost; its extents carry none.
+    pub fn add_unnamed(&mut self, id: LogId, seed: LogSeed) -> LogRef {
+        let name = LogName {
+            kind: LogKind::Stream,
+            tenant: String::new(),
+            namespace: String::new(),
+            name: format!("{:016x}", id.0),
+            shard: 0,
+        };
+        let log = LogRef(self.logs.len() as u32);
+        self.by_id.insert(id, log);
+        self.logs.push(LogState {
+            id,
+            encoded_name: Box::default(),
+            ..LogState::new(&name, seed)
+        });
+        log
     }
 
     /// The log with this id, if it is open.

@@ -16,9 +16,13 @@ mod commit;
 mod commit_offsets;
 pub(crate) mod control;
 pub(crate) mod group;
+#[cfg(feature = "runtime")]
+mod idle;
 pub(crate) mod logs;
+pub(crate) mod moved;
 mod recent;
 mod reclaim;
+mod reduce;
 mod rewriting;
 mod writes;
 
@@ -28,7 +32,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
-pub use logs::{LogRef, LogSeed, Retention};
+pub use logs::{Intact, LogRef, LogSeed, Retention};
 
 use crate::error::{CommitError, LogError};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
@@ -245,6 +249,10 @@ pub struct CommitMachine {
     recent: RecentRing,
     segments: SegmentTable,
     reclaim: reclaim::Reclaim,
+    moved: moved::MovedLogs,
+    /// Next entry of the newest segment whose age is looked at.
+    #[cfg(feature = "runtime")]
+    newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
     /// Entries (log and segment) the sweep looks at in one step.
     pub(crate) step_entries: usize,
@@ -291,6 +299,9 @@ impl CommitMachine {
             recent: RecentRing::new(config.recent_bytes),
             segments: SegmentTable::default(),
             reclaim: reclaim::Reclaim::default(),
+            moved: moved::MovedLogs::default(),
+            #[cfg(feature = "runtime")]
+            newest_entry: 0,
             commit_offsets: commit_offsets::CommitOffsets::default(),
             step_entries: reclaim::STEP_ENTRIES,
             stats: MachineStats::default(),
@@ -393,12 +404,27 @@ impl CommitMachine {
         self.durable_group
     }
 
+    /// Highest durable group that the next start must find, as far as this one wrote any. A closing group holds
+    /// nothing.
+    pub(crate) fn needed_group(&self) -> u64 {
+        match self.stats.commits {
+            0 => 0,
+            _ => self.durable_group - u64::from(self.closed),
+        }
+    }
+
     /// Why the core log failed, if it did.
     pub fn failure(&self) -> Option<&str> {
         match &self.health {
             Health::Working => None,
             Health::Failed(reason) => Some(reason),
         }
+    }
+
+    /// Segment of the oldest group that the device has.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn oldest_segment_in_flight(&self) -> Option<u64> {
+        self.flights.front().map(|flight| flight.segment)
     }
 
     /// Whether nothing waits for the device.

@@ -164,9 +164,13 @@ impl CommitMachine {
         }
     }
 
-    fn reclaim_step(&mut self, wall_us: u64, now_us: u64) -> Step {
+    pub(super) fn is_too_busy_to_reclaim(&self) -> bool {
         let busy = self.queued_bytes > self.config.max_queued_bytes / 2;
-        if matches!(self.health, Health::Failed(_)) || self.close_requested || busy {
+        matches!(self.health, Health::Failed(_)) || self.close_requested || busy
+    }
+
+    fn reclaim_step(&mut self, wall_us: u64, now_us: u64) -> Step {
+        if self.is_too_busy_to_reclaim() {
             return Step::Busy;
         }
         // The segment with the newest durable group holds the end of the log; those behind it are in use.
@@ -261,7 +265,7 @@ impl CommitMachine {
         until.saturating_sub(from)
     }
 
-    fn entry(&mut self, segment: u64, at: usize) -> Option<LogUse> {
+    pub(super) fn entry(&mut self, segment: u64, at: usize) -> Option<LogUse> {
         let found = self.segments.get_mut(segment)?;
         found.logs.get(at).copied()
     }
@@ -276,7 +280,11 @@ impl CommitMachine {
         now_us: u64,
     ) -> (u64, Need) {
         let Some(log) = self.logs.by_id(entry.log) else {
-            return (entry.bytes, Need::Unsure);
+            return match self.moved.released_below(entry.log) {
+                Some(below) if entry.end <= below => (0, Need::Nothing),
+                Some(_) => (entry.bytes, Need::Needed),
+                None => (entry.bytes, Need::Unsure),
+            };
         };
         let state = self.logs.get(log);
         if state.damage.is_some() {
@@ -313,13 +321,14 @@ impl CommitMachine {
     ) -> bool {
         let state = self.logs.get(log);
         let keep = state.retention;
-        let too_old = keep.age_us > 0 && newest_us.saturating_add(keep.age_us) <= wall_us;
+        let too_old = keep.is_expired(newest_us, wall_us);
         let left = state.held_bytes.saturating_sub(entry.bytes);
-        let too_much = keep.bytes > 0 && left >= keep.bytes;
+        let too_much =
+            || keep.bytes > 0 && left + self.moved.bytes_behind(log, entry.end) >= keep.bytes;
         let base = entry.end.min(keep.below).min(state.durable_tail);
         // The log may have grown since this sweep kept something older: what is kept ends a log's turn, so that
         // the base never passes bytes that still count.
-        let may_go = (too_old || too_much) && state.kept_in_sweep != self.reclaim.sweep;
+        let may_go = state.kept_in_sweep != self.reclaim.sweep && (too_old || too_much());
         // Behind an event that is not durable yet the log may be another one than what the segment's end tells.
         let is_raised = may_go && !state.is_in_flux() && base > state.queued_base && {
             // A full queue or disk leaves it to the next sweep.

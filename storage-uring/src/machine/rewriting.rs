@@ -153,7 +153,8 @@ impl CommitMachine {
     /// Bytes of a new file that one log of a segment takes, about.
     pub(super) fn kept_bytes(&self, segment: u64, entry: LogUse) -> u64 {
         let Some(log) = self.logs.by_id(entry.log) else {
-            return 0;
+            let released = self.moved.released_below(entry.log);
+            return entry.kept_bytes(Some(entry.end) > released, false);
         };
         let state = self.logs.get(log);
         let keeps_events = state.restated_in <= segment && entry.has_events();
@@ -213,18 +214,20 @@ impl CommitMachine {
         }
         let mut logs = Vec::with_capacity(found.logs.len());
         for entry in &found.logs {
-            let state = self.logs.get(self.logs.by_id(entry.log)?);
-            if state.damage.is_some() {
-                return None;
-            }
-            let records_above = match entry.end > state.base {
-                true => state.base,
+            let (base, drops_events) =
+                match self.logs.by_id(entry.log).map(|log| self.logs.get(log)) {
+                    Some(state) if state.damage.is_some() => return None,
+                    Some(state) => (state.base, state.restated_in > segment),
+                    None => (self.moved.released_below(entry.log)?, true),
+                };
+            let records_above = match entry.end > base {
+                true => base,
                 false => u64::MAX,
             };
             logs.push(LogNeed {
                 log: entry.log,
                 records_above,
-                drops_events: state.restated_in > segment,
+                drops_events,
             });
         }
         Some(RewritePlan {

@@ -82,6 +82,8 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
             images = next.durable.clone();
         }
         let since = Since {
+            marker: None,
+            accepted: None,
             epoch,
             shortened: Some(&marks),
         };

@@ -1,14 +1,16 @@
 //! Reading a data directory without a broker: inspect, verify, dump.
 //!
-//! Read-only: takes no lock, changes nothing, and works on the directory of a running broker (it then sees
-//! what was written when it was opened). Uses the broker's own decoders. Memory is bounded by the sparse
+//! [`Editor`] changes one. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the
+//! directory of a running broker (it then sees what was written when it was opened).
+//! Uses the broker's own decoders. Memory is bounded by the sparse
 //! index, one interval of one log, and one group.
 
+mod edit;
 mod groups;
-mod segment_file;
+pub(crate) mod segment_file;
 
 use std::collections::{HashMap, HashSet};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -24,6 +26,7 @@ use crate::recovery::{
     scan_read_only, FileSource, RecoveryProgress, RecoveryReport, RewrittenMaps, Window,
 };
 use crate::walk::{ReadWalk, WalkStep, WantedRead};
+pub use edit::{Editor, Keep};
 use segment_file::SegmentFile;
 
 /// Bytes of payload read at once by the iterators.
@@ -176,6 +179,31 @@ impl Reader {
     pub fn log(&self, name: &LogName) -> Option<OfflineLog> {
         let id = name.id();
         self.logs.get(&id).map(|log| view(id, log))
+    }
+
+    /// The records that [`Editor::accept_loss`] would keep of a log.
+    pub fn kept(&self, id: u64, keep: Keep) -> std::ops::Range<u64> {
+        self.logs
+            .get(&LogId(id))
+            .map_or(0..0, |(_, seed)| keep.of(seed))
+    }
+
+    /// Segment files whose header is damaged. Their records can be read without it.
+    pub fn damaged_headers(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let mut damaged = Vec::new();
+        for (core, seq) in &self.listed {
+            let file = self.layout.segment(*core, *seq);
+            let mut block = Vec::new();
+            let read = std::fs::File::open(&file)
+                .and_then(|it| it.take(ALIGN as u64).read_to_end(&mut block));
+            // A running broker may have freed it meanwhile.
+            if SegmentHeader::decode(&block).is_err() && file.exists() {
+                read.map_err(|error| StorageError::io("reading", &file, error))?;
+                damaged.push(file);
+            }
+        }
+        damaged.sort();
+        Ok(damaged)
     }
 
     /// Records of a log from `from` on; empty at the tail. Reads damaged logs as far as they are whole.

@@ -17,7 +17,7 @@ use crate::walk::WantedRead;
 /// A file is replaced seldom; one that is gone is not there the second time either.
 const LOOK_UPS_MAX: u32 = 4;
 
-pub(super) struct SegmentFile {
+pub(crate) struct SegmentFile {
     source: FileSource,
     map: Option<Arc<RewrittenMap>>,
     is_newer: bool,
@@ -40,8 +40,9 @@ impl SegmentFile {
                 is_newer: false,
             });
         }
-        let block = read(&source, 0, ALIGN as u64)?;
-        let header = SegmentHeader::decode(block.as_ref()).ok();
+        // Records can be read without the header.
+        let block = read(&source, 0, ALIGN as u64).ok();
+        let header = block.and_then(|block| SegmentHeader::decode(block.as_ref()).ok());
         let whole = header.and_then(|header| header.rewritten);
         let map = match whole {
             Some(whole) => Some(Arc::new(map_of(&source, uuid, seq, whole.end)?)),
@@ -52,6 +53,12 @@ impl SegmentFile {
             map,
             is_newer: whole.is_some(),
         })
+    }
+
+    /// The open file, and how to read it if it was rewritten.
+    #[cfg(feature = "runtime")]
+    pub fn into_parts(self) -> std::io::Result<(std::fs::File, Option<Arc<RewrittenMap>>)> {
+        Ok((self.source.into_file()?, self.map))
     }
 
     /// Whether the file took the place of the one that was scanned.

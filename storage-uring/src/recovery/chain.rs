@@ -9,7 +9,7 @@ use super::scan::Since;
 use super::source::{SegmentSource, Window};
 use crate::error::StorageError;
 use crate::format::freed::FreedRuns;
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::rewritten::{FrameHeader, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
@@ -32,6 +32,8 @@ pub(crate) struct Segment {
     pub born: Option<(u64, u16)>,
     /// Link of the first group, if that is readable.
     first: Option<GroupHeader>,
+    /// The header of its first group is there and damaged, which no unfinished write explains.
+    pub has_damaged_link: bool,
     /// Set when it was rewritten without what nobody needs.
     pub rewritten: Option<Rewritten>,
     /// Groups may start before this position.
@@ -351,6 +353,8 @@ fn open_segment(
     let born = born.or(rewritten.map(|(born, _)| born));
     let bytes = window.get(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
     let first = live_header(uuid, core, seq, &file, bytes)?;
+    let has_damaged_link =
+        first.is_none() && rewritten.is_none() && resembles_header(bytes, seq, 0);
     window.release();
     window.check(&file)?;
     Ok(Some(Segment {
@@ -359,6 +363,7 @@ fn open_segment(
         window,
         born,
         first,
+        has_damaged_link,
         rewritten: rewritten.map(|(_, whole)| whole),
         len,
         limit: None,

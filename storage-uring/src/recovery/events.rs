@@ -4,13 +4,14 @@
 //! starts. Within one boot epoch a log lives on one core, so pieces ("chapters") are ordered by epoch.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::Place;
 use crate::index::LogIndex;
 use crate::machine::control::{number_after, Change, Restated};
-use crate::machine::LogSeed;
+use crate::machine::{Intact, LogSeed};
 use crate::name::{LogId, LogName};
 
 /// A contiguous run of records.
@@ -33,8 +34,10 @@ pub(crate) enum ScanEvent {
     Restated(Box<Restated>),
     /// Records of this log may have been lost here; the next run tells.
     Suspect(Arc<str>),
-    /// Records of this log were lost here.
-    Damaged(Arc<str>),
+    /// An extent of this log is damaged here, and with it these offsets.
+    Damaged(Range<u64>, Arc<str>),
+    /// The generation in the header of an extent that cannot be used.
+    Rescued(u64),
 }
 
 /// What one core directory holds of one log in one epoch.
@@ -52,7 +55,7 @@ impl Chapter {
             ScanEvent::Run(run) => Some(run.first),
             ScanEvent::Change(change, _) => change.cuts_from(),
             ScanEvent::Restated(restated) => Some(restated.tail),
-            ScanEvent::Suspect(_) | ScanEvent::Damaged(_) => None,
+            ScanEvent::Suspect(_) | ScanEvent::Damaged(..) | ScanEvent::Rescued(_) => None,
         });
         tails.min().unwrap_or(u64::MAX)
     }
@@ -103,16 +106,28 @@ impl Chapters {
         } else {
             // Its checksums match: whoever wrote it meant something this build does not understand.
             let detail = format!("an event at {place:?} cannot be read");
-            events.push(ScanEvent::Damaged(detail.into()));
+            self.on_damaged(header, epoch, &detail.into());
             return false;
         }
         true
     }
 
     /// Notes lost records of a known log.
-    pub fn on_damaged(&mut self, log: LogId, epoch: u64, detail: &Arc<str>) {
-        self.events(log, epoch)
-            .push(ScanEvent::Damaged(Arc::clone(detail)));
+    pub fn on_damaged(&mut self, extent: &ExtentHeader, epoch: u64, detail: &Arc<str>) {
+        let offsets = match extent.kind {
+            ExtentKind::Records => extent.first_offset..extent.end_offset(),
+            ExtentKind::Truncate | ExtentKind::Place => 0..extent.first_offset,
+            ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => 0..0,
+        };
+        self.on_rescued(extent, epoch);
+        self.events(extent.log, epoch)
+            .push(ScanEvent::Damaged(offsets, Arc::clone(detail)));
+    }
+
+    /// Notes the generation of an extent that cannot be used.
+    pub fn on_rescued(&mut self, extent: &ExtentHeader, epoch: u64) {
+        self.events(extent.log, epoch)
+            .push(ScanEvent::Rescued(extent.generation));
     }
 
     /// Notes that any log of this epoch may have lost records or events.
@@ -156,7 +171,10 @@ struct Assembly {
     /// Missing ranges; harmless when retention gave them up.
     gaps: Vec<(u64, u64)>,
     suspect: Option<Arc<str>>,
-    damage: Option<Arc<str>>,
+    /// Damaged extents. One counts until a restatement shows that the log needs none of its offsets.
+    damage: Vec<(Range<u64>, Arc<str>)>,
+    /// Highest generation of extents that cannot be used.
+    rescued: u64,
     /// An event is missing; whatever it said is not known.
     lost_change: bool,
     /// Events may have been lost since the last thing that is known of the log.
@@ -175,7 +193,8 @@ impl Assembly {
                 self.suspect = Some(detail);
                 self.may_lack_events = true;
             }
-            ScanEvent::Damaged(detail) => self.damage = Some(detail),
+            ScanEvent::Damaged(offsets, detail) => self.damage.push((offsets, detail)),
+            ScanEvent::Rescued(generation) => self.rescued = self.rescued.max(generation),
         }
     }
 
@@ -215,6 +234,9 @@ impl Assembly {
     /// What is restated is the whole truth about everything but records: events before it may be gone.
     fn apply_restated(&mut self, restated: Restated) {
         self.check_numbers(restated.control.changes);
+        self.cut_damage(restated.tail);
+        self.damage
+            .retain(|(offsets, _)| !offsets.is_empty() && offsets.end > restated.base);
         if restated.tail < self.seed.tail {
             self.cut(restated.tail);
         } else if restated.tail > self.seed.tail {
@@ -242,6 +264,7 @@ impl Assembly {
         *self = Self {
             seed,
             lost_change: self.lost_change,
+            rescued: self.rescued,
             ..Self::default()
         };
     }
@@ -250,11 +273,13 @@ impl Assembly {
     fn cut(&mut self, offset: u64) {
         self.seed.index.on_truncate(offset);
         cut_gaps(&mut self.gaps, offset);
+        self.cut_damage(offset);
         self.doubtful_below = self.doubtful_below.min(offset);
     }
 
     fn apply_run(&mut self, run: Run) {
         self.check_numbers(run.changes);
+        self.cut_damage(run.first);
         // A change that was missed before may have been the cut that these records lie behind.
         let no_change_lost = run.changes == self.seed.control.changes && !self.lost_change;
         self.lost_change |= !no_change_lost;
@@ -279,11 +304,41 @@ impl Assembly {
         self.seed.index.append(run.index);
     }
 
+    /// The tail was at `tail` after the damaged extents: what they held above it was cut.
+    fn cut_damage(&mut self, tail: u64) {
+        for (offsets, _) in &mut self.damage {
+            offsets.end = offsets.end.min(tail);
+        }
+    }
+
+    /// The records before the first hole and behind the last.
+    fn intact(&self) -> Intact {
+        let (base, tail) = (self.seed.base, self.seed.tail.max(self.seed.base));
+        let damaged = self
+            .damage
+            .iter()
+            .map(|(offsets, _)| (offsets.start, offsets.end));
+        let holes = damaged
+            .chain(self.gaps.iter().copied())
+            .chain([(0, self.doubtful_below)]);
+        let (first, last) = holes
+            .filter(|(from, to)| from < to && *to > base)
+            .fold((tail, base), |(first, last), (from, to)| {
+                (first.min(from), last.max(to))
+            });
+        Intact {
+            oldest: base..first.max(base),
+            newest: last..tail.max(last),
+        }
+    }
+
     fn finish(mut self) -> LogSeed {
         self.seed.index.on_base(self.seed.base);
         let base = self.seed.base;
         let gap = self.gaps.iter().find(|(_, end)| *end > base);
-        self.seed.damage = match (self.damage, gap, self.suspect) {
+        self.seed.intact = self.intact();
+        let damage = self.damage.pop().map(|(_, detail)| detail);
+        self.seed.damage = match (damage, gap, self.suspect) {
             (Some(detail), _, _) => Some(detail),
             (None, Some((from, to)), suspect) => {
                 let why = suspect
@@ -305,6 +360,11 @@ impl Assembly {
             }
             (None, None, None) => None,
         };
+        if self.seed.damage.is_some() {
+            // The event that accepted the newest generation may be what was lost.
+            let named = self.seed.generation.max(self.rescued);
+            self.seed.control.accepted = self.seed.control.accepted.max(named);
+        }
         if self.seed.tail < base {
             self.seed.tail = base;
         }
@@ -354,15 +414,15 @@ pub(crate) fn assemble(
         .map(|(log, mut pieces)| {
             pieces.sort_by_key(|(epoch, core, _)| (*epoch, *core));
             let newest = pieces.last().map(|(epoch, core, _)| (*epoch, *core));
-            for loss in losses {
-                if may_have_lost(&pieces, loss, core_counts) {
-                    pieces.push((
-                        loss.epoch,
-                        loss.core,
-                        vec![ScanEvent::Suspect(Arc::clone(&loss.detail))],
-                    ));
-                }
-            }
+            let suspicions: Pieces = losses
+                .iter()
+                .filter(|loss| may_have_lost(&pieces, loss, core_counts))
+                .map(|loss| {
+                    let event = ScanEvent::Suspect(Arc::clone(&loss.detail));
+                    (loss.epoch, loss.core, vec![event])
+                })
+                .collect();
+            pieces.extend(suspicions);
             pieces.sort_by_key(|(epoch, core, _)| (*epoch, *core));
             let mut assembly = Assembly::default();
             for event in pieces.into_iter().flat_map(|(_, _, events)| events) {
@@ -371,7 +431,7 @@ pub(crate) fn assemble(
             let mut seed = assembly.finish();
             if let Some((epoch, core)) = newest {
                 let count = core_counts.get(&epoch).copied();
-                seed.home = count.map(|count| (core, count));
+                seed.home = Some((core, count.unwrap_or(0)));
             }
             (log, (names.remove(&log), seed))
         })
@@ -381,8 +441,8 @@ pub(crate) fn assemble(
 /// Whether a log that is not known to have written in the lost place may have.
 ///
 /// A log that wrote anywhere in that epoch either has its suspicion in place already or lived on another
-/// core. Otherwise it lived where it last wrote before, unless the number of cores changed in between or nobody
-/// knows that it did not.
+/// core. Otherwise it lived where it last wrote before (or first wrote afterwards), unless the number of cores
+/// changed in between or nobody knows that it did not.
 fn may_have_lost(pieces: &Pieces, loss: &UnknownLoss, core_counts: &HashMap<u64, u16>) -> bool {
     if pieces.iter().any(|(epoch, _, _)| *epoch == loss.epoch) {
         return false;
@@ -391,8 +451,8 @@ fn may_have_lost(pieces: &Pieces, loss: &UnknownLoss, core_counts: &HashMap<u64,
         .iter()
         .rev()
         .find(|(epoch, _, _)| *epoch < loss.epoch)
+        .or(pieces.first())
     else {
-        // It first wrote later; a loss before that shows as a gap.
         return false;
     };
     let (before, then) = (core_counts.get(epoch), core_counts.get(&loss.epoch));

@@ -6,14 +6,19 @@
 //!
 //! Invariants: bytes of a complete group are never removed; the verdict depends only on the bytes.
 
+pub(crate) mod accepted;
 mod chain;
 pub(crate) mod events;
+mod generations;
 pub mod images;
+mod lost;
 mod moved;
 mod progress;
 mod repair;
+mod resume;
 mod rewritten;
 pub(crate) mod scan;
+mod set;
 pub(crate) mod settle;
 mod source;
 mod verdict;
@@ -30,13 +35,13 @@ pub use chain::SegmentInput;
 pub use progress::{ProgressView, RecoveryProgress};
 pub use scan::{Cut, Damage, ScanCounts, SURVIVORS_MAX};
 pub use settle::{CoreVerdict, SettleStep};
-#[cfg(feature = "runtime")]
-pub(crate) use source::open_for_reading;
+
 pub(crate) use source::Window;
 pub use source::{FileSource, ImageSource, SegmentSource};
 
-use crate::datadir::{DataDir, Layout, Meta, SEQUENCE_MAX};
-use crate::error::{LogError, StorageError};
+use crate::datadir::{sync_dir, DataDir, Layout, Meta, SEQUENCE_MAX};
+use crate::end_marker::EndMarker;
+use crate::error::StorageError;
 use crate::format::freed::FreedRuns;
 use crate::format::{DataUuid, HeaderFault, FORMAT_VERSION};
 use crate::machine::LogSeed;
@@ -88,7 +93,17 @@ struct RecoveredLog {
     seed: LogSeed,
     /// Accepted generation as found; stays when the seed is taken.
     accepted: u64,
+    /// It has held records since it was last deleted, or is damaged; stays too.
+    has_data: bool,
     taken_by: Option<u16>,
+}
+
+/// A loss that may have held all there was of some log.
+struct BlindSpot {
+    core: u16,
+    /// Cores of the start that wrote there, if known.
+    core_count: Option<u16>,
+    detail: Arc<str>,
 }
 
 /// Everything recovered from a data directory; shared by the cores, which take their logs from it.
@@ -97,6 +112,13 @@ pub struct RecoveredSet {
     pub data_dir: Arc<DataDir>,
     report: RecoveryReport,
     ends: HashMap<u16, CoreEnd>,
+    /// What each segment holds of the logs that no core has taken yet.
+    #[cfg(feature = "runtime")]
+    remnants: Mutex<moved::Remnants>,
+    /// What the cores have given up in directories other than their own.
+    #[cfg(feature = "runtime")]
+    pub(crate) releases: Mutex<crate::machine::moved::Releases>,
+    blind_spots: Vec<BlindSpot>,
     logs: Mutex<HashMap<LogId, RecoveredLog>>,
     segments: Mutex<HashMap<u16, CoreSegments>>,
     /// What logs that lie in several directories hold in each.
@@ -112,7 +134,6 @@ pub(crate) type RewrittenMaps = HashMap<(u16, u64), Arc<RewrittenMap>>;
 #[derive(Default)]
 pub(crate) struct CoreSegments {
     table: SegmentTable,
-    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     freed: FreedRuns,
     /// Segment of the newest restatement of each log.
     restated: HashMap<LogId, u64>,
@@ -129,15 +150,48 @@ pub fn recover_with(
     threads: usize,
     progress: &RecoveryProgress,
 ) -> Result<Arc<RecoveredSet>, StorageError> {
+    let data_dir = DataDir::lock(dir)?;
+    check_not_emptied(&data_dir)?;
+    recover_locked(Arc::new(data_dir), threads, progress)
+}
+
+pub(crate) fn check_not_emptied(data_dir: &DataDir) -> Result<(), StorageError> {
+    for core in data_dir.layout.cores()? {
+        if is_emptied(&data_dir.layout, &data_dir.meta, core)? {
+            return Err(StorageError::CoreEmpty {
+                dir: data_dir.layout.core(core),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Whether a core directory that was given an end marker has neither that nor a segment.
+fn is_emptied(layout: &Layout, meta: &Meta, core: u16) -> Result<bool, StorageError> {
+    Ok(meta.cores.is_marked(core)
+        && read_marker(layout, core)?.is_none()
+        && layout.segments(core)?.is_empty())
+}
+
+fn read_marker(layout: &Layout, core: u16) -> Result<Option<EndMarker>, StorageError> {
+    let dir = layout.core(core);
+    EndMarker::read(&dir).map_err(|error| StorageError::io("listing", dir, error))
+}
+
+/// As [`recover_with`]; an emptied core directory counts as damage.
+pub(crate) fn recover_locked(
+    data_dir: Arc<DataDir>,
+    threads: usize,
+    progress: &RecoveryProgress,
+) -> Result<Arc<RecoveredSet>, StorageError> {
     let started = Instant::now();
-    let data_dir = Arc::new(DataDir::lock(dir)?);
     let layout = &data_dir.layout;
     let options = ScanOptions {
         in_use: false,
         since: Since::epoch(data_dir.meta.boot_epoch - 1),
         progress,
     };
-    let scans = scan_all(layout, &data_dir.meta.uuid, threads, options)?;
+    let scans = scan_all(layout, &data_dir.meta, threads, options)?;
     // Once the epoch is raised, the next start could not tell it from what this one shortens.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
@@ -145,12 +199,20 @@ pub fn recover_with(
             layout.note_shortened(scan.core, *segment)?;
         }
     }
-    data_dir.raise()?;
     let mut ends = HashMap::new();
     for scan in &scans {
-        ends.insert(scan.core, core_end(layout, scan)?);
+        let end = core_end(layout, scan)?;
+        ends.insert(scan.core, end);
+        // Before any segment is removed that the old marker names.
+        let dir = layout.core(scan.core);
+        let stored = scan.next_marker(end.next_segment).store(&dir);
+        stored
+            .and_then(|()| sync_dir(&dir))
+            .map_err(|error| StorageError::io("writing the end marker in", dir, error))?;
     }
+    data_dir.raise()?;
     for scan in &scans {
+        data_dir.note_core(scan.core);
         settle::carry_out(layout, scan, data_dir.meta.boot_epoch)?;
     }
     let maps = maps_of(&scans);
@@ -159,6 +221,7 @@ pub fn recover_with(
         logs,
         segments,
         held,
+        blind_spots,
     } = put_together(data_dir.meta.boot_epoch, scans);
     report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     log_report(&report);
@@ -170,6 +233,7 @@ pub fn recover_with(
                 RecoveredLog {
                     name,
                     accepted: seed.control.accepted,
+                    has_data: seed.tail > 0 || seed.damage.is_some(),
                     seed,
                     taken_by: None,
                 },
@@ -177,12 +241,17 @@ pub fn recover_with(
         })
         .collect();
     Ok(Arc::new(RecoveredSet {
+        #[cfg(feature = "runtime")]
+        remnants: Mutex::new(moved::remnants(&segments)),
+        #[cfg(feature = "runtime")]
+        releases: Mutex::default(),
         data_dir,
         report,
         ends,
         logs: Mutex::new(logs),
         segments: Mutex::new(segments),
         held,
+        blind_spots,
         maps,
     }))
 }
@@ -225,7 +294,7 @@ pub(crate) fn scan_read_only(
             since: Since::epoch(meta.boot_epoch),
             progress,
         };
-        match scan_all(layout, &meta.uuid, threads, options) {
+        match scan_all(layout, &meta, threads, options) {
             // A running broker removed a segment since it was listed.
             Err(StorageError::Io { source, .. })
                 if source.kind() == ErrorKind::NotFound && attempt < SCANS_MAX =>
@@ -251,9 +320,9 @@ pub(crate) fn scan_read_only(
     Ok(ReadOnlyLogs { report, logs, maps })
 }
 
-fn scan_all(
+pub(crate) fn scan_all(
     layout: &Layout,
-    uuid: &DataUuid,
+    meta: &Meta,
     threads: usize,
     options: ScanOptions<'_>,
 ) -> Result<Vec<CoreScan>, StorageError> {
@@ -262,10 +331,15 @@ fn scan_all(
     let mut all_inputs = Vec::new();
     for core in &cores {
         layout.check_files(*core)?;
+        // Before the segments are listed: a running broker names them first.
+        let marker = match is_emptied(layout, meta, *core)? {
+            true => Some(EndMarker::OF_EMPTIED),
+            false => read_marker(layout, *core)?.filter(|_| meta.cores.is_marked(*core)),
+        };
         let inputs = inputs(layout, *core)?;
         let bytes = inputs.iter().map(|input| input.source.len()).sum();
         options.progress.add_total(inputs.len() as u64, bytes);
-        all_inputs.push((*core, inputs));
+        all_inputs.push((*core, marker, inputs));
     }
     let queue = Mutex::new(all_inputs.into_iter());
     let results = Mutex::new(Vec::new());
@@ -273,8 +347,12 @@ fn scan_all(
         for _ in 0..threads.clamp(1, cores.len().max(1)) {
             scope.spawn(|| loop {
                 let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-                let Some((core, inputs)) = next else { break };
-                let scan = scan_one(layout, uuid, core, inputs, options);
+                let Some((core, marker, inputs)) = next else {
+                    break;
+                };
+                let mut options = options;
+                options.since.marker = marker;
+                let scan = scan_one(layout, &meta.uuid, core, inputs, options);
                 options.progress.on_core();
                 results
                     .lock()
@@ -302,8 +380,10 @@ fn scan_one(
         // After the list of segments: a running broker stores the record before it takes a segment away.
         let (freed, damage) = read_freed(layout, uuid, core)?;
         let shortened = layout.shortened(core)?;
+        let accepted = accepted::read(layout, core)?;
         let since = Since {
             shortened: Some(&shortened),
+            accepted: Some(&accepted),
             ..options.since
         };
         let options = ScanOptions { since, ..options };
@@ -392,7 +472,7 @@ fn core_end(layout: &Layout, scan: &CoreScan) -> Result<CoreEnd, StorageError> {
     let newest = of_ours.filter(|seq| !scan.unknown.contains(seq)).max();
     let newest = newest.unwrap_or(0);
     let newest = newest.max(scan.end.0).max(scan.freed.newest());
-    let next_segment = newest.saturating_add(1);
+    let next_segment = newest.saturating_add(1).max(scan.first_unused);
     if next_segment > SEQUENCE_MAX {
         return Err(StorageError::SequencesUsedUp {
             dir: layout.core(scan.core),
@@ -413,6 +493,7 @@ struct PutTogether {
     logs: Logs,
     segments: HashMap<u16, CoreSegments>,
     held: Held,
+    blind_spots: Vec<BlindSpot>,
 }
 
 fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
@@ -472,7 +553,13 @@ fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
         }
     }
     report.refused.sort();
+    let blind_spots = losses.into_iter().map(|loss| BlindSpot {
+        core: loss.core,
+        core_count: core_counts.get(&loss.epoch).copied(),
+        detail: loss.detail,
+    });
     PutTogether {
+        blind_spots: blind_spots.collect(),
         report,
         logs,
         segments,
@@ -516,105 +603,5 @@ fn log_report(report: &RecoveryReport) {
     }
     for stray in &report.strays {
         tracing::warn!(stray, "file set aside");
-    }
-}
-
-impl RecoveredSet {
-    /// What recovery did and found.
-    pub fn report(&self) -> &RecoveryReport {
-        &self.report
-    }
-
-    /// Where the log of `core` goes on.
-    pub fn core_end(&self, core: u16) -> CoreEnd {
-        let fresh = CoreEnd {
-            log_end: (0, 0),
-            next_group: 1,
-            next_segment: 1,
-        };
-        self.ends.get(&core).copied().unwrap_or(fresh)
-    }
-
-    /// Names of the logs found; logs whose name was lost are left out.
-    pub fn log_names(&self) -> Vec<LogName> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut names: Vec<LogName> = logs.values().filter_map(|log| log.name.clone()).collect();
-        names.sort();
-        names
-    }
-
-    /// The logs found that have accepted a generation, with the highest; logs whose name was lost are left
-    /// out.
-    pub fn accepted(&self) -> Vec<(LogName, u64)> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_log = |log: &RecoveredLog| Some((log.name.clone()?, log.accepted));
-        let found = logs.values().filter_map(of_log);
-        found.filter(|(_, accepted)| *accepted > 0).collect()
-    }
-
-    /// Logs that last wrote on this core while there were this many of them. Where a log lives depends on
-    /// nothing else, so they still live there.
-    pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let at_home = logs
-            .values()
-            .filter(|log| log.taken_by.is_none() && log.seed.home == Some((core, core_count)));
-        let mut names: Vec<LogName> = at_home.filter_map(|log| log.name.clone()).collect();
-        names.sort();
-        names
-    }
-
-    /// Hands a log to `core`; an empty one when it was never written.
-    pub fn take(&self, name: &LogName, core: u16) -> Result<LogSeed, LogError> {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let log = logs.entry(name.id()).or_insert_with(|| RecoveredLog {
-            name: Some(name.clone()),
-            seed: LogSeed::default(),
-            accepted: 0,
-            taken_by: None,
-        });
-        match &log.name {
-            Some(held) if held != name => {
-                return Err(LogError::IdCollision {
-                    log: name.to_string(),
-                    other: held.to_string(),
-                });
-            }
-            Some(_) | None => {}
-        }
-        if log.taken_by.is_some() {
-            return Err(LogError::OpenElsewhere(name.to_string()));
-        }
-        log.taken_by = Some(core);
-        let mut seed = std::mem::take(&mut log.seed);
-        // Retention on a core looks at its own directory: what lies in others must not make anything go there.
-        seed.held_bytes = match self.held.get(&name.id()) {
-            Some(by_core) => by_core.get(&core).copied().unwrap_or(0),
-            None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,
-            None => 0,
-        };
-        let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
-        let restated = segments
-            .get(&core)
-            .and_then(|of_core| of_core.restated.get(&name.id()));
-        seed.restated_in = restated.copied().unwrap_or(0);
-        Ok(seed)
-    }
-
-    /// How to read a segment that was rewritten before this start.
-    #[cfg(feature = "runtime")]
-    pub(crate) fn rewritten_map(&self, core: u16, segment: u64) -> Option<Arc<RewrittenMap>> {
-        self.maps.get(&(core, segment)).cloned()
-    }
-
-    /// Hands the segments of a core directory to that core.
-    #[cfg(feature = "runtime")]
-    pub(crate) fn take_segments(&self, core: u16) -> (SegmentTable, FreedRuns) {
-        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_core = segments.entry(core).or_default();
-        (
-            std::mem::take(&mut of_core.table),
-            std::mem::take(&mut of_core.freed),
-        )
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! Each directory's table of what its segments hold is made from that directory alone. What was cut on another
 //! core later is taken out of it here, and what a log holds is counted for each directory by itself: the core
-//! that has the log looks at the segments of its own directory only.
+//! that has the log looks at the segments of its own directory, and is told of the rest as remnants.
 
 use std::collections::{HashMap, HashSet};
 
 use super::events::Chapters;
 use super::Logs;
+#[cfg(feature = "runtime")]
+use crate::machine::moved::Remnant;
 use crate::name::LogId;
 use crate::usage::SegmentTable;
 
@@ -101,3 +103,25 @@ impl Moved {
 
 /// Bytes that logs in several directories hold in each.
 pub(crate) type Held = HashMap<LogId, HashMap<u16, u64>>;
+
+#[cfg(feature = "runtime")]
+pub(super) type Remnants = HashMap<LogId, Vec<Remnant>>;
+
+/// What every segment holds of each log: which core a log goes to is not known yet.
+#[cfg(feature = "runtime")]
+pub(super) fn remnants(cores: &HashMap<u16, super::CoreSegments>) -> Remnants {
+    let mut all = Remnants::new();
+    for (core, of_core) in cores {
+        for (_, segment) in of_core.table.iter() {
+            for entry in &segment.logs {
+                all.entry(entry.log).or_default().push(Remnant {
+                    end: entry.end,
+                    bytes: entry.bytes,
+                    newest_time_us: segment.newest_time_us,
+                    core: *core,
+                });
+            }
+        }
+    }
+    all
+}

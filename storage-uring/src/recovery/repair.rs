@@ -127,7 +127,7 @@ impl Scanner<'_> {
             self.salvage(at, position, header, reason);
             return Ok(position + header.total_len);
         }
-        let bad_group = self.expected.unwrap_or(0);
+        let bad_group = self.missing_group(at).unwrap_or(0);
         let next = self.look_ahead(at, position, bad_group)?.first().copied();
         let here = next
             .filter(|later| later.segment_at == at)
@@ -152,6 +152,7 @@ impl Scanner<'_> {
                     .max(position + ALIGN as u64);
                 self.out.end = (segment.seq, end);
                 self.expected = next.map(|later| later.header.group);
+                self.resumes_at = next.map_or(0, |later| later.segment_at);
                 if next.is_none() {
                     self.out.next_group = bad_group.max(self.out.next_group) + 1;
                 }
@@ -198,7 +199,7 @@ impl Scanner<'_> {
             if !is_taken {
                 self.out
                     .chapters
-                    .on_damaged(extent.log, header.boot_epoch, &detail);
+                    .on_damaged(&extent, header.boot_epoch, &detail);
                 note_log(&self.out.chapters, extent.log, None, &mut logs);
             }
         }
@@ -221,21 +222,32 @@ impl Scanner<'_> {
         reason: &'static str,
         epoch: u64,
     ) {
-        self.note_loss(at, position, reason, epoch);
+        if self.note_place(at, position) {
+            return;
+        }
+        let file = self.segments[at].file.display();
+        self.note_loss(epoch, &format!("{reason} ({file} at {position})").into());
+        self.rescue_generations(at, position, epoch);
         self.report_known_damage(at, position, logs, reason);
     }
 
-    pub(super) fn note_loss(&mut self, at: usize, position: u64, reason: &'static str, epoch: u64) {
-        let detail: Arc<str> = format!(
-            "{reason} ({} at {position})",
-            self.segments[at].file.display()
-        )
-        .into();
-        self.out.chapters.on_unknown_loss(epoch, &detail);
+    /// Notes a damaged place, whose segment is kept as evidence. True when an operator has accepted it.
+    pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
+        let place = (self.segments[at].seq, position);
+        self.out.uses.mark_damaged(place.0);
+        self.out.places.insert(place);
+        self.options
+            .since
+            .accepted
+            .is_some_and(|accepted| accepted.contains(&place))
+    }
+
+    pub(super) fn note_loss(&mut self, epoch: u64, detail: &Arc<str>) {
+        self.out.chapters.on_unknown_loss(epoch, detail);
         self.out.losses.push(UnknownLoss {
             core: self.out.core,
             epoch,
-            detail,
+            detail: Arc::clone(detail),
         });
     }
 
@@ -246,8 +258,9 @@ impl Scanner<'_> {
         logs: Vec<String>,
         reason: &'static str,
     ) {
-        // A human may want to look at it.
-        self.out.uses.mark_damaged(self.segments[at].seq);
+        if self.note_place(at, position) {
+            return;
+        }
         self.out.damages.push(Damage {
             core: self.out.core,
             file: self.segments[at].file.clone(),

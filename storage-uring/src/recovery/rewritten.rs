@@ -212,7 +212,7 @@ impl Scanner<'_> {
             let file = self.segments[pass.at].file.display();
             let detail: Arc<str> = format!("an extent of {file} is not readable").into();
             let chapters = &mut self.out.chapters;
-            chapters.on_damaged(extent.log, pass.epoch, &detail);
+            chapters.on_damaged(&extent, pass.epoch, &detail);
             note_log(chapters, extent.log, None, &mut faults.logs);
         }
     }

@@ -17,10 +17,12 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use super::accepted::Places;
 use super::chain::{self, Chain, Segment, SegmentInput};
 use super::events::{Chapters, UnknownLoss};
 use super::progress::RecoveryProgress;
 use super::verdict::Verdict;
+use crate::end_marker::EndMarker;
 use crate::error::StorageError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::freed::FreedRuns;
@@ -88,6 +90,10 @@ pub(crate) struct CoreScan {
     pub losses: Vec<UnknownLoss>,
     pub cuts: Vec<Cut>,
     pub damages: Vec<Damage>,
+    /// Where damage is, accepted or not.
+    pub places: Places,
+    /// No segment below this may be created: the end marker names them.
+    pub first_unused: u64,
     /// Segment of the cut that a later segment's link says, too.
     pub linked_cut: Option<u64>,
     /// The log ends before a group that was durable; or that group was not written yet when the directory of a
@@ -139,13 +145,17 @@ pub(crate) struct ScanOptions<'a> {
     pub progress: &'a RecoveryProgress,
 }
 
-/// What is known of who shortened segments: a start shortens those of the starts before it, and no other.
+/// What earlier starts left beside the segments. A start shortens those of the starts before it, and no other.
 #[derive(Clone, Copy)]
 pub(crate) struct Since<'a> {
     /// Epoch of the last start.
     pub epoch: u64,
     /// Segments that a start found shorter than they were made.
     pub shortened: Option<&'a BTreeSet<u64>>,
+    /// What the last start is known to have written.
+    pub marker: Option<EndMarker>,
+    /// Damage that an operator has accepted.
+    pub accepted: Option<&'a Places>,
 }
 
 impl Since<'_> {
@@ -154,6 +164,8 @@ impl Since<'_> {
         Self {
             epoch,
             shortened: None,
+            marker: None,
+            accepted: None,
         }
     }
 
@@ -164,17 +176,19 @@ impl Since<'_> {
 }
 
 pub(crate) struct Scanner<'a> {
-    options: ScanOptions<'a>,
+    pub(super) options: ScanOptions<'a>,
     pub(super) uuid: DataUuid,
     pub(super) segments: Vec<Segment>,
     pub(super) out: CoreScan,
     /// Number the next group must have; none when anything goes.
     pub(super) expected: Option<u64>,
+    /// Behind damage: index of the segment in which that group was seen.
+    pub(super) resumes_at: usize,
     pub(super) epoch: u64,
-    /// Highest group a rewritten segment vouches for.
+    /// Highest group the end marker or a rewritten segment vouches for.
     pub(super) vouched: u64,
     /// Number the next group would have had where segments are missing that no link names.
-    missing_at: Option<u64>,
+    pub(super) missing_at: Option<u64>,
 }
 
 /// Scans one core directory.
@@ -193,12 +207,23 @@ pub(crate) fn scan_core(
         unknown,
         strays,
     } = chain::link(uuid, core, inputs, &freed, options.since)?;
+    let marker = options.since.marker.unwrap_or_default();
+    let blank = unused.iter().filter(|seq| !unknown.contains(seq));
+    let present = live
+        .iter()
+        .map(|segment| &segment.seq)
+        .chain(&skipped)
+        .chain(blank)
+        .copied()
+        .collect();
     let out = CoreScan {
         core,
         chapters: Chapters::default(),
         losses: Vec::new(),
         cuts: Vec::new(),
         damages: Vec::new(),
+        places: Places::new(),
+        first_unused: marker.next_segment,
         linked_cut: None,
         lost_end: false,
         keeps_tail: false,
@@ -223,13 +248,16 @@ pub(crate) fn scan_core(
         maps: HashMap::new(),
     };
     let marks = live.iter().filter_map(|segment| segment.rewritten);
-    let vouched = marks.map(|whole| whole.durable_group).max().unwrap_or(0);
+    let vouched = marks
+        .map(|whole| whole.durable_group)
+        .fold(marker.durable_group, u64::max);
     let mut scanner = Scanner {
         options,
         uuid: *uuid,
         segments: live,
         out,
         expected: None,
+        resumes_at: 0,
         epoch: 0,
         vouched,
         missing_at: None,
@@ -263,7 +291,7 @@ pub(crate) fn scan_core(
     for segment in &mut scanner.segments {
         segment.window.check(&segment.file)?;
     }
-    scanner.check_end();
+    scanner.check_end(&present);
     scanner.note_births();
     let cuts = scanner.out.cuts.iter();
     let shortened = cuts.map(|cut| (cut.segment, cut.position));
@@ -278,7 +306,11 @@ pub(super) fn group_use(position: u64, header: &GroupHeader, file_bytes: u64) ->
         group: header.group,
         link: header.link(),
         end: position + header.total_len,
-        time_us: header.time_us,
+        time_us: if header.records > 0 {
+            header.time_us
+        } else {
+            0
+        },
         file_bytes,
     }
 }
@@ -350,6 +382,14 @@ impl Scanner<'_> {
         }
     }
 
+    /// Number of the group that is missing in the segment at `at`, at most.
+    pub(super) fn missing_group(&self, at: usize) -> Option<u64> {
+        Some(
+            self.expected?
+                .saturating_sub(u64::from(at < self.resumes_at)),
+        )
+    }
+
     /// No log ends, and nothing is cut, where more is missing than an unfinished write explains.
     fn with_what_is_lost(&self, at: usize, verdict: Verdict) -> Verdict {
         let is_end = matches!(verdict, Verdict::End | Verdict::Cut(_));
@@ -360,6 +400,11 @@ impl Scanner<'_> {
             _ => {}
         }
         let behind = &self.segments[at + 1..];
+        if is_end && behind.iter().any(|segment| segment.has_damaged_link) {
+            return Verdict::Damaged(
+                "a group is not readable, nor is the link that may leave it out",
+            );
+        }
         if is_end && behind.iter().any(Segment::is_behind_hole) {
             return Verdict::Damaged("a group is not readable, and segments behind it are missing");
         }
@@ -374,27 +419,6 @@ impl Scanner<'_> {
         }
     }
 
-    /// What a rewritten segment let go may be needed without the groups that were durable then: a log that ends
-    /// before them has lost its end. Their numbers are not given out again.
-    fn check_end(&mut self) {
-        if self.missing_at == Some(self.out.next_group) {
-            // The jump in numbers tells every later start, when the segments behind the hole are gone.
-            self.out.lost_end = true;
-            self.out.next_group += 1;
-        }
-        let Some(last) = self.out.live.last().copied() else {
-            return;
-        };
-        let at = self.segments.iter().position(|it| it.seq == last);
-        if let Some(at) = at.filter(|_| self.out.next_group <= self.vouched) {
-            let reason = "the log ends before a group that was durable";
-            self.out.keeps_tail = true;
-            self.out.lost_end = true;
-            self.report_damage(at, self.out.end.1, Vec::new(), reason, self.epoch);
-            self.out.next_group = self.vouched + 1;
-        }
-    }
-
     /// Notes what the headers of the live segments say. Those a cut leaves out are removed now or left out by a
     /// later link: what only they know would be missing at the next start.
     fn note_births(&mut self) {
@@ -404,7 +428,9 @@ impl Scanner<'_> {
             // They ascend.
             let is_live = out.live.binary_search(&segment.seq).is_ok();
             if let Some((epoch, cores)) = segment.born.filter(|_| is_live) {
-                out.core_counts.push((epoch, cores));
+                // 0: written by an offline command, or into a directory that no core served.
+                out.core_counts
+                    .extend((cores > 0).then_some((epoch, cores)));
                 out.epochs.insert(segment.seq, epoch);
             }
         }
@@ -413,14 +439,16 @@ impl Scanner<'_> {
     /// Sets the group number a segment has to begin with.
     pub(super) fn enter(&mut self, at: usize) {
         let (first, link) = (self.segments[at].first_group(), self.segments[at].link());
+        if link == Some((0, 0)) && first > Some(1) {
+            self.report_gap(at, "all groups before this segment are missing", self.epoch);
+        }
         let is_linked = link == Some(self.out.end);
         let lost = self.expected.filter(|it| is_linked || *it <= self.vouched);
         if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost)) {
             if !self.segments[at].after_gap && self.segments[at].freed_before.is_none() {
                 // An earlier start found the end lost, and went on with numbers behind it.
                 let reason = "groups before this segment are missing that were durable";
-                self.out.keeps_tail = true;
-                self.report_damage(at, SEGMENT_HEADER_BYTES, Vec::new(), reason, self.epoch);
+                self.report_gap(at, reason, self.epoch);
                 // It has to stay: where it ends is what tells that nothing but these groups is missing.
                 if let Some(before) = at.checked_sub(1) {
                     self.out.uses.mark_damaged(self.segments[before].seq);
@@ -503,7 +531,6 @@ impl Scanner<'_> {
         let segment = &self.segments[at];
         let epoch = segment.born.map_or(self.epoch, |(epoch, _)| epoch);
         let reason = "the segments before this one are missing";
-        self.out.keeps_tail = true;
         if segment.is_behind_hole() {
             self.missing_at = Some(self.out.next_group);
             // It has to stay: where it ends is what tells that nothing but what was behind it is missing.
@@ -511,7 +538,7 @@ impl Scanner<'_> {
                 self.out.uses.mark_damaged(self.segments[before].seq);
             }
         }
-        self.report_damage(at, SEGMENT_HEADER_BYTES, Vec::new(), reason, epoch);
+        self.report_gap(at, reason, epoch);
     }
 
     pub(super) fn note_group(&mut self, seq: u64, position: u64, header: &GroupHeader) {

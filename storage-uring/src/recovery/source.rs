@@ -41,6 +41,13 @@ pub struct FileSource {
 }
 
 impl FileSource {
+    #[cfg(feature = "runtime")]
+    pub(crate) fn into_file(self) -> io::Result<File> {
+        self.file
+            .into_inner()
+            .map_or_else(|| open_for_reading(&self.path), Ok)
+    }
+
     /// A source for `path`. Notes the length; opens for O_DIRECT reading, or buffered where the file system refuses that, at the
     /// first read.
     pub fn new(path: &Path) -> io::Result<Self> {

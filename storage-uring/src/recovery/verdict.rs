@@ -55,10 +55,10 @@ impl Scanner<'_> {
         let is_last = at + 1 == self.segments.len();
         let limited = self.segments[at].limit.is_some();
         let seq = self.segments[at].seq;
+        let expected = self.missing_group(at).unwrap_or(0);
         let block = self.segments[at].window.get(position, ALIGN);
         let blank = block.iter().all(|byte| *byte == 0);
         let block_evidence = block.len() < ALIGN || zero_sectors(&block[..SECTOR]) > 0;
-        let expected = self.expected.unwrap_or(0);
         let resembles = resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
         if may_end && self.rest_is_zero(at, position) {
@@ -77,7 +77,7 @@ impl Scanner<'_> {
         };
         let later =
             self.look_ahead(at, position, header.map_or(expected, |header| header.group))?;
-        let bad_group = match (header, self.expected, later.first()) {
+        let bad_group = match (header, self.missing_group(at), later.first()) {
             (Some(header), _, _) => header.group,
             (None, Some(expected), _) => expected,
             (None, None, Some(next)) => lowest_before(next.header.group, self.out.next_group),

@@ -12,7 +12,9 @@
 
 mod files;
 mod fill;
+mod marking;
 mod rewriting;
+mod shortage;
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -27,6 +29,7 @@ use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
 
 use crate::config::SegmentZeros;
 use crate::datadir::{sync_dir, DataDir, SEQUENCE_MAX};
+use crate::end_marker::EndMarker;
 use crate::error::StorageError;
 use crate::faults::{FaultOp, FaultPlan, FaultState};
 use crate::format::segment::SegmentHeader;
@@ -143,6 +146,8 @@ pub struct PoolGauges {
     pub commits: AtomicU64,
     /// Bytes they wrote.
     pub committed_bytes: AtomicU64,
+    /// Highest group that the next start must find, as the core tells.
+    pub durable_group: AtomicU64,
     /// Whether a commit waits for a segment.
     pub is_waited_for: AtomicBool,
     /// Files whose zeros were not all written.
@@ -189,8 +194,11 @@ impl SegmentPool {
         std::fs::create_dir_all(&dir).map_err(|error| StorageError::io("creating", &dir, error))?;
         let above = config.data_dir.layout.core_logs();
         sync_dir(&above).map_err(|error| StorageError::io("syncing", &above, error))?;
+        let marker = marking::first_marker(&dir, config.first_seq)
+            .map_err(|error| StorageError::io("writing the end marker in", &dir, error))?;
         config.data_dir.note_core(config.core);
-        let (worker, requests, events) = Worker::new(config, Box::new(wake));
+        let (mut worker, requests, events) = Worker::new(config, Box::new(wake));
+        worker.marker = Some(marker);
         let gauges = Arc::clone(&worker.gauges);
         let thread = std::thread::Builder::new()
             .name("felix-segments".to_owned())
@@ -227,6 +235,13 @@ impl SegmentPool {
         drop(self.requests.try_send(Request::Replaced));
     }
 
+    /// Blocks until the next event.
+    pub(crate) fn wait_event(&self) -> PoolEvent {
+        self.events
+            .recv()
+            .unwrap_or_else(|_| PoolEvent::Failed("the segment thread has ended".to_owned()))
+    }
+
     /// The next event, if any.
     pub fn poll_event(&self) -> Option<PoolEvent> {
         self.events.try_recv().ok()
@@ -251,6 +266,11 @@ struct Worker {
     config: SegmentPoolConfig,
     next_seq: u64,
     next_spare: u64,
+    /// The core directory, kept open so that syncing it cannot fail for want of a descriptor.
+    dir: Option<File>,
+    /// The end marker as it is in the directory.
+    marker: Option<EndMarker>,
+    shortage: shortage::Shortage,
     spares: Vec<PathBuf>,
     /// Files of freed segments, to be zeroed again.
     used: Vec<PathBuf>,
@@ -287,6 +307,9 @@ impl Worker {
         let worker = Self {
             next_seq: config.first_seq,
             next_spare: 0,
+            dir: File::open(config.data_dir.layout.core(config.core)).ok(),
+            marker: None,
+            shortage: shortage::Shortage::default(),
             spares: Vec::new(),
             used: Vec::new(),
             is_from_reserve: false,
@@ -310,6 +333,8 @@ impl Worker {
     }
 
     fn run(mut self) {
+        #[cfg(feature = "runtime")]
+        shard_executor::topology::leave_data_cpus();
         self.look_at_space();
         while !self.stopped {
             if !self.has_to_make_spares() || self.gauges.no_space.load(Ordering::Relaxed) {
@@ -321,6 +346,7 @@ impl Worker {
             }
             self.serve();
             self.close_replaced();
+            self.note_supply();
             if let Some(plan) = self.next_rewrite() {
                 self.rewrite(&plan);
             }
@@ -328,6 +354,7 @@ impl Worker {
                 self.add_spare();
             }
         }
+        self.advance_marker(true);
         for spare in self.spares.iter().chain(&self.used) {
             // Recovery removes spares, too; this only saves the space earlier.
             drop(std::fs::remove_file(spare));
@@ -366,16 +393,17 @@ impl Worker {
             Ok(path) => {
                 self.spares.push(path);
                 self.has_made_spare = true;
-                self.set_no_space(self.is_from_reserve);
+                self.gauges
+                    .no_space
+                    .store(self.is_from_reserve, Ordering::Relaxed);
+                if self.is_from_reserve {
+                    self.note_shortage(&io::Error::from_raw_os_error(libc::ENOSPC));
+                }
             }
             Err(_) if self.stopped => {}
             Err(error) => {
-                let no_space = matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT));
-                if !no_space {
-                    self.gauges.sync_failures.fetch_add(1, Ordering::Relaxed);
-                    tracing::error!(core = self.config.core, %error, "a new segment file was thrown away");
-                }
-                self.set_no_space(true);
+                self.note_shortage(&error);
+                self.gauges.no_space.store(true, Ordering::Relaxed);
                 if self.pending > 0 {
                     self.tell(PoolEvent::NoSpace);
                 }
@@ -399,6 +427,8 @@ impl Worker {
         match self.name_segment(&spare, seq) {
             Ok(file) => {
                 self.next_seq += 1;
+                // Later markers become durable with the next segment, which is created ahead of need.
+                self.advance_marker(seq == self.config.first_seq);
                 self.pending -= 1;
                 self.gauges.segments_made.fetch_add(1, Ordering::Relaxed);
                 let from_reserve = std::mem::take(&mut self.is_from_reserve);
@@ -409,8 +439,7 @@ impl Worker {
                 });
             }
             Err(NameFault::File(error)) => {
-                self.gauges.sync_failures.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(core = self.config.core, %error, "a new segment file was thrown away");
+                self.note_shortage(&error);
                 drop(std::fs::remove_file(&spare));
                 std::thread::sleep(TICK);
             }
@@ -469,11 +498,17 @@ impl Worker {
     }
 
     fn sync_directory(&mut self) -> Result<(), NameFault> {
-        let dir = self.config.data_dir.layout.core(self.config.core);
         let synced = self.check_fault(FaultOp::SyncDirectory);
         synced
-            .and_then(|()| sync_dir(&dir))
+            .and_then(|()| self.sync_own_dir())
             .map_err(NameFault::Directory)
+    }
+
+    fn sync_own_dir(&self) -> io::Result<()> {
+        match &self.dir {
+            Some(dir) => dir.sync_all(),
+            None => sync_dir(&self.config.data_dir.layout.core(self.config.core)),
+        }
     }
 
     fn check_fault(&mut self, op: FaultOp) -> io::Result<()> {
@@ -570,26 +605,27 @@ impl Worker {
             rewritten: None,
         };
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
-        let named = || -> io::Result<()> {
-            let file = self.open(spare, false, false)?;
+        let named = || -> io::Result<File> {
+            let file = self.open(spare, false, self.config.o_dsync)?;
             let mut block = SlabWriter::new(ALIGN);
             block.tail()[..ALIGN].copy_from_slice(&header.encode());
             file.write_all_at(&block.tail()[..ALIGN], 0)?;
-            file.sync_data()?;
+            if !self.config.o_dsync {
+                file.sync_data()?;
+            }
             if seq > SEQUENCE_MAX {
                 let reason = "no number is left for another segment";
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
             }
-            rename_to_new(spare, &path)
+            rename_to_new(spare, &path).map(|()| file)
         };
-        named().map_err(|error| match error.kind() {
+        let file = named().map_err(|error| match error.kind() {
             // Somebody else makes files here; another attempt would meet the same one.
             io::ErrorKind::AlreadyExists => NameFault::Taken(error),
             _ => NameFault::File(error),
         })?;
         self.sync_directory()?;
-        self.open(&path, false, self.config.o_dsync)
-            .map_err(NameFault::Directory)
+        Ok(file)
     }
 
     fn look_at_space(&self) {
@@ -606,15 +642,6 @@ impl Worker {
             );
         }
         self.gauges.low_space.store(low, Ordering::Relaxed);
-    }
-
-    fn set_no_space(&self, no_space: bool) {
-        let before = self.gauges.no_space.swap(no_space, Ordering::Relaxed);
-        if no_space && !before {
-            tracing::warn!(core = self.config.core, "no space for another segment");
-        } else if before && !no_space {
-            tracing::info!(core = self.config.core, "space for segments again");
-        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::losses::since;
 use super::plain::{Op, PlainLog, Tracked};
 use super::recovered::{interrupted, recover_since, Images, Recovered};
 use super::rig::{found, Rig};
@@ -14,7 +15,6 @@ use super::violation::holds;
 use super::Rng;
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::machine::LogRef;
-use crate::recovery::scan::Since;
 
 /// What can be read of a log: its base, and the records from there on.
 pub(super) type Contents = BTreeMap<u32, (u64, Vec<Bytes>)>;
@@ -198,7 +198,7 @@ impl Rig {
     /// Checks one state a power cut left behind, that a second start changes nothing, and that a recovery
     /// which is itself cut short comes to the same end.
     pub fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
-        let first = recover_since(images.clone(), Since::epoch(self.epoch));
+        let first = recover_since(images.clone(), since(self.epoch, self.sim.newest_marker()));
         holds!(
             6,
             first.damages == 0,
@@ -221,7 +221,7 @@ impl Rig {
             }
         }
         // What a later start finds was touched by the one before.
-        let second = recover_since(first.images.clone(), Since::epoch(self.epoch + 1));
+        let second = recover_since(first.images.clone(), since(self.epoch + 1, first.marker));
         let detail = || format!("{}, then {}", first.notes, second.notes);
         let nothing = (second.cuts, second.damages) == (0, 0);
         holds!(
@@ -234,7 +234,7 @@ impl Rig {
         holds!(7, unchanged, "a second start changes bytes: {}", detail());
         self.check_same_recovery(&first, &second, &detail);
         let interrupted = interrupted(images, &first.steps, rng);
-        let after = recover_since(interrupted, Since::epoch(self.epoch + 1));
+        let after = recover_since(interrupted, since(self.epoch + 1, first.marker));
         let detail = || format!("{}, interrupted, then {}", first.notes, after.notes);
         holds!(
             7,
@@ -329,16 +329,18 @@ impl Rig {
         if body == 0 {
             return false;
         }
-        let at = group.position + GROUP_HEADER_BYTES as u64 + rng.below(body);
+        // Half of the time among the headers.
+        let within = [body, body.min(100)][rng.below(2) as usize];
+        let at = group.position + rng.below(GROUP_HEADER_BYTES as u64 + within);
         let mut images = self.sim.durable.clone();
         let image = images.get_mut(&group.segment).expect("was looked at");
         let byte = &mut image[at as usize];
         // A sector that becomes zero may never have been written.
         *byte = match *byte ^ (1 << rng.below(8)) {
-            0 => 0xff,
+            0 => *byte | byte.rotate_left(1),
             flipped => flipped,
         };
-        let recovered = recover_since(images.clone(), Since::epoch(self.epoch));
+        let recovered = recover_since(images.clone(), since(self.epoch, self.sim.marker));
         let number = group.header.group;
         let notes = &recovered.notes;
         synced.check_steps(&images, &recovered.steps, &self.undone);
@@ -348,19 +350,17 @@ impl Rig {
             "group {number} is damaged and nobody says so: {notes}"
         );
         for (shard, tracked) in &self.logs {
-            // Nobody knows a log all of whose records lie where nothing can be read: the damage is told.
-            let Some((seed, records)) = recovered.logs.get(shard) else {
-                continue;
-            };
-            // Nor is it known that a log had written before, of which nothing is left but events of later starts.
-            let is_unknown = records.is_empty() && group.header.boot_epoch < self.epoch;
-            let is_sound = seed.damage.is_some() || is_unknown || tracked.allows(seed, records);
+            let (accepted, is) = (
+                tracked.acked.accepted,
+                found(&recovered, *shard).0.control.accepted,
+            );
             holds!(
-                6,
-                is_sound,
-                "shard {shard} is served with {}..{} and not whole ({}..{} acknowledged), group {number} is damaged: {notes}", seed.base, seed.tail, tracked.acked.base, tracked.acked.tail()
+                8,
+                is >= accepted,
+                "shard {shard} accepted {accepted} and says {is} after a flipped bit: {notes}"
             );
         }
+        self.check_loss(recovered, rng);
         true
     }
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::recovered::{Images, Recovered, FREED};
 use super::violation::holds;
 use super::{name, SEGMENT_BYTES, UUID};
+use crate::end_marker::EndMarker;
 use crate::format::segment::SegmentHeader;
 use crate::format::SECTOR;
 use crate::machine::{
@@ -60,6 +61,8 @@ pub struct Sim {
     pub leaving: VecDeque<(u64, Vec<u8>)>,
     /// Segments to be rewritten.
     pub rewriting: VecDeque<Box<RewritePlan>>,
+    /// The end marker, advanced with each segment as the segment thread does.
+    pub(crate) marker: EndMarker,
     epoch: u64,
     flush: bool,
     /// Time; it goes on by a little with each operation that finishes.
@@ -121,6 +124,7 @@ impl Sim {
             give_segments: true,
             keeps_shadows: true,
             next_segment: recovered.next_segment,
+            marker: recovered.marker,
             leaving: VecDeque::new(),
             rewriting: VecDeque::new(),
             epoch,
@@ -177,12 +181,22 @@ impl Sim {
         shadow.submitted.extend_from_slice(payloads);
     }
 
+    /// The end marker as a stop would leave it now.
+    pub(crate) fn newest_marker(&self) -> EndMarker {
+        EndMarker {
+            next_segment: self.next_segment,
+            durable_group: self.marker.durable_group.max(self.machine.needed_group()),
+            ..self.marker
+        }
+    }
+
     /// Starts what can be started.
     pub fn pump(&mut self) {
         loop {
             while self.give_segments && self.machine.ready_segments() < 2 {
                 let seq = self.next_segment;
                 self.next_segment += 1;
+                self.marker = self.newest_marker();
                 self.durable.insert(seq, blank_segment(seq, self.epoch));
                 self.machine.on_segment_ready(ReadySegment { seq });
             }

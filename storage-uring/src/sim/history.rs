@@ -32,6 +32,8 @@ pub struct HistoryCounts {
     pub freed_segments: u64,
     /// Synced groups in which a bit was flipped, to see what a start says.
     pub flipped_bits: u64,
+    /// Times segments were removed, shortened or zeroed, to see what a start says.
+    pub lost_segments: u64,
     /// Checksum over the device in the end: equal for two runs of one seed.
     #[serde(skip)]
     pub fingerprint: u32,
@@ -47,6 +49,7 @@ impl AddAssign for HistoryCounts {
         self.rewritten_segments += one.rewritten_segments;
         self.freed_segments += one.freed_segments;
         self.flipped_bits += one.flipped_bits;
+        self.lost_segments += one.lost_segments;
         self.fingerprint ^= one.fingerprint;
     }
 }
@@ -82,6 +85,7 @@ fn run(seed: u64) -> HistoryCounts {
         }
     }
     counts.flipped_bits += u64::from(rig.check_rotten(&mut rng));
+    counts.lost_segments += u64::from(rig.check_lost_segments(&mut rng));
     let rig = rig.restart(&mut rng);
     let images = rig.sim.durable.values();
     counts.fingerprint = images.fold(0, |crc, image| crc32c::crc32c_append(crc, image));

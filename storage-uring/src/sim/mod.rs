@@ -11,12 +11,13 @@
 //! * [`rig`], [`checks`], [`synced`]: the three together, and what must hold.
 //! * [`history`]: what happens. [`violation`]: what a broken check says.
 //!
-//! What it does not do: open files, run the driver or its threads, damage what was synced and go on from there
-//! (the crate's own tests do), or serve anybody: nothing of a running broker uses it.
+//! What it does not do: open files, run the driver or its threads, or serve anybody:
+//! nothing of a running broker uses it.
 
 mod checks;
 pub mod device;
 pub mod history;
+mod losses;
 pub mod plain;
 pub mod recovered;
 pub mod rig;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::violation::holds;
 use super::{name, Rng, SEGMENT_BYTES, UUID};
+use crate::end_marker::EndMarker;
 use crate::error::ReadError;
 use crate::format::freed::FreedRuns;
 use crate::format::rewritten::FrameHeader;
@@ -12,6 +13,7 @@ use crate::format::ALIGN;
 use crate::index::Interval;
 use crate::machine::{LogSeed, ReadBatch};
 use crate::name::LogName;
+use crate::recovery::accepted::Places;
 use crate::recovery::count_held;
 use crate::recovery::events::assemble;
 use crate::recovery::images::read_image;
@@ -51,6 +53,12 @@ pub struct Recovered {
     pub freed: FreedRuns,
     /// What a start notes beside the segments.
     pub shortened: Vec<u64>,
+    /// The end marker this start leaves.
+    pub(crate) marker: EndMarker,
+    /// Where damage is.
+    pub(crate) places: Places,
+    /// Whether logs of which nothing was found are refused.
+    pub(crate) refuses_unknown: bool,
 }
 
 impl Recovered {
@@ -69,6 +77,9 @@ impl Recovered {
             segments: SegmentTable::default(),
             freed: FreedRuns::default(),
             shortened: Vec::new(),
+            marker: EndMarker::at_start(1, 0),
+            places: Places::new(),
+            refuses_unknown: false,
         }
     }
 }
@@ -138,7 +149,10 @@ pub fn recover(images: Images) -> Recovered {
 pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     let scan = scan_since(&images, since);
     let steps = settle::steps(&scan);
+    let newest = images.keys().last().copied().unwrap_or(0).max(scan.end.0);
+    let marker = scan.next_marker(scan.first_unused.max(newest.max(scan.freed.newest()) + 1));
     let CoreScan {
+        places,
         chapters,
         shortened,
         losses,
@@ -158,7 +172,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     } else {
         notes
     };
-    let newest = images.keys().last().copied().unwrap_or(0);
+
     for step in &steps {
         settle_step(&mut images, *step);
     }
@@ -180,7 +194,10 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
         logs,
         end,
         next_group,
-        next_segment: newest.max(end.0).max(freed.newest()) + 1,
+        next_segment: marker.next_segment,
+        marker,
+        places,
+        refuses_unknown: !losses.is_empty(),
         cuts: cuts.len(),
         notes,
         damages: damages.len(),

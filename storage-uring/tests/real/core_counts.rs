@@ -81,10 +81,14 @@ where
 }
 
 async fn append(storage: &Storage, log: LogRef, shard: u32, count: u64) {
+    append_at(storage, log, shard, count, 1_000).await;
+}
+
+async fn append_at(storage: &Storage, log: LogRef, shard: u32, count: u64, time_us: u64) {
     for _ in 0..count {
         let record = payload(shard, storage.tail(log));
         storage
-            .append(log, 1, 1_000, [record.as_slice()].into_iter(), 0)
+            .append(log, 1, time_us, [record.as_slice()].into_iter(), 0)
             .expect("is taken");
     }
     storage.kick();
@@ -169,9 +173,8 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
             storage.set_retention(log, retention);
         };
         let after = async move |storage: &Storage, core: u16| {
-            // What a directory holds of logs of other cores stays until these logs live there again: on core 0
-            // in the third start, on core 1 in the fourth.
-            let gives_back = matches!((round, core), (2, 0) | (3, 1));
+            // Core 1 has no older segments before the fourth start.
+            let gives_back = matches!((round, core), (1.., 0) | (3, 1));
             let freed = || storage.stats().machine.segments_freed;
             for _ in 0..600 {
                 if !gives_back || freed() > 0 {
@@ -214,11 +217,16 @@ fn records_behind_a_cut_on_another_core_are_not_given_up_with_what_was_cut() {
             if let Some(cut) = cut {
                 control(storage, log, ControlEvent::Truncate(cut)).await;
             }
-            append(storage, log, shard, if round == 0 { 2000 } else { 100 }).await;
+            let (count, time_us) = if round == 0 {
+                (2000, 1_000)
+            } else {
+                (100, u64::MAX / 2)
+            };
+            append_at(storage, log, shard, count, time_us).await;
             if round < 2 {
                 return;
             }
-            // What lies in finished segments is old; what this start has written is not.
+            // Only what the first start wrote is old.
             let retention = Retention {
                 age_us: 1,
                 ..Retention::default()
@@ -245,5 +253,38 @@ fn records_behind_a_cut_on_another_core_are_not_given_up_with_what_was_cut() {
             }
         };
         start(dir.path(), cores, visit, after);
+    }
+}
+
+#[test]
+fn a_moved_log_is_read_from_segments_that_another_core_rewrites() {
+    for (before, after) in [(1, 2), (2, 1)] {
+        let dir = disk_dir();
+        let write = async |storage: &Storage, log, shard| {
+            append(storage, log, shard, if shard == 1 { 20 } else { RECORDS }).await;
+        };
+        start(dir.path(), before, write, async |_: &Storage, _| {});
+        let trim = async |storage: &Storage, log, shard| {
+            if shard != 1 {
+                control(storage, log, ControlEvent::Base(RECORDS)).await;
+            }
+        };
+        let file = storage_uring::datadir::Layout::new(dir.path()).segment(home(1, before), 1);
+        let read = async move |storage: &Storage, core| {
+            let deadline = std::time::Instant::now() + Duration::from_secs(60);
+            while file.metadata().expect("still needed").len() > 100_000 {
+                assert!(std::time::Instant::now() < deadline, "not rewritten");
+                shard_executor::rt::sleep(Duration::from_millis(50)).await;
+            }
+            if home(1, after) == core {
+                assert_whole(storage, storage.open_log(&name(1)).expect("opens"), 1).await;
+            }
+        };
+        let left = start(dir.path(), after, trim, read);
+        assert_eq!((left[&1].base, left[&1].tail), (0, 20));
+        assert_eq!(
+            start(dir.path(), 3, assert_whole, async |_: &Storage, _| {}),
+            left
+        );
     }
 }

@@ -11,4 +11,5 @@ mod offline;
 mod reading_ahead;
 mod reclaim;
 mod rewriting;
+mod ring;
 mod small_disks;

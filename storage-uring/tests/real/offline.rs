@@ -91,6 +91,15 @@ fn start_twice(dir: &Path, expected: usize) {
 fn damaged_copies_keep_every_whole_record() {
     let original = disk_dir();
     written(original.path(), false);
+    // The end marker as a crash leaves it: it vouches for no group.
+    let core = original.path().join("core-log/0");
+    let mut names = std::fs::read_dir(&core)
+        .expect("lists")
+        .map(|entry| entry.expect("entry").file_name());
+    let marker = names
+        .find(|name| name.to_string_lossy().starts_with("end-"))
+        .expect("a marker");
+    std::fs::rename(core.join(marker), core.join("end-1-2-0")).expect("renames");
     let (file, position, used) = last_group(original.path());
     let relative = file
         .strip_prefix(original.path())
@@ -181,8 +190,18 @@ fn is_refused_for_good(dir: &Path, what: &str) {
             assert_eq!(refused, Err(storage_uring::AppendError::Damaged), "{what}");
             if writes {
                 let other = storage.open_log(&name(1)).expect("opens");
+                if storage.tail(other) == 0 {
+                    assert!(
+                        storage.damage(other).is_some(),
+                        "{what}: it may have been lost whole"
+                    );
+                    storage
+                        .control(other, storage_uring::ControlEvent::Place(0), 1, 0)
+                        .expect("is rebuilt");
+                    outcomes(&storage, 1).await;
+                }
                 let taken = storage.append(other, 1, 1, [&b"x"[..]].into_iter(), 0);
-                taken.expect("another log works");
+                taken.expect("a rebuilt log works");
                 storage.kick();
                 assert!(outcomes(&storage, 1).await[0].result.is_ok(), "{what}");
             }

@@ -1,0 +1,118 @@
+//! The commit machine driven by blocking calls, for core directories that no data core is serving.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
+
+use crate::config::{SegmentZeros, StorageConfig};
+use crate::error::StorageError;
+use crate::format::segment::MIN_SEGMENT_BYTES;
+use crate::machine::{Action, CommitMachine, ReadySegment};
+use crate::recovery::RecoveredSet;
+use crate::segment_pool::{PoolEvent, SegmentPool};
+
+pub(crate) struct BlockingCore {
+    pub machine: CommitMachine,
+    pool: SegmentPool,
+    files: HashMap<u64, File>,
+    /// Requests that the segment thread has not answered.
+    pending: usize,
+}
+
+impl BlockingCore {
+    /// Continues the log of `core` in the smallest segments.
+    pub fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
+        // No cores: where a log is written now says nothing about where a broker places it.
+        let config = StorageConfig {
+            segment_bytes: MIN_SEGMENT_BYTES,
+            commits_in_flight: 1,
+            direct_io: false,
+            prewritten_segments: 1,
+            segment_zeros: SegmentZeros::Never,
+            recent_bytes: 0,
+            reserve_bytes: 0,
+            low_space_bytes: 0,
+            ..StorageConfig::new(recovered.data_dir.layout.dir(), core, 0)
+        };
+        let (machine, pool) = recovered.resume_core(&config, || {})?;
+        Ok(Self {
+            machine,
+            pool,
+            files: HashMap::new(),
+            pending: 0,
+        })
+    }
+
+    /// Carries out actions until everything queued is durable. After an error it must not be used again.
+    pub fn settle(&mut self) -> Result<(), StorageError> {
+        while self.step()? {}
+        Ok(())
+    }
+
+    /// Carries out one action or waits for one answer; false when there was nothing to do.
+    pub fn step(&mut self) -> Result<bool, StorageError> {
+        if let Some(action) = self.machine.poll_action(0) {
+            self.carry_out(action)?;
+        } else if self.pending > 0 {
+            self.wait()?;
+        } else if self.machine.is_idle() {
+            return Ok(false);
+        } else {
+            self.pending += usize::from(self.pool.request_next());
+            self.wait()?;
+        }
+        Ok(true)
+    }
+
+    fn carry_out(&mut self, action: Action) -> Result<(), StorageError> {
+        match action {
+            Action::Write {
+                id,
+                segment,
+                position,
+                ref data,
+            } => {
+                let written = self.files[&segment].write_all_at(data.as_ref(), position);
+                written.map_err(|error| StorageError::Failed(error.to_string()))?;
+                self.machine.on_write_done(id, &action, Ok(data.len()), 0);
+                self.pool
+                    .gauges
+                    .durable_group
+                    .store(self.machine.needed_group(), Ordering::Relaxed);
+            }
+            Action::Flush { .. } => unreachable!("INV: segments are open with O_DSYNC"),
+            Action::SegmentDone { segment } => drop(self.files.remove(&segment)),
+            Action::Free { segment, record } => {
+                self.pending += usize::from(self.pool.request_free(segment, record))
+            }
+            Action::Rewrite { plan } => {
+                self.pending += usize::from(self.pool.request_rewrite(plan))
+            }
+        }
+        Ok(())
+    }
+
+    fn wait(&mut self) -> Result<(), StorageError> {
+        match self.pool.wait_event() {
+            PoolEvent::Segment { seq, file, .. } => {
+                self.files.insert(seq, file);
+                self.machine.on_segment_ready(ReadySegment { seq });
+            }
+            PoolEvent::Freed { seq } => self.machine.on_segment_freed(seq),
+            PoolEvent::NotFreed => self.machine.on_free_failed(),
+            PoolEvent::Rewritten(done) => {
+                self.pool.close_replaced();
+                self.machine.on_segment_rewritten(done.seq, &done.totals);
+            }
+            PoolEvent::NotRewritten { seq, fault } => self.machine.on_rewrite_failed(seq, fault),
+            PoolEvent::NoSpace => {
+                let reason = "no segment can be created; free 1 MiB on the file system";
+                return Err(StorageError::Failed(reason.to_owned()));
+            }
+            PoolEvent::Failed(reason) => return Err(StorageError::Failed(reason)),
+        }
+        self.pending -= 1;
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! The thread that opens and closes segment files for a core's readers: both calls can block.
+//!
+//! It looks at each file it opens, because any core may have rewritten the segment since it was last seen.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use crossbeam_channel::{bounded, unbounded, Receiver, Sender};
+
+use super::reading::Key;
+use crate::error::StorageError;
+use crate::faults::{FaultOp, FaultPlan, FaultState};
+use crate::offline::segment_file::SegmentFile;
+use crate::recovery::RecoveredSet;
+use crate::rewrite::RewrittenMap;
+
+/// Requests that may wait; a read that finds no room is refused as overload.
+const QUEUE: usize = 1024;
+
+pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
+
+pub(super) enum Request {
+    /// With the map of the segment as it was last seen.
+    Open(Key, Option<Arc<RewrittenMap>>),
+    Close(File),
+}
+
+pub(super) struct Opener {
+    requests: Option<Sender<Request>>,
+    /// One answer for each request to open, so bounded by the reads in flight.
+    pub opened: Receiver<(Key, Opened)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Opener {
+    /// `wake` is called after each answer.
+    pub fn start(
+        recovered: &Arc<RecoveredSet>,
+        faults: Option<FaultPlan>,
+        wake: impl Fn() + Send + 'static,
+    ) -> Result<Self, StorageError> {
+        let (requests, inbox) = bounded(QUEUE);
+        let (outbox, opened) = unbounded();
+        let recovered = Arc::clone(recovered);
+        let mut faults = FaultState::new(faults.unwrap_or_default());
+        let run = move || {
+            shard_executor::topology::leave_data_cpus();
+            for request in inbox {
+                match request {
+                    Request::Close(file) => drop(file),
+                    Request::Open(key, map) => {
+                        let result = faults
+                            .error_of_next(FaultOp::Open)
+                            .and_then(|()| open(&recovered, key, map));
+                        if outbox.send((key, result)).is_ok() {
+                            wake();
+                        }
+                    }
+                }
+            }
+        };
+        let thread = std::thread::Builder::new()
+            .name("felix-open".to_owned())
+            .spawn(run);
+        let thread = thread.map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        Ok(Self {
+            requests: Some(requests),
+            opened,
+            thread: Some(thread),
+        })
+    }
+
+    /// False when the queue is full.
+    pub fn request(&self, request: Request) -> bool {
+        self.requests
+            .as_ref()
+            .is_some_and(|it| it.try_send(request).is_ok())
+    }
+}
+
+fn open(recovered: &RecoveredSet, (core, seq): Key, map: Option<Arc<RewrittenMap>>) -> Opened {
+    let dir = &recovered.data_dir;
+    let map = map.or_else(|| recovered.rewritten_map(core, seq));
+    SegmentFile::open(
+        &dir.layout.segment(core, seq),
+        &dir.meta.uuid,
+        seq,
+        map.as_ref(),
+    )?
+    .into_parts()
+}
+
+impl Drop for Opener {
+    fn drop(&mut self) {
+        self.requests = None;
+        if self
+            .thread
+            .take()
+            .is_some_and(|thread| thread.join().is_err())
+        {
+            tracing::error!("the thread that opens segments panicked");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The thread that frees and rewrites segments in the directories of cores that no longer exist.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use super::RECLAIM_TICK;
+use crate::blocking::BlockingCore;
+use crate::config::StorageConfig;
+use crate::error::StorageError;
+use crate::recovery::RecoveredSet;
+
+#[derive(Default)]
+struct Shared {
+    stop: AtomicBool,
+    totals: [AtomicU64; 3],
+}
+
+pub(super) struct RetiredCores {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl RetiredCores {
+    /// Only core 0 has the thread, and only while there are such directories.
+    pub fn start(
+        recovered: &Arc<RecoveredSet>,
+        config: &StorageConfig,
+    ) -> Result<Option<Self>, StorageError> {
+        let cores = recovered.retired_cores(config.core_count);
+        if config.core_index != 0 || cores.is_empty() {
+            return Ok(None);
+        }
+        let shared = Arc::<Shared>::default();
+        let (recovered, of_thread) = (Arc::clone(recovered), Arc::clone(&shared));
+        let thread = std::thread::Builder::new().name("felix-retired".to_owned()).spawn(move || {
+            shard_executor::topology::leave_data_cpus();
+            if let Err(error) = sweep(&recovered, &cores, &of_thread) {
+                tracing::error!(%error, "segments of former cores are kept until the next start");
+            }
+        });
+        let thread = thread.map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        Ok(Some(Self {
+            shared,
+            thread: Some(thread),
+        }))
+    }
+
+    /// Segments, bytes of their files, and bytes of the records still needed in them.
+    pub fn totals(&self) -> [u64; 3] {
+        self.shared
+            .totals
+            .each_ref()
+            .map(|total| total.load(Ordering::Relaxed))
+    }
+}
+
+fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &Shared) -> Result<(), StorageError> {
+    let opened = cores
+        .iter()
+        .map(|core| BlockingCore::open(recovered, *core));
+    let mut cores = opened.collect::<Result<Vec<_>, _>>()?;
+    let goes_on = || !shared.stop.load(Ordering::Relaxed);
+    while goes_on() {
+        let mut totals = [0; 3];
+        for core in &mut cores {
+            core.machine.leave_newest_segment();
+            core.machine.exchange_releases(&recovered.releases);
+            core.machine.reclaim(0, 0, usize::MAX);
+            while goes_on() && core.step()? {}
+            totals[0] += core.machine.segment_count() as u64;
+            totals[1] += core.machine.segment_bytes();
+            totals[2] += core.machine.held_bytes();
+        }
+        for (shown, total) in shared.totals.iter().zip(totals) {
+            shown.store(total, Ordering::Relaxed);
+        }
+        std::thread::park_timeout(RECLAIM_TICK);
+    }
+    Ok(())
+}
+
+impl Drop for RetiredCores {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            thread.thread().unpark();
+            if thread.join().is_err() {
+                tracing::error!("the thread for former cores panicked");
+            }
+        }
+    }
+}

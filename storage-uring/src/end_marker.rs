@@ -1,0 +1,85 @@
+//! The end marker of a core directory: what must be there, so that a lost end is known to be lost.
+//!
+//! It is an empty file whose name holds the numbers. A rename replaces it atomically and needs no free space.
+//!
+//! Invariant: it never names a segment or a group before that is durable. It may lag.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use crate::datadir::SEQUENCE_MAX;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EndMarker {
+    /// The last start created the segments `first_segment..next_segment`.
+    pub first_segment: u64,
+    pub next_segment: u64,
+    /// Every group up to this one was durable.
+    pub durable_group: u64,
+}
+
+impl EndMarker {
+    /// Stands in for the marker of a directory that lost all its files.
+    pub const OF_EMPTIED: Self = Self::at_start(1, 1);
+
+    /// The marker of a start that has created no segment yet.
+    pub const fn at_start(first_segment: u64, durable_group: u64) -> Self {
+        Self {
+            first_segment,
+            next_segment: first_segment,
+            durable_group,
+        }
+    }
+
+    fn file_name(&self) -> String {
+        format!(
+            "end-{:x}-{:x}-{:x}",
+            self.first_segment, self.next_segment, self.durable_group
+        )
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let mut numbers = name.strip_prefix("end-")?.split('-');
+        let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
+        let marker = Self {
+            first_segment: next()?,
+            next_segment: next()?,
+            durable_group: next()?,
+        };
+        let is_sane =
+            marker.next_segment <= SEQUENCE_MAX + 1 && marker.durable_group < u64::MAX / 2;
+        (is_sane && marker.file_name() == name).then_some(marker)
+    }
+
+    /// All markers of a directory, newest last. A backup copied over a directory leaves two.
+    fn list(dir: &Path) -> io::Result<Vec<Self>> {
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir(dir)? {
+            found.extend(entry?.file_name().to_str().and_then(Self::parse));
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
+    pub fn read(dir: &Path) -> io::Result<Option<Self>> {
+        Ok(Self::list(dir)?.pop())
+    }
+
+    /// Makes this the only marker of `dir`. Durable with the next sync of the directory.
+    pub fn store(&self, dir: &Path) -> io::Result<()> {
+        let mut older = Self::list(dir)?;
+        let Some(newest) = older.pop() else {
+            return File::create(dir.join(self.file_name())).map(drop);
+        };
+        for marker in older {
+            std::fs::remove_file(dir.join(marker.file_name()))?;
+        }
+        self.replace(&newest, dir)
+    }
+
+    /// As [`Self::store`] where the present marker is known.
+    pub fn replace(&self, old: &Self, dir: &Path) -> io::Result<()> {
+        std::fs::rename(dir.join(old.file_name()), dir.join(self.file_name()))
+    }
+}

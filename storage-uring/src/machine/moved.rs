@@ -1,0 +1,159 @@
+//! Retention for logs with segments in another core's directory, after the number of cores has changed.
+//!
+//! The core that has the log decides what expires there, and *releases* it. Whoever sweeps that directory frees
+//! or rewrites the segments.
+//!
+//! Invariant: a release is published only after the log's state was restated in this start, and never exceeds
+//! what is durably given up. It only grows: nothing new is written to those segments.
+#![cfg_attr(not(feature = "runtime"), allow(dead_code))]
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+
+use super::{CommitMachine, ControlEvent, LogRef};
+use crate::name::LogId;
+
+/// Logs looked at in one call.
+const STEP_LOGS: usize = 64;
+
+/// What one segment of another directory holds of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Remnant {
+    /// One past the last offset; 0 for events alone.
+    pub end: u64,
+    pub bytes: u64,
+    pub newest_time_us: u64,
+    pub core: u16,
+}
+
+/// Shared by all cores: for each moved log the offset below which other directories need keep nothing.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Releases {
+    below: HashMap<LogId, u64>,
+    version: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct MovedLogs {
+    /// Of logs open here, ascending.
+    remnants: BTreeMap<LogRef, Vec<Remnant>>,
+    next_log: u32,
+    unpublished: HashMap<LogId, u64>,
+    known: Releases,
+}
+
+impl MovedLogs {
+    /// What the core that has a log has released of it.
+    pub fn released_below(&self, log: LogId) -> Option<u64> {
+        self.known.below.get(&log).copied()
+    }
+
+    /// Bytes that other directories hold of a log behind `offset`.
+    pub fn bytes_behind(&self, log: LogRef, offset: u64) -> u64 {
+        let remnants = self.remnants.get(&log).into_iter().flatten();
+        remnants
+            .filter(|it| it.end > offset)
+            .map(|it| it.bytes)
+            .sum()
+    }
+
+    /// A log was durably cut back to `offset`.
+    pub fn on_cut(&mut self, log: LogRef, offset: u64) {
+        let remnants = self.remnants.get_mut(&log).into_iter().flatten();
+        for remnant in remnants.filter(|it| it.end > offset) {
+            (remnant.end, remnant.bytes) = (offset, 0);
+        }
+    }
+}
+
+impl CommitMachine {
+    /// Takes over what other directories hold of a log that was just added.
+    pub(crate) fn adopt_elsewhere(&mut self, log: LogRef, mut remnants: Vec<Remnant>) {
+        if !remnants.is_empty() {
+            remnants.sort_unstable();
+            self.moved.remnants.insert(log, remnants);
+            // A restatement of an earlier start may be older than events in the other directories.
+            self.logs.get_mut(log).restated_in = 0;
+        }
+    }
+
+    /// Applies retention to the remnants of some logs, in turn.
+    pub(crate) fn expire_elsewhere(&mut self, wall_us: u64, now_us: u64) {
+        for _ in 0..STEP_LOGS {
+            let mut later = self.moved.remnants.range(LogRef(self.moved.next_log)..);
+            let Some((&log, _)) = later.next() else {
+                self.moved.next_log = 0;
+                return;
+            };
+            if self.is_too_busy_to_reclaim() {
+                return;
+            }
+            self.moved.next_log = log.0 + 1;
+            if self.logs.get(log).restated_in == 0 {
+                self.restate(log, wall_us, now_us);
+            } else {
+                self.release(log);
+                if let Some(end) = self.expired_end(log, wall_us) {
+                    self.trim_to(log, end, wall_us, now_us);
+                }
+            }
+        }
+    }
+
+    fn release(&mut self, log: LogRef) {
+        let state = self.logs.get(log);
+        let remnants = self.moved.remnants.entry(log).or_default();
+        remnants.retain(|it| it.end > state.base);
+        let mut below = state.base;
+        if remnants.is_empty() {
+            self.moved.remnants.remove(&log);
+            below = u64::MAX;
+        }
+        if self.moved.released_below(state.id) < Some(below) {
+            self.moved.unpublished.insert(state.id, below);
+        }
+    }
+
+    /// The end of the oldest remnant of a log, if retention gives it up.
+    fn expired_end(&self, log: LogRef, wall_us: u64) -> Option<u64> {
+        let state = self.logs.get(log);
+        let keep = state.retention;
+        let oldest = self.moved.remnants.get(&log)?.first()?;
+        let elsewhere = self.moved.bytes_behind(log, oldest.end);
+        // The first sum is an upper bound that needs no look at the segments.
+        let is_surplus = keep.bytes > 0
+            && elsewhere + state.held_bytes >= keep.bytes
+            && elsewhere + self.segments.bytes_behind(state.id, oldest.end) >= keep.bytes;
+        (is_surplus || keep.is_expired(oldest.newest_time_us, wall_us)).then_some(oldest.end)
+    }
+
+    /// Raises the base of a log to `end`, as far as its retention bound allows.
+    pub(super) fn trim_to(&mut self, log: LogRef, end: u64, wall_us: u64, now_us: u64) {
+        let state = self.logs.get(log);
+        let base = end.min(state.retention.below).min(state.durable_tail);
+        if base > state.base && !state.is_in_flux() && !self.is_too_busy_to_reclaim() {
+            let queued = self.queue_control(log, ControlEvent::Base(base), wall_us, now_us);
+            self.stats.retention_raises += u64::from(queued.is_ok());
+        }
+    }
+
+    /// Publishes this core's releases and learns those of the others. Never waits: the next call does as well.
+    pub(crate) fn exchange_releases(&mut self, shared: &Mutex<Releases>) {
+        let Ok(mut shared) = shared.try_lock() else {
+            return;
+        };
+        shared.version += u64::from(!self.moved.unpublished.is_empty());
+        shared.below.extend(self.moved.unpublished.drain());
+        if shared.version != self.moved.known.version {
+            self.moved.known.clone_from(&shared);
+            self.reclaim.note_news();
+        }
+    }
+
+    /// Moves the end of the log out of a segment that holds extents: the newest segment is never freed.
+    pub(crate) fn leave_newest_segment(&mut self) {
+        if self.entry(self.durable_segment, 0).is_some() {
+            self.force_group();
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! What the offline commands write: a log reduced to a range of its records, damaged or not.
+
+use std::ops::Range;
+
+use super::append::state_name_bytes;
+use super::control::{number_after, Change, Restated};
+use super::{CommitMachine, LogRef, LogSeed};
+use crate::format::body::CRC_BYTES;
+use crate::format::extent::EXTENT_HEADER_BYTES;
+use crate::format::group::GROUP_HEADER_BYTES;
+use crate::name::LogId;
+
+impl CommitMachine {
+    /// Adds a log of which only the id is known.
+    pub(crate) fn add_unnamed_log(&mut self, id: LogId, seed: LogSeed) -> LogRef {
+        self.logs.add_unnamed(id, seed)
+    }
+
+    /// Queues, in one group, the event that leaves only `kept` of an idle log and its state after that. `kept`
+    /// is empty, or begins at the base, or ends at the tail.
+    pub(crate) fn reduce(&mut self, log: LogRef, kept: Range<u64>) {
+        let state = self.logs.get_mut(log);
+        state.damage = None;
+        let change = if kept == (state.base..state.tail) {
+            None
+        } else if kept.is_empty() {
+            Some(Change::Place(kept.start))
+        } else if kept.start == state.base {
+            Some(Change::Truncate(kept.end))
+        } else {
+            Some(Change::Base(kept.start))
+        };
+        let mut control = state.control.clone();
+        if let Some(change) = &change {
+            control.apply(change);
+            control.changes = number_after(control.changes);
+        }
+        let content = Restated {
+            base: kept.start,
+            tail: kept.end,
+            generation: state.generation,
+            control,
+        }
+        .encode();
+        let headers = 2 * (EXTENT_HEADER_BYTES + state_name_bytes(self, log));
+        self.ensure_room_for_event(0, headers + content.len() + CRC_BYTES);
+        if let Some(open) = self.open.as_mut() {
+            let bytes = self.writer.tail();
+            if let Some(change) = change {
+                open.push_change(bytes, &mut self.logs, log, 0, change);
+            }
+            open.push_state(bytes, &mut self.logs, log, 0, &content);
+        }
+        self.count_open();
+    }
+
+    /// Queues a group, with or without extents: its link fixes where the log ended before this start.
+    pub(crate) fn force_group(&mut self) {
+        self.ensure_room_for_event(0, GROUP_HEADER_BYTES);
+    }
+}

@@ -1,0 +1,124 @@
+//! Giving up data of a stopped broker: accepting a loss, deleting logs.
+//!
+//! Both count as a start: they recover the directory and append events. Each log changes atomically, and an
+//! interrupted command can be run again.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::blocking::BlockingCore;
+use crate::datadir::DataDir;
+use crate::error::StorageError;
+use crate::machine::LogSeed;
+use crate::name::LogName;
+use crate::recovery::scan::{ScanOptions, Since};
+use crate::recovery::{
+    accepted, check_not_emptied, recover_locked, scan_all, Logs, RecoveredSet, RecoveryProgress,
+};
+
+/// Which records stay of a log with holes: a log is one unbroken run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keep {
+    /// Those behind the last hole. No offset known to have been given out is given out again.
+    Newest,
+    /// Those before the first hole. The offsets from there on are given out again.
+    Oldest,
+}
+
+impl Keep {
+    pub(crate) fn of(self, seed: &LogSeed) -> Range<u64> {
+        match self {
+            Self::Newest => seed.intact.newest.clone(),
+            Self::Oldest => seed.intact.oldest.clone(),
+        }
+    }
+}
+
+/// A data directory locked against brokers, and not changed yet.
+pub struct Editor {
+    data_dir: Arc<DataDir>,
+    threads: usize,
+}
+
+impl Editor {
+    /// Locks `dir`; scans will use up to `threads` threads.
+    pub fn lock(dir: &Path, threads: usize) -> Result<Self, StorageError> {
+        Ok(Self {
+            data_dir: Arc::new(DataDir::lock(dir)?),
+            threads,
+        })
+    }
+
+    /// Reduces every damaged log to the records `keep` names, and accepts all damage there is now.
+    pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
+        let recovered = self.recover()?;
+        // Whole logs are restated too: should an accepted gap grow, their missing records show.
+        self.reduce(&recovered, recovered.take_all(), keep)?;
+        // With groups behind it, the damage now looks as it will at every later start.
+        let DataDir { layout, meta, .. } = &*self.data_dir;
+        let options = ScanOptions {
+            in_use: false,
+            since: Since::epoch(meta.boot_epoch),
+            progress: &RecoveryProgress::default(),
+        };
+        for scan in scan_all(layout, meta, self.threads, options)? {
+            accepted::store(layout, scan.core, &scan.places)?;
+        }
+        Ok(())
+    }
+
+    /// Empties logs, found or not, each at the offset given. They keep their accepted generation. A running
+    /// broker reclaims the space.
+    pub fn delete(self, logs: &[(LogName, u64)]) -> Result<(), StorageError> {
+        check_not_emptied(&self.data_dir)?;
+        let recovered = self.recover()?;
+        let mut found = recovered.take_all();
+        let logs = logs.iter().map(|(name, offset)| {
+            let (_, mut seed) = found.remove(&name.id()).unwrap_or_default();
+            seed.intact.newest = *offset..*offset;
+            seed.control.commit = 0;
+            seed.control.history.clear();
+            (name.id(), (Some(name.clone()), seed))
+        });
+        self.reduce(&recovered, logs.collect(), Keep::Newest)
+    }
+
+    fn recover(&self) -> Result<Arc<RecoveredSet>, StorageError> {
+        recover_locked(
+            Arc::clone(&self.data_dir),
+            self.threads,
+            &RecoveryProgress::default(),
+        )
+    }
+
+    fn reduce(
+        &self,
+        recovered: &RecoveredSet,
+        mut logs: Logs,
+        keep: Keep,
+    ) -> Result<(), StorageError> {
+        for core in self.data_dir.layout.cores()? {
+            let mut writer = BlockingCore::open(recovered, core)?;
+            writer.machine.force_group();
+            let here: Logs;
+            (here, logs) = logs
+                .into_iter()
+                .partition(|(_, (_, seed))| seed.home.is_none_or(|(home, _)| home == core));
+            for (id, (name, seed)) in here {
+                let kept = keep.of(&seed);
+                let log = match name {
+                    Some(name) => writer
+                        .machine
+                        .add_log(&name, seed)
+                        .map_err(|error| StorageError::Config(error.to_string()))?,
+                    None => writer.machine.add_unnamed_log(id, seed),
+                };
+                writer.machine.reduce(log, kept);
+            }
+            writer.machine.request_close();
+            writer.settle()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! The list of damaged places that an operator has accepted, one text file per core directory.
+//!
+//! Damaged bytes stay on disk, so every start finds them again. A listed place no longer casts doubt on logs.
+//! A line that cannot be parsed accepts nothing.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+
+use crate::datadir::{sync_dir, Layout};
+use crate::error::StorageError;
+
+const FILE_NAME: &str = "accepted-loss";
+
+/// Segment and position of each place; position 0 stands for what is missing before the segment.
+pub(crate) type Places = BTreeSet<(u64, u64)>;
+
+pub(crate) fn read(layout: &Layout, core: u16) -> Result<Places, StorageError> {
+    let path = layout.core(core).join(FILE_NAME);
+    let parse = |line: &str| {
+        let (segment, position) = line.split_once(' ')?;
+        Some((segment.parse().ok()?, position.parse().ok()?))
+    };
+    match std::fs::read(&path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes)
+            .lines()
+            .filter_map(parse)
+            .collect()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Places::new()),
+        Err(error) => Err(StorageError::io("reading", path, error)),
+    }
+}
+
+pub(crate) fn store(layout: &Layout, core: u16, places: &Places) -> Result<(), StorageError> {
+    let path = layout.core(core).join(FILE_NAME);
+    let next = path.with_extension("next");
+    let store = || {
+        let mut file = File::create(&next)?;
+        for (segment, position) in places {
+            writeln!(file, "{segment} {position}")?;
+        }
+        file.sync_all()?;
+        std::fs::rename(&next, &path)?;
+        sync_dir(&layout.core(core))
+    };
+    store().map_err(|error| StorageError::io("writing", &path, error))
+}

@@ -1,0 +1,68 @@
+//! Generations and names read out of a damaged group or frame, so that a flipped bit does not lift a fence.
+//!
+//! Extent headers have checksums of their own, and one flipped bit in a header is found by trying each. Nothing
+//! else is taken from such a place: its logs stay refused.
+
+use super::scan::{note_name, Scanner};
+use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
+use crate::format::get_u16;
+use crate::format::group::GROUP_HEADER_BYTES;
+use crate::format::rewritten::{piece_at, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
+use crate::name::MAX_NAME_BYTES;
+
+/// Decodes `bytes`, flipping one bit among the first `len` bytes if that is what it takes.
+fn corrected<T>(bytes: &mut [u8], len: usize, decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
+    if let Some(whole) = decode(bytes) {
+        return Some(whole);
+    }
+    for bit in 0..len.min(bytes.len()) * 8 {
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        if let Some(mended) = decode(bytes) {
+            return Some(mended);
+        }
+        bytes[bit / 8] ^= 1 << (bit % 8);
+    }
+    None
+}
+
+impl Scanner<'_> {
+    /// Notes the generation of every extent that can be told in the group or frame at `position`.
+    pub(super) fn rescue_generations(&mut self, at: usize, position: u64, epoch: u64) {
+        if self.segments[at].rewritten.is_none() {
+            let mut position = position + GROUP_HEADER_BYTES as u64;
+            while let Some(len) = self.rescue_extent(at, position, epoch) {
+                position += len;
+            }
+            return;
+        }
+        let (uuid, seq) = (self.uuid, self.segments[at].seq);
+        let piece_len = |bytes: &[u8]| piece_at(&uuid, seq, bytes, 0).map(|(_, len)| len as u64);
+        let mut position = position + FRAME_HEADER_BYTES as u64;
+        while position < self.segments[at].len {
+            let mut bytes = self.segments[at]
+                .window
+                .get(position, PIECE_HEADER_BYTES)
+                .to_vec();
+            let Some(len) = corrected(&mut bytes, PIECE_HEADER_BYTES, piece_len) else {
+                return;
+            };
+            self.rescue_extent(at, position + PIECE_HEADER_BYTES as u64, epoch);
+            position += len;
+        }
+    }
+
+    /// Returns the length of the extent at `position`, if one is there.
+    fn rescue_extent(&mut self, at: usize, position: u64, epoch: u64) -> Option<u64> {
+        let segment = Some(&mut self.segments[at]).filter(|it| position < it.len)?;
+        let mut bytes = segment
+            .window
+            .get(position, EXTENT_HEADER_BYTES + MAX_NAME_BYTES)
+            .to_vec();
+        let name_len = usize::from(get_u16(bytes.get(..EXTENT_HEADER_BYTES)?, 60));
+        let decode = |bytes: &[u8]| ExtentHeader::decode(bytes).ok();
+        let extent = corrected(&mut bytes, EXTENT_HEADER_BYTES + name_len, decode)?;
+        note_name(&mut self.out.chapters, &extent, &bytes);
+        self.out.chapters.on_rescued(&extent, epoch);
+        Some(extent.total_len() as u64)
+    }
+}

@@ -1,0 +1,104 @@
+//! Stretches of a core log that are gone: before a segment, or at the end, where only the end marker tells.
+//!
+//! Invariant: a lost end leaves a jump in the group numbers. The marker holds that number until a group behind
+//! the jump is durable, so every later start finds the loss again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::scan::{CoreScan, Damage, Scanner};
+use crate::end_marker::EndMarker;
+use crate::format::segment::SEGMENT_HEADER_BYTES;
+
+/// Starts that one missing stretch is taken to span, at most; epochs come from the disk.
+const EPOCHS_MAX: u64 = 64;
+
+impl CoreScan {
+    /// The marker of the start that follows this scan. A closing group holds nothing and may go missing.
+    pub fn next_marker(&self, next_segment: u64) -> EndMarker {
+        let closing = u64::from(self.orderly_stop && !self.lost_end);
+        EndMarker::at_start(next_segment, self.next_group.saturating_sub(1 + closing))
+    }
+}
+
+impl Scanner<'_> {
+    /// Reports that groups before the segment at `at` are gone.
+    pub(super) fn report_gap(&mut self, at: usize, reason: &'static str, epoch: u64) {
+        self.out.keeps_tail = true;
+        if self.note_place(at, 0) {
+            return;
+        }
+        let segment = &self.segments[at];
+        let until = segment.born.map_or(0, |(born, _)| born.saturating_sub(1));
+        let file = segment.file.clone();
+        self.report_stretch(file, SEGMENT_HEADER_BYTES, reason, until.max(epoch));
+    }
+
+    /// Compares the end of the log with what the marker and rewritten segments say was there. `present` are the
+    /// segments that have a file.
+    pub(super) fn check_end(&mut self, present: &BTreeSet<u64>) {
+        let is_reported = self.missing_at == Some(self.out.next_group);
+        if is_reported {
+            self.out.lost_end = true;
+            self.out.next_group += 1;
+        }
+        let reason = if self.out.next_group <= self.vouched {
+            "the log ends before a group that was durable"
+        } else if !is_reported && self.lacks_newest_segment(present) {
+            "the newest segments are missing"
+        } else {
+            return;
+        };
+        self.out.keeps_tail = true;
+        self.out.lost_end = true;
+        self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);
+        let (end, position) = self.out.end;
+        let last = self.segments.iter().find(|segment| segment.seq == end);
+        let file = match last {
+            Some(last) => {
+                // Where it ends shows later starts what is missing.
+                self.out.uses.mark_damaged(end);
+                last.file.clone()
+            }
+            None => format!("core-log/{}", self.out.core).into(),
+        };
+        let since = self.options.since;
+        let until = since.marker.map_or(self.epoch, |_| since.epoch);
+        self.report_stretch(file, position, reason, until);
+    }
+
+    fn lacks_newest_segment(&self, present: &BTreeSet<u64>) -> bool {
+        let Some(marker) = self.options.since.marker else {
+            return false;
+        };
+        let end = self.out.end.0;
+        if self.out.orderly_stop && end >= marker.first_segment {
+            // That start wrote nothing behind its closing group.
+            return false;
+        }
+        (marker.first_segment.max(end + 1)..marker.next_segment).any(|seq| !present.contains(&seq))
+    }
+
+    /// Any start from that of the last group up to `until` may have written in a missing stretch.
+    fn report_stretch(
+        &mut self,
+        file: std::path::PathBuf,
+        position: u64,
+        reason: &str,
+        until: u64,
+    ) {
+        let detail: Arc<str> = format!("{reason} ({} at {position})", file.display()).into();
+        let first = self.epoch.max(1);
+        self.note_loss(first, &detail);
+        for epoch in first.max(until.saturating_sub(EPOCHS_MAX))..until {
+            self.note_loss(epoch + 1, &detail);
+        }
+        self.out.damages.push(Damage {
+            core: self.out.core,
+            file,
+            position,
+            logs: Vec::new(),
+            reason: reason.to_owned(),
+        });
+    }
+}

@@ -1,0 +1,58 @@
+//! From a recovered core directory to the machine and the segment thread that continue it.
+
+use std::sync::Arc;
+
+use super::RecoveredSet;
+use crate::config::{StorageConfig, SyncMethod};
+use crate::error::StorageError;
+use crate::machine::{CommitMachine, MachineConfig};
+use crate::segment_pool::{SegmentPool, SegmentPoolConfig};
+
+impl RecoveredSet {
+    /// Once per core directory. `wake` is called after each event of the segment thread.
+    pub(crate) fn resume_core(
+        &self,
+        config: &StorageConfig,
+        wake: impl Fn() + Send + 'static,
+    ) -> Result<(CommitMachine, SegmentPool), StorageError> {
+        let end = self.core_end(config.core_index);
+        let o_dsync = config.sync == SyncMethod::ODsync;
+        let pool = SegmentPool::start(
+            SegmentPoolConfig {
+                data_dir: Arc::clone(&self.data_dir),
+                core: config.core_index,
+                core_count: config.core_count,
+                segment_bytes: config.segment_bytes,
+                spares: config.prewritten_segments,
+                refill_below: config.refill_below_segments,
+                zeros: config.segment_zeros,
+                reserve_bytes: config.reserve_bytes,
+                low_space_bytes: config.low_space_bytes,
+                direct_io: config.direct_io,
+                o_dsync,
+                first_seq: end.next_segment,
+                faults: config.faults.clone(),
+            },
+            wake,
+        )?;
+        let mut machine = CommitMachine::new(MachineConfig {
+            uuid: self.data_dir.meta.uuid,
+            core: config.core_index,
+            boot_epoch: self.data_dir.meta.boot_epoch,
+            segment_bytes: config.segment_bytes,
+            commit_max_bytes: config.commit_max_bytes,
+            early_commit_bytes: config.early_commit_bytes,
+            commit_max_delay_us: config.commit_max_delay_us,
+            commits_in_flight: config.commits_in_flight,
+            max_transfer_bytes: config.max_transfer_bytes,
+            max_queued_bytes: config.max_queued_bytes,
+            recent_bytes: config.recent_bytes,
+            flush_after_write: !o_dsync,
+            next_group: end.next_group,
+            log_end: end.log_end,
+        });
+        let (segments, freed) = self.take_segments(config.core_index);
+        machine.adopt_segments(segments, freed);
+        Ok((machine, pool))
+    }
+}

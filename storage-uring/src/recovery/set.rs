@@ -1,0 +1,179 @@
+//! How the cores take their logs and segments from what was recovered.
+
+use std::sync::PoisonError;
+
+use super::{BlindSpot, CoreEnd, Logs, RecoveredLog, RecoveredSet, RecoveryReport};
+use crate::error::LogError;
+use crate::format::freed::FreedRuns;
+use crate::machine::LogSeed;
+use crate::name::LogName;
+use crate::usage::SegmentTable;
+
+impl RecoveredSet {
+    /// What recovery did and found.
+    pub fn report(&self) -> &RecoveryReport {
+        &self.report
+    }
+
+    /// Where the log of `core` goes on.
+    pub fn core_end(&self, core: u16) -> CoreEnd {
+        let fresh = CoreEnd {
+            log_end: (0, 0),
+            next_group: 1,
+            next_segment: 1,
+        };
+        self.ends.get(&core).copied().unwrap_or(fresh)
+    }
+
+    /// Names of the logs found; logs whose name was lost are left out.
+    pub fn log_names(&self) -> Vec<LogName> {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names: Vec<LogName> = logs.values().filter_map(|log| log.name.clone()).collect();
+        names.sort();
+        names
+    }
+
+    /// Those of [`Self::log_names`] that are damaged or end above offset 0, which a deleted log does not.
+    pub fn logs_with_data(&self) -> Vec<LogName> {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.values()
+            .filter(|log| log.has_data)
+            .filter_map(|log| log.name.clone())
+            .collect()
+    }
+
+    /// The logs found that have accepted a generation, with the highest; logs whose name was lost are left
+    /// out.
+    pub fn accepted(&self) -> Vec<(LogName, u64)> {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let of_log = |log: &RecoveredLog| Some((log.name.clone()?, log.accepted));
+        let found = logs.values().filter_map(of_log);
+        found.filter(|(_, accepted)| *accepted > 0).collect()
+    }
+
+    /// Logs that last wrote on this core while there were this many of them. Where a log lives depends on
+    /// nothing else, so they still live there.
+    pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let at_home = logs
+            .values()
+            .filter(|log| log.taken_by.is_none() && log.seed.home == Some((core, core_count)));
+        let mut names: Vec<LogName> = at_home.filter_map(|log| log.name.clone()).collect();
+        names.sort();
+        names
+    }
+
+    /// Hands a log to `core`; an empty one when it was never written, a damaged one when that is not known.
+    pub fn take(&self, name: &LogName, core: u16) -> Result<LogSeed, LogError> {
+        self.take_of(name, core, None)
+    }
+
+    /// The seed of a log of which nothing was found.
+    pub(crate) fn unknown_seed(&self, core: u16, core_count: Option<u16>) -> LogSeed {
+        let concerns = |spot: &&BlindSpot| {
+            spot.core == core || spot.core_count.is_none() || spot.core_count != core_count
+        };
+        let spot = self.blind_spots.iter().find(concerns);
+        LogSeed {
+            damage: spot.map(|spot| format!("all its records may be lost: {}", spot.detail).into()),
+            ..LogSeed::default()
+        }
+    }
+
+    /// Takes every log that was found.
+    pub(crate) fn take_all(&self) -> Logs {
+        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.drain()
+            .map(|(id, log)| (id, (log.name, log.seed)))
+            .collect()
+    }
+
+    /// As [`Self::take`]. With the number of cores known, a loss on another core may be ruled out.
+    pub(crate) fn take_of(
+        &self,
+        name: &LogName,
+        core: u16,
+        core_count: Option<u16>,
+    ) -> Result<LogSeed, LogError> {
+        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let log = logs.entry(name.id()).or_insert_with(|| RecoveredLog {
+            name: Some(name.clone()),
+            seed: self.unknown_seed(core, core_count),
+            accepted: 0,
+            has_data: false,
+            taken_by: None,
+        });
+        match &log.name {
+            Some(held) if held != name => {
+                return Err(LogError::IdCollision {
+                    log: name.to_string(),
+                    other: held.to_string(),
+                });
+            }
+            Some(_) | None => {}
+        }
+        if log.taken_by.is_some() {
+            return Err(LogError::OpenElsewhere(name.to_string()));
+        }
+        log.taken_by = Some(core);
+        let mut seed = std::mem::take(&mut log.seed);
+        // What lies in other directories is counted with its remnants.
+        seed.held_bytes = match self.held.get(&name.id()) {
+            Some(by_core) => by_core.get(&core).copied().unwrap_or(0),
+            None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,
+            None => 0,
+        };
+        let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let restated = segments
+            .get(&core)
+            .and_then(|of_core| of_core.restated.get(&name.id()));
+        seed.restated_in = restated.copied().unwrap_or(0);
+        Ok(seed)
+    }
+
+    /// What directories other than that of `core` hold of a log that it has taken.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn take_elsewhere(
+        &self,
+        log: crate::LogId,
+        core: u16,
+    ) -> Vec<crate::machine::moved::Remnant> {
+        let mut all = self.remnants.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut of_log = all.remove(&log).unwrap_or_default();
+        of_log.retain(|it| it.core != core);
+        of_log
+    }
+
+    /// Directories that none of `core_count` cores serves and that still hold something of a log.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn retired_cores(&self, core_count: u16) -> Vec<u16> {
+        let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_use = segments
+            .iter()
+            .filter(|(_, it)| it.table.iter().any(|(_, segment)| !segment.logs.is_empty()));
+        in_use
+            .map(|(core, _)| *core)
+            .filter(|core| *core >= core_count)
+            .collect()
+    }
+
+    /// How to read a segment that was rewritten before this start.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn rewritten_map(
+        &self,
+        core: u16,
+        segment: u64,
+    ) -> Option<std::sync::Arc<crate::rewrite::RewrittenMap>> {
+        self.maps.get(&(core, segment)).cloned()
+    }
+
+    /// Hands the segments of a core directory to that core.
+    pub(crate) fn take_segments(&self, core: u16) -> (SegmentTable, FreedRuns) {
+        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let of_core = segments.entry(core).or_default();
+        (
+            std::mem::take(&mut of_core.table),
+            std::mem::take(&mut of_core.freed),
+        )
+    }
+}

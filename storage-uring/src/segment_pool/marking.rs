@@ -1,0 +1,46 @@
+//! The segment thread keeps the end marker of its directory up to date.
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use super::Worker;
+use crate::datadir::sync_dir;
+use crate::end_marker::EndMarker;
+
+/// The marker that recovery left in `dir`; a new directory gets its first.
+pub(super) fn first_marker(dir: &Path, first_segment: u64) -> io::Result<EndMarker> {
+    if let Some(marker) = EndMarker::read(dir)? {
+        return Ok(marker);
+    }
+    let marker = EndMarker::at_start(first_segment, 0);
+    marker.store(dir)?;
+    sync_dir(dir).map(|()| marker)
+}
+
+impl Worker {
+    /// Moves the marker up to what is durable now. A marker that lags is still true, so a failure stops nothing.
+    pub(super) fn advance_marker(&mut self, sync: bool) {
+        let Some(old) = self.marker else { return };
+        let durable = self.gauges.durable_group.load(Ordering::Relaxed);
+        let new = EndMarker {
+            next_segment: self.next_seq,
+            durable_group: old.durable_group.max(durable),
+            ..old
+        };
+        let core = self.config.core;
+        let stored = new
+            .replace(&old, &self.config.data_dir.layout.core(core))
+            .and_then(|()| {
+                self.marker = Some(new);
+                if sync {
+                    self.sync_own_dir()
+                } else {
+                    Ok(())
+                }
+            });
+        if let Err(error) = stored {
+            tracing::warn!(core, %error, "the end marker cannot be advanced");
+        }
+    }
+}

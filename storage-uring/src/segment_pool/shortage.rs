@@ -1,0 +1,85 @@
+//! Says in the log what keeps segments from being created, at most once a second.
+
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::Worker;
+
+const QUIET: Duration = Duration::from_secs(1);
+const NO_SPACE: &str = "no space for another segment";
+const NO_DESCRIPTOR: &str = "no file descriptor for another segment; raise the limit on open files (ulimit -n, LimitNOFILE)";
+const DEVICE: &str = "a new segment file was thrown away";
+
+#[derive(Debug, Default)]
+pub(super) struct Shortage {
+    /// The cause that the log names, until it is over.
+    logged: Option<&'static str>,
+    logged_at: Option<Instant>,
+    failed_at: Option<Instant>,
+}
+
+impl Shortage {
+    /// Whether this failure gets a line.
+    fn on_failure(&mut self, cause: &'static str, now: Instant) -> bool {
+        self.failed_at = Some(now);
+        let is_due =
+            self.logged != Some(cause) && self.logged_at.is_none_or(|at| now >= at + QUIET);
+        if is_due {
+            (self.logged, self.logged_at) = (Some(cause), Some(now));
+        }
+        is_due
+    }
+
+    /// The cause that is over, once nothing has failed for a while.
+    fn poll_over(&mut self, now: Instant) -> Option<&'static str> {
+        self.failed_at.filter(|at| now >= *at + QUIET)?;
+        self.logged.take().inspect(|_| self.logged_at = Some(now))
+    }
+}
+
+impl Worker {
+    pub(super) fn note_shortage(&mut self, error: &io::Error) {
+        let cause = match error.raw_os_error() {
+            Some(libc::ENOSPC | libc::EDQUOT) => NO_SPACE,
+            Some(libc::EMFILE | libc::ENFILE) => NO_DESCRIPTOR,
+            _ => {
+                self.gauges.sync_failures.fetch_add(1, Ordering::Relaxed);
+                DEVICE
+            }
+        };
+        if self.shortage.on_failure(cause, Instant::now()) {
+            tracing::warn!(core = self.config.core, %error, "{cause}");
+        }
+    }
+
+    pub(super) fn note_supply(&mut self) {
+        if self.gauges.no_space.load(Ordering::Relaxed) {
+            return;
+        }
+        let core = self.config.core;
+        match self.shortage.poll_over(Instant::now()) {
+            Some(NO_SPACE) => tracing::info!(core, "space for segments again"),
+            Some(_) => tracing::info!(core, "segments can be created again"),
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flapping_shortage_is_logged_once_and_its_end_once() {
+        let (mut shortage, start) = (Shortage::default(), Instant::now());
+        for tick in 0..50 {
+            let now = start + QUIET / 10 * tick;
+            assert_eq!(shortage.poll_over(now), None);
+            assert_eq!(shortage.on_failure(NO_DESCRIPTOR, now), tick == 0);
+        }
+        assert_eq!(shortage.poll_over(start + QUIET * 6), Some(NO_DESCRIPTOR));
+        assert!(!shortage.on_failure(NO_SPACE, start + QUIET * 6));
+        assert!(shortage.on_failure(NO_SPACE, start + QUIET * 7));
+    }
+}

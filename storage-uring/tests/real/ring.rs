@@ -1,0 +1,80 @@
+//! Commits go on while the ring is full, the kernel is short of room, or a file is slow to open.
+
+use shard_executor::rt::{spawn_local, yield_now};
+use storage_uring::{FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig};
+
+use crate::common::{config, disk_dir, name, on_core, outcomes, read_all};
+
+fn fault(op: FaultOp, count: u64, effect: FaultEffect) -> Option<FaultPlan> {
+    Some(FaultPlan {
+        rules: vec![FaultRule {
+            op,
+            nth: 1,
+            count,
+            effect,
+        }],
+    })
+}
+
+async fn commit(storage: &Storage, shard: u32) {
+    let log = storage.open_log(&name(shard)).expect("opens");
+    storage
+        .append(log, 1, 1, [&[7; 50_000][..]].into_iter(), 0)
+        .expect("is taken");
+    assert_eq!(outcomes(storage, 1).await[0].result, Ok(()));
+}
+
+#[test]
+fn a_submission_refused_with_eagain_is_repeated() {
+    let dir = disk_dir();
+    let faults = fault(FaultOp::Submit, 5, FaultEffect::Error(libc::EAGAIN));
+    on_core(
+        StorageConfig {
+            faults,
+            ..config(dir.path())
+        },
+        async |storage| commit(&storage, 0).await,
+    );
+}
+
+#[test]
+fn a_commit_of_more_writes_than_the_queue_depth_completes() {
+    let dir = disk_dir();
+    let settings = StorageConfig {
+        queue_depth: 2,
+        max_transfer_bytes: 4096,
+        ..config(dir.path())
+    };
+    on_core(settings, async |storage| {
+        assert_eq!(storage.queue_depth(), 2);
+        commit(&storage, 0).await;
+    });
+}
+
+#[test]
+fn a_slow_open_does_not_hold_up_the_core() {
+    let dir = disk_dir();
+    on_core(config(dir.path()), async |storage| {
+        commit(&storage, 0).await
+    });
+    let faults = fault(FaultOp::Open, 1, FaultEffect::DelayMs(3000));
+    on_core(
+        StorageConfig {
+            faults,
+            ..config(dir.path())
+        },
+        async |storage| {
+            let (reader, log) = (storage.clone(), storage.open_log(&name(0)).expect("opens"));
+            let read = spawn_local(async move { read_all(&reader, log).await });
+            yield_now().await;
+            commit(&storage, 1).await;
+            let stats = storage.stats();
+            assert_eq!(
+                (stats.active_reads, stats.reads),
+                (1, 0),
+                "the read still waits for its file"
+            );
+            assert_eq!(read.await.len(), 1);
+        },
+    );
+}

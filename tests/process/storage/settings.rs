@@ -1,0 +1,90 @@
+//! Retention, the number of cores, the queue depth and the host's limits, as the storage meets them.
+
+use std::os::unix::fs::PermissionsExt;
+
+use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
+
+use super::{eventually, log, publish, restart_with, segments, status, stop};
+use crate::support::brokers::Brokers;
+use crate::support::replica_set::client;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_expire_on_an_idle_broker() {
+    let mut brokers = Brokers::start(1);
+    publish(&brokers, 0..25).await;
+    let old = segments(&brokers, 0, 0).remove(0);
+    restart_with(&mut brokers, |spec| {
+        spec.extra_args.push("--retention-age-s=1".into())
+    });
+    eventually(|| !old.exists());
+    publish(&brokers, 25..30).await;
+    eventually(|| {
+        log(&brokers, "inspect", 0)
+            .stdout
+            .contains("offsets 30..30")
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retention_frees_the_segments_of_another_number_of_cores() {
+    let names = ["a", "b", "c", "d", "e", "f"];
+    let with_cores = |cores| {
+        move |spec: &mut ClusterSpec| {
+            spec.cores_per_node = cores;
+            spec.streams = names.map(|name| ShardedSpec::new(name, 1)).to_vec();
+            spec.extra_args.push("--retention-bytes=1000".into());
+        }
+    };
+    let mut brokers = Brokers::start_with(1, with_cores(1));
+    let mut old = Vec::<std::path::PathBuf>::new();
+    for cores in [2, 1, 1] {
+        let (_client, mut stream) = client(&brokers, 0).await;
+        for name in names {
+            stream.must_publish(name, [7; 2000]).await;
+        }
+        eventually(|| old.iter().all(|file| !file.exists()));
+        old = [0, 1]
+            .into_iter()
+            .flat_map(|core| segments(&brokers, 0, core))
+            .collect();
+        restart_with(&mut brokers, with_cores(cores));
+    }
+    stop(&mut brokers);
+    log(&brokers, "verify", 0);
+    assert_eq!(
+        log(&brokers, "dump --payload none", 0)
+            .stdout
+            .matches("/0 2 2000")
+            .count(),
+        names.len()
+    );
+}
+
+#[test]
+fn the_queue_depth_reaches_the_storage_ring() {
+    let brokers = Brokers::start_with(1, |spec| spec.queue_depth = Some(64));
+    eventually(|| status(&brokers)["cores"][0]["storage"]["queue_depth"] == 64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_parent_of_the_data_directory_need_not_be_readable() {
+    let mut brokers = Brokers::prepare_with(1, |spec| {
+        // SAFETY: a system call without arguments.
+        if unsafe { libc::geteuid() } == 0 {
+            let launcher = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"]
+                .map(Into::into)
+                .to_vec();
+            spec.sites = vec![NodeSite {
+                ip: [127, 0, 0, 1].into(),
+                launcher,
+            }];
+        }
+    });
+    let parent = brokers.file(0, "");
+    let set_mode =
+        |mode| std::fs::set_permissions(&parent, PermissionsExt::from_mode(mode)).expect("set");
+    set_mode(0o311);
+    brokers.start_node(0);
+    set_mode(0o700);
+    publish(&brokers, 0..1).await;
+}
