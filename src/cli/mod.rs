@@ -67,7 +67,7 @@ enum Command {
     Check(check::CheckArgs),
     /// Show what running brokers say about themselves
     Status(status::StatusArgs),
-    /// Read a data directory without a broker
+    /// Read or repair a data directory without a broker
     Log(log::LogArgs),
     /// Decode or encode protocol frames, one a line
     Frame(frame::FrameArgs),

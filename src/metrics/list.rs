@@ -200,7 +200,7 @@ metrics! {
         counter storage_read_failures "storage_read_failures_total" "Reads the device refused, also where the answer was found without them.";
         gauge_per_core storage_queued_bytes "storage_queued_bytes" "Bytes waiting for a commit.";
         gauge_min storage_free_bytes "storage_free_bytes" "Free bytes of the data directory's file system.";
-        gauge storage_failed_logs "storage_failed_logs" "Logs halted by a storage failure until the next start.";
+        gauge storage_failed_logs "storage_failed_logs" "Logs that are damaged, or halted by a storage failure until the next start.";
 
         counter udp_datagrams_in "udp_datagrams_received_total" "Datagrams received.";
         counter udp_datagrams_out "udp_datagrams_sent_total" "Datagrams sent.";

@@ -390,7 +390,7 @@ impl Core {
         let failure = ShardFailure {
             shard: shard.to_string(),
             error: error.to_string(),
-            remedy: "run `felix-uring log verify` on the data directory, then restore the shard or remove its damaged segment".to_owned(),
+            remedy: "run `felix-uring log verify` on the data directory, then restore a backup, let a replica lead, or run `felix-uring log accept-loss`".to_owned(),
         };
         self.shard_failures.insert(Arc::clone(shard), failure);
     }
