@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
 
 use crate::config::{SegmentZeros, StorageConfig};
 use crate::error::StorageError;
@@ -76,10 +75,7 @@ impl BlockingCore {
                 let written = self.files[&segment].write_all_at(data.as_ref(), position);
                 written.map_err(|error| StorageError::Failed(error.to_string()))?;
                 self.machine.on_write_done(id, &action, Ok(data.len()), 0);
-                self.pool
-                    .gauges
-                    .durable_group
-                    .store(self.machine.needed_group(), Ordering::Relaxed);
+                self.pool.gauges.note_durable(&self.machine);
             }
             Action::Flush { .. } => unreachable!("INV: segments are open with O_DSYNC"),
             Action::SegmentDone { segment } => drop(self.files.remove(&segment)),

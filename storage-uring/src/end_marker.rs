@@ -17,6 +17,8 @@ pub(crate) struct EndMarker {
     pub next_segment: u64,
     /// Every group up to this one was durable.
     pub durable_group: u64,
+    /// The log reached this segment. Numbers alone do not show its loss: undone groups before it may have the same.
+    pub durable_segment: u64,
 }
 
 impl EndMarker {
@@ -28,14 +30,25 @@ impl EndMarker {
         Self {
             first_segment,
             next_segment: first_segment,
+            durable_segment: 0,
             durable_group,
+        }
+    }
+
+    /// The marker once segments below `next_segment` exist and the log has reached this group and segment.
+    pub fn advanced(self, next_segment: u64, group: u64, segment: u64) -> Self {
+        Self {
+            next_segment,
+            durable_group: self.durable_group.max(group),
+            durable_segment: self.durable_segment.max(segment),
+            ..self
         }
     }
 
     fn file_name(&self) -> String {
         format!(
-            "end-{:x}-{:x}-{:x}",
-            self.first_segment, self.next_segment, self.durable_group
+            "end-{:x}-{:x}-{:x}-{:x}",
+            self.first_segment, self.next_segment, self.durable_group, self.durable_segment
         )
     }
 
@@ -46,6 +59,7 @@ impl EndMarker {
             first_segment: next()?,
             next_segment: next()?,
             durable_group: next()?,
+            durable_segment: next()?,
         };
         let is_sane =
             marker.next_segment <= SEQUENCE_MAX + 1 && marker.durable_group < u64::MAX / 2;

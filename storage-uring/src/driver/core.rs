@@ -221,9 +221,7 @@ impl Core {
         gauges.commits.store(stats.commits, Ordering::Relaxed);
         let bytes = stats.committed_bytes;
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
-        gauges
-            .durable_group
-            .store(self.machine.needed_group(), Ordering::Relaxed);
+        gauges.note_durable(&self.machine);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
     }
 

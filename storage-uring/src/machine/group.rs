@@ -263,7 +263,8 @@ impl OpenGroup {
             log,
             kind: ExtentKind::State,
             first_offset: state.tail,
-            generation: state.generation,
+            // In the header too, which can be read when the body is damaged.
+            generation: state.generation.max(state.accepted),
             time_us,
         };
         let (id, tail) = (state.id, state.tail);

@@ -413,6 +413,11 @@ impl CommitMachine {
         }
     }
 
+    /// Segment of the newest durable group.
+    pub(crate) fn durable_segment(&self) -> u64 {
+        self.durable_segment
+    }
+
     /// Why the core log failed, if it did.
     pub fn failure(&self) -> Option<&str> {
         match &self.health {

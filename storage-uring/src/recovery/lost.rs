@@ -17,7 +17,10 @@ impl CoreScan {
     /// The marker of the start that follows this scan. A closing group holds nothing and may go missing.
     pub fn next_marker(&self, next_segment: u64) -> EndMarker {
         let closing = u64::from(self.orderly_stop && !self.lost_end);
-        EndMarker::at_start(next_segment, self.next_group.saturating_sub(1 + closing))
+        EndMarker {
+            durable_segment: self.end.0,
+            ..EndMarker::at_start(next_segment, self.next_group.saturating_sub(1 + closing))
+        }
     }
 }
 
@@ -72,6 +75,9 @@ impl Scanner<'_> {
             return false;
         };
         let end = self.out.end.0;
+        if end < marker.durable_segment {
+            return true;
+        }
         if self.out.orderly_stop && end >= marker.first_segment {
             // That start wrote nothing behind its closing group.
             return false;

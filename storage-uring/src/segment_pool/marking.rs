@@ -4,9 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use super::Worker;
+use super::{PoolGauges, Worker};
 use crate::datadir::sync_dir;
 use crate::end_marker::EndMarker;
+use crate::machine::CommitMachine;
 
 /// The marker that recovery left in `dir`; a new directory gets its first.
 pub(super) fn first_marker(dir: &Path, first_segment: u64) -> io::Result<EndMarker> {
@@ -18,16 +19,23 @@ pub(super) fn first_marker(dir: &Path, first_segment: u64) -> io::Result<EndMark
     sync_dir(dir).map(|()| marker)
 }
 
+impl PoolGauges {
+    /// Tells the segment thread how far the log is durable.
+    pub(crate) fn note_durable(&self, machine: &CommitMachine) {
+        self.durable_group
+            .store(machine.needed_group(), Ordering::Relaxed);
+        self.durable_segment
+            .store(machine.durable_segment(), Ordering::Relaxed);
+    }
+}
+
 impl Worker {
     /// Moves the marker up to what is durable now. A marker that lags is still true, so a failure stops nothing.
     pub(super) fn advance_marker(&mut self, sync: bool) {
         let Some(old) = self.marker else { return };
         let durable = self.gauges.durable_group.load(Ordering::Relaxed);
-        let new = EndMarker {
-            next_segment: self.next_seq,
-            durable_group: old.durable_group.max(durable),
-            ..old
-        };
+        let segment = self.gauges.durable_segment.load(Ordering::Relaxed);
+        let new = old.advanced(self.next_seq, durable, segment);
         let core = self.config.core;
         let stored = new
             .replace(&old, &self.config.data_dir.layout.core(core))

@@ -148,6 +148,8 @@ pub struct PoolGauges {
     pub committed_bytes: AtomicU64,
     /// Highest group that the next start must find, as the core tells.
     pub durable_group: AtomicU64,
+    /// Segment of the newest durable group.
+    pub durable_segment: AtomicU64,
     /// Whether a commit waits for a segment.
     pub is_waited_for: AtomicBool,
     /// Files whose zeros were not all written.

@@ -183,11 +183,11 @@ impl Sim {
 
     /// The end marker as a stop would leave it now.
     pub(crate) fn newest_marker(&self) -> EndMarker {
-        EndMarker {
-            next_segment: self.next_segment,
-            durable_group: self.marker.durable_group.max(self.machine.needed_group()),
-            ..self.marker
-        }
+        self.marker.advanced(
+            self.next_segment,
+            self.machine.needed_group(),
+            self.machine.durable_segment(),
+        )
     }
 
     /// Starts what can be started.

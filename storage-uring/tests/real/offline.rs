@@ -99,7 +99,7 @@ fn damaged_copies_keep_every_whole_record() {
     let marker = names
         .find(|name| name.to_string_lossy().starts_with("end-"))
         .expect("a marker");
-    std::fs::rename(core.join(marker), core.join("end-1-2-0")).expect("renames");
+    std::fs::rename(core.join(marker), core.join("end-1-2-0-0")).expect("renames");
     let (file, position, used) = last_group(original.path());
     let relative = file
         .strip_prefix(original.path())
