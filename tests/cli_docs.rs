@@ -153,6 +153,10 @@ fn commands_quoted_in_the_manual_and_in_messages_exist() {
             program.ends_with("felix-uring").then_some(rest)
         });
         for line in text.split("`felix-uring ").skip(1).chain(in_blocks) {
+            // The first line of the identity file, not a command.
+            if line.starts_with("identity VERSION") {
+                continue;
+            }
             let words = words(line);
             assert_eq!(unknown_word(&command, &words), None, "{file:?}: {words:?}");
             checked += 1;
