@@ -106,6 +106,9 @@ labels! {
         Unsupported = "unsupported",
         Unauthorized = "unauthorized",
         Storage = "storage",
+        Malformed = "malformed",
+        LeaderBehind = "leader_behind",
+        DuplicateLeader = "duplicate_leader",
     }
     /// How an acknowledged publish went down on disk: on this broker or on the owner.
     AckOutcome("path") {

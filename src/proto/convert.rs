@@ -26,6 +26,8 @@ pub enum PeerReply {
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
+    /// What a follower holds of a log.
+    Status(Box<internal::ReplicaStatus>),
 }
 
 /// An answer as the link takes it; `None` for a request, which no peer may send here.
@@ -59,6 +61,25 @@ pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)>
         | Message::CacheOp(_) => return None,
     };
     Some((correlation, answer))
+}
+
+/// The next answer on a stream of a link; `None` until more bytes have come.
+pub(crate) fn next_answer(
+    reader: &mut internal::FrameReader,
+) -> Option<Result<(CorrelationId, Answer<PeerReply>), internal::AnswerFault>> {
+    let event = reader.next()?;
+    if let Some(Ok(internal::Extension::StatusOk {
+        correlation,
+        status,
+    })) = reader.take_extension()
+    {
+        let reply = PeerReply::Status(Box::new(status));
+        return Some(Ok((correlation, Answer::ReplicateOk(reply))));
+    }
+    Some(internal::on_answer_event(event).and_then(|message| {
+        let kind = message.kind();
+        answer_of(message).ok_or(internal::AnswerFault::Request { kind })
+    }))
 }
 
 fn redirect_of(redirect: &internal::NotLeader) -> Answer<PeerReply> {
@@ -145,6 +166,15 @@ pub fn family_of(kind: Kind) -> Option<Family> {
         | Kind::ReplicateError
         | Kind::ForwardCacheOk
         | Kind::ForwardCacheError => None,
+    }
+}
+
+/// The family of a forward of this operation.
+pub(crate) fn family_of_op(op: ForwardOp) -> Family {
+    match op {
+        ForwardOp::Publish => Family::Publish,
+        ForwardOp::CachePut | ForwardOp::CounterAdd => Family::Cache,
+        ForwardOp::CacheGet | ForwardOp::CacheDelete | ForwardOp::CounterGet => Family::CacheKey,
     }
 }
 

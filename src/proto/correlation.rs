@@ -32,6 +32,8 @@ pub enum Family {
     ReplicateControl,
     /// Kind 5.
     Hello,
+    /// Kinds 11 and 23 with a key and no value, so that no client can make them `Malformed`.
+    CacheKey,
 }
 
 /// The shape of an answer.
@@ -60,14 +62,14 @@ impl Family {
             | ReplicateError(PeerCode::UnsupportedKind)
             | ForwardCacheError(PeerCode::UnsupportedKind) => true,
             ForwardPublishError(_) => matches!(self, Self::Publish | Self::Hello),
-            ForwardCacheError(_) => matches!(self, Self::Cache | Self::Hello),
+            ForwardCacheError(_) => matches!(self, Self::Cache | Self::CacheKey | Self::Hello),
             ReplicateError(_) => matches!(
                 self,
                 Self::ReplicateRecords | Self::ReplicateControl | Self::Hello
             ),
             ForwardPublishOk => matches!(self, Self::Publish),
-            ForwardCacheOk => matches!(self, Self::Cache),
-            NotLeader => matches!(self, Self::Publish | Self::Cache),
+            ForwardCacheOk => matches!(self, Self::Cache | Self::CacheKey),
+            NotLeader => matches!(self, Self::Publish | Self::Cache | Self::CacheKey),
             HelloOk => matches!(self, Self::Hello),
             ReplicateOk => matches!(self, Self::ReplicateRecords | Self::ReplicateControl),
         }

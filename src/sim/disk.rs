@@ -64,6 +64,9 @@ pub struct Journal {
     failed_logs: BTreeSet<LogKey>,
     /// Logs whose bytes have rotted.
     damaged: BTreeSet<LogKey>,
+    /// Commit offsets as the process knows them, and as the last commit group carried them.
+    commits: BTreeMap<LogKey, u64>,
+    stored_commits: BTreeMap<LogKey, u64>,
 }
 
 impl Journal {
@@ -90,6 +93,24 @@ impl Journal {
             Some(tail) => *tail,
             None => self.disk.get(&key).map_or(0, LogImage::tail),
         }
+    }
+
+    pub(super) fn commit(&self, key: LogKey) -> u64 {
+        self.commits.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Stored with the next commit group, if there is one before the process dies.
+    pub(super) fn note_commit(&mut self, key: LogKey, commit: u64) {
+        let commit = commit.min(self.durable_tail(key)).max(self.commit(key));
+        self.commits.insert(key, commit);
+    }
+
+    /// A log is replaced while nobody runs.
+    pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
+        self.disk.insert(key, image);
+        self.damaged.remove(&key);
+        self.commits.remove(&key);
+        self.stored_commits.remove(&key);
     }
 
     /// The bytes of a log rot while nobody runs.
@@ -149,6 +170,9 @@ impl Journal {
             assert_eq!(*first, image.tail(), "an append goes at the tail");
         }
         image.apply(&change);
+        if matches!(change, Change::Place { .. }) {
+            self.commits.remove(&key);
+        }
         let durable = durable.min(lowest_kept(&change));
         self.synced.insert(key, durable);
         self.pending.push_back(Operation { key, change, token });
@@ -179,6 +203,7 @@ impl Journal {
                     let durable = tail.min(kept.unwrap_or(u64::MAX));
                     self.synced.insert(operation.key, durable);
                 }
+                self.stored_commits.clone_from(&self.commits);
                 group.into_iter().map(|o| o.end(true)).collect()
             }
             GroupEnd::Failed => {
@@ -200,6 +225,7 @@ impl Journal {
         let group: Vec<Operation> = self.pending.drain(..).take(self.in_group).collect();
         self.write_prefix(&group, choices);
         self.seen.clear();
+        self.commits.clone_from(&self.stored_commits);
         self.synced.clear();
         self.in_group = 0;
         self.failed = false;
@@ -211,6 +237,7 @@ impl Journal {
         image.apply(&operation.change);
         if matches!(operation.change, Change::Place { .. }) {
             self.damaged.remove(&operation.key);
+            self.stored_commits.remove(&operation.key);
         }
     }
 

@@ -86,6 +86,8 @@ pub enum Event {
     LastWords,
     /// From here on nothing is injected any more.
     Heal,
+    /// The operator looks at what is halted, and a disk may be lost.
+    Incident,
 }
 
 /// Faults, as they are counted.
@@ -135,6 +137,10 @@ pub enum Fault {
     ReportFailed,
     ReportAnswerLost,
     PromotedByReport,
+    DiskLost,
+    DiskRestored,
+    CarelessPromotion,
+    ClonedLeader,
 }
 
 impl Fault {
@@ -183,6 +189,10 @@ impl Fault {
             Self::ReportFailed => "report_failed",
             Self::ReportAnswerLost => "report_answer_lost",
             Self::PromotedByReport => "promoted_by_report",
+            Self::DiskLost => "disk_lost",
+            Self::DiskRestored => "disk_restored",
+            Self::CarelessPromotion => "careless_promotion",
+            Self::ClonedLeader => "cloned_leader",
         }
     }
 }

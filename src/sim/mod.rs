@@ -15,12 +15,14 @@
 mod administration;
 pub mod catalog;
 pub mod check;
+mod clones;
 pub mod consumers;
 pub mod core;
 pub mod disk;
 pub mod env;
 pub mod faults;
 pub mod figure_eight;
+mod incidents;
 pub mod log;
 pub mod mistakes;
 pub mod moves;
@@ -102,6 +104,8 @@ pub fn keep_panics_for_reports() {
 /// Runs one seed to its end, its cluster and its storage history. With `is_shown` every event is printed to standard error.
 pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     let mut report = run_world(World::new(seed, is_shown), seed);
+    report.failure = report.failure.or(clones::run(seed).err());
+    report.faults.insert(Fault::ClonedLeader, 1);
     match storage::run(seed) {
         Ok(counts) => report.storage = counts,
         Err(broken) => {

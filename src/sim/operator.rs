@@ -33,6 +33,9 @@ impl World {
         let is_same = self.env.random.schedule.chance(500);
         let shard = self.last_moved.filter(|_| is_same).unwrap_or(drawn);
         self.last_moved = Some(shard);
+        if self.incidents.unsettled.contains(&shard) {
+            return;
+        }
         if !self.env.catalog.is_replicated(shard) {
             return self.move_a_shard(shard);
         }

@@ -10,6 +10,7 @@ use super::core::{Core, CoreInput};
 use super::disk::{Journal, LogKey};
 use super::env::{CoreAt, Env, Event, Fault, Plan};
 use super::figure_eight::FigureEight;
+use super::incidents::Incidents;
 use super::moves::PlannedMove;
 use super::network::{Network, IDLE_TIMEOUT_US};
 use super::queue::Queue;
@@ -50,6 +51,7 @@ pub struct World {
     pub moves: BTreeMap<usize, PlannedMove>,
     pub figure_eight: Option<FigureEight>,
     pub(super) subscribers: Subscribers,
+    pub(super) incidents: Incidents,
     /// The copy of each shard that was damaged: on which broker, which log, and how far it must reach to be what it
     /// was counted for.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
@@ -113,6 +115,7 @@ impl World {
             moves: BTreeMap::new(),
             figure_eight: None,
             subscribers: Subscribers::default(),
+            incidents: Incidents::new(seed),
             mending: BTreeMap::new(),
             unsafe_promotion: false,
             last_words: 0,
@@ -132,6 +135,7 @@ impl World {
         world.env.queue.push(2_000, Event::GroupRequest);
         world.env.queue.push(5_000, Event::Strike);
         world.env.queue.push(50_000, Event::Operator);
+        world.env.queue.push(300_000, Event::Incident);
         world.plan_mistakes();
         world.add_subscribers();
         world
@@ -232,6 +236,7 @@ impl World {
             }
             Event::Resume { node } => self.resume(node),
             Event::Mend { node } => self.mend(node),
+            Event::Incident => self.on_incident_time(),
             Event::Heal => self.heal(),
         }
     }
@@ -453,7 +458,15 @@ impl World {
         self.env.queue.push(at_us, Event::LastWords);
     }
 
+    /// Whether the run has healed and leaders have looked at their halted replicas once more.
+    pub(super) fn has_looked_again(&self) -> bool {
+        self.last_words > 0
+    }
+
     fn last_words(&mut self) {
+        if self.follow_remedies() {
+            self.last_words = 0;
+        }
         if self.last_words == LAST_WORDS {
             return;
         }

@@ -28,6 +28,7 @@ pub const MALFORMED: u16 = 6;
 pub const LOG_GAP: u16 = 8;
 pub const LOG_CONFLICT: u16 = 9;
 pub const FENCED_EPOCH: u16 = 10;
+const UNSUPPORTED_KIND: u16 = 11;
 
 /// The listener.
 pub struct ScriptedFollower {
@@ -184,6 +185,13 @@ async fn serve(
             ok.extend((name.len() as u32).to_be_bytes());
             ok.extend(name.as_bytes());
             let _ = send.lock().await.write_all(&ok).await;
+            continue;
+        }
+        if kind > REBUILD {
+            let mut refusal = golden("k09-typical");
+            refusal[12..20].copy_from_slice(&correlation.to_be_bytes());
+            refusal[20..22].copy_from_slice(&UNSUPPORTED_KIND.to_be_bytes());
+            let _ = send.lock().await.write_all(&refusal).await;
             continue;
         }
         let shipped = take_apart(kind, correlation, lane, rest, send.clone());

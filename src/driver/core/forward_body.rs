@@ -54,10 +54,7 @@ impl ForwardWork {
     }
 
     pub fn family(&self) -> Family {
-        match self {
-            Self::Publish { .. } => Family::Publish,
-            Self::Cache { .. } => Family::Cache,
-        }
+        crate::proto::convert::family_of_op(self.op())
     }
 
     /// Bytes of the frame besides names and credential.
@@ -140,14 +137,14 @@ impl ForwardBody {
 pub(super) fn appended(outcome: Outcome<PeerReply>) -> Outcome<Appended> {
     narrow(outcome, |reply| match reply {
         PeerReply::Appended(at) => Some(at),
-        PeerReply::Cached(_) | PeerReply::Durable(_) => None,
+        PeerReply::Cached(_) | PeerReply::Durable(_) | PeerReply::Status(_) => None,
     })
 }
 
 pub(super) fn cached(op: ForwardOp, outcome: Outcome<PeerReply>) -> Outcome<CacheReply> {
     narrow(outcome, |reply| match reply {
         PeerReply::Cached(value) => CacheReply::of_wire(op, value),
-        PeerReply::Appended(_) | PeerReply::Durable(_) => None,
+        PeerReply::Appended(_) | PeerReply::Durable(_) | PeerReply::Status(_) => None,
     })
 }
 

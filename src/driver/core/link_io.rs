@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 
 use crate::ids::{CorrelationId, NodeId};
 use crate::metrics::FrameFault;
-use crate::proto::convert::answer_of;
+use crate::proto::convert::next_answer;
 use crate::proto::outcome::ForwardKind;
 use crate::proto::peer::StreamSlot;
-use crate::wire::internal::{on_answer_event, FrameReader};
+use crate::wire::internal::FrameReader;
 
 use super::link::PeerStream;
 use super::Core;
@@ -74,7 +74,7 @@ impl Core {
                 Ok(id) => {
                     dialled.streams[at] = Some(PeerStream {
                         id,
-                        reader: FrameReader::new(),
+                        reader: FrameReader::with_extensions(),
                     });
                     self.link_streams.insert((dialled.id, id), slot);
                     id
@@ -128,15 +128,12 @@ impl Core {
             ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => true,
         };
         let mut broken = false;
-        for event in state.reader.by_ref() {
-            match on_answer_event(event) {
-                Ok(message) => match answer_of(message) {
-                    Some((correlation, answer)) => {
-                        link.machine
-                            .on_answer(epoch, self.mono, correlation, answer);
-                    }
-                    None => broken = true,
-                },
+        while let Some(answer) = next_answer(&mut state.reader) {
+            match answer {
+                Ok((correlation, answer)) => {
+                    link.machine
+                        .on_answer(epoch, self.mono, correlation, answer);
+                }
                 Err(fault) => {
                     tracing::warn!(peer = %node, %fault, "unreadable answer");
                     self.metrics.frames_refused.inc(FrameFault::PeerBody);

@@ -231,8 +231,6 @@ pub struct Core {
     peer_tls: Arc<PeerTls>,
     peer_client_config: quinn_proto::ClientConfig,
     accepted_peers: HashMap<ConnId, peer_server::PeerConn>,
-    /// Peer connections accepted so far.
-    peers_accepted: u64,
     peer_admission: peer_admission::PeerAdmission,
     peer_bounds: peer_bounds::PeerBounds,
     links: HashMap<NodeId, link::Link>,
@@ -346,7 +344,6 @@ impl Core {
             peer_tls: parts.peer_tls,
             peer_client_config,
             accepted_peers: HashMap::new(),
-            peers_accepted: 0,
             peer_admission: peer_admission::PeerAdmission::new(
                 settings.max_peer_connections_per_node,
             ),

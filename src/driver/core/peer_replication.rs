@@ -11,14 +11,14 @@
 
 use std::sync::Arc;
 
-use crate::ids::{CorrelationId, Namespace, Offset, ShardId, ShardKind, StreamName, TenantId};
+use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::metrics::{FrameFault, InternalKind};
 use crate::proto::outcome::PeerCode;
 use crate::proto::ownership::names_are_complete;
+use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
-use crate::proto::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
-use crate::wire::internal::{
-    refusal, replicate_ok_frame, Bootstrap, Kind, Rebuild, Records, ReplicaLog, ShardRef,
-};
+use crate::proto::replication::{ReplicaLogKey, ReplicateAnswer};
+use crate::wire::internal::{BodyError, Extension, Kind, ReplicaLog, ShardRef};
 
 use super::message::{LaneMsg, LaneReplicate};
 use super::Core;
@@ -30,67 +30,39 @@ pub(super) struct ReplicateWaiter {
     conn: ConnId,
     stream: StreamId,
     correlation: CorrelationId,
-    kind: Kind,
     bytes: usize,
 }
 
-/// A replicate request without its names.
-struct Asked {
-    log: ReplicaLog,
-    kind: Kind,
-    correlation: CorrelationId,
-    body: ReplicateBody,
-}
-
 impl Core {
-    pub(super) fn on_records(&mut self, conn: ConnId, stream: StreamId, records: Records) {
-        let asked = Asked {
-            log: records.log,
-            kind: Kind::records(records.log),
-            correlation: records.correlation,
-            body: ReplicateBody::Records {
-                first_offset: records.first_offset.0,
-                checksum: records.checksum,
-                payloads: records.payloads,
-            },
+    /// A request of a kind beyond 24.
+    pub(super) fn on_extension(
+        &mut self,
+        (conn, stream): (ConnId, StreamId),
+        correlation: CorrelationId,
+        extension: Result<Extension, BodyError>,
+    ) {
+        let detail = match extension.map(RequestFrame::of_extension) {
+            Ok(Some(asked)) => {
+                let kind = Kind::records(asked.log).code();
+                self.metrics
+                    .peer_requests
+                    .inc(InternalKind::from_number(kind));
+                return self.on_replication(conn, stream, asked);
+            }
+            Ok(None) => "an answer where requests belong".to_owned(),
+            Err(error) => error.to_string(),
         };
-        self.on_replication(conn, stream, &records.shard, asked);
+        self.metrics.frames_refused.inc(FrameFault::PeerBody);
+        let (kind, code) = (Kind::ReplicateRecords, PeerCode::Malformed);
+        self.refuse_peer(conn, stream, kind, correlation, code, &detail);
     }
 
-    pub(super) fn on_bootstrap(&mut self, conn: ConnId, stream: StreamId, offer: &Bootstrap) {
-        let asked = Asked {
-            log: offer.log,
-            kind: Kind::bootstrap(offer.log),
-            correlation: offer.correlation,
-            body: ReplicateBody::Bootstrap {
-                base_offset: offer.base_offset.0,
-            },
-        };
-        self.on_replication(conn, stream, &offer.shard, asked);
-    }
-
-    pub(super) fn on_rebuild(&mut self, conn: ConnId, stream: StreamId, rebuild: &Rebuild) {
-        let asked = Asked {
-            log: rebuild.log,
-            kind: Kind::ReplicateRebuild,
-            correlation: rebuild.correlation,
-            body: ReplicateBody::Rebuild {
-                base_offset: rebuild.base_offset.0,
-            },
-        };
-        self.on_replication(conn, stream, &rebuild.shard, asked);
-    }
-
-    fn on_replication(&mut self, conn: ConnId, stream: StreamId, shard: &ShardRef, asked: Asked) {
-        let bytes = match &asked.body {
-            ReplicateBody::Records { payloads, .. } => payloads.as_wire().len(),
-            ReplicateBody::Bootstrap { .. } | ReplicateBody::Rebuild { .. } => 0,
-        };
+    pub(super) fn on_replication(&mut self, conn: ConnId, stream: StreamId, asked: RequestFrame) {
+        let (shard, bytes) = (&asked.shard, asked.body.wire_bytes());
         let waiter = ReplicateWaiter {
             conn,
             stream,
             correlation: asked.correlation,
-            kind: asked.kind,
             bytes,
         };
         if self.is_draining {
@@ -186,25 +158,12 @@ impl Core {
             conn,
             stream,
             correlation,
-            kind,
             bytes,
         } = waiter;
         self.give_back_replication_bytes(conn, bytes);
-        match answer {
-            ReplicateAnswer::Ok { durable_offset } => {
-                let frame = replicate_ok_frame(correlation, Offset(durable_offset));
-                self.send_to_peer(conn, stream, bytes::Bytes::copy_from_slice(&frame));
-            }
-            ReplicateAnswer::Refused {
-                code,
-                expected_offset,
-                detail,
-            } => {
-                self.count_peer_refusal(code);
-                let offset = Offset(expected_offset);
-                let answer = refusal(kind, correlation, code, offset, detail);
-                self.answer_peer(conn, stream, &answer);
-            }
+        if let Some(code) = answer.code() {
+            self.count_peer_refusal(code);
         }
+        self.send_to_peer(conn, stream, answer.frame(correlation));
     }
 }

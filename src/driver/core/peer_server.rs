@@ -7,6 +7,7 @@
 //! work and what is answered and not sent by [`PeerBounds`](super::peer_bounds::PeerBounds).
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::proto::handshake::{
     Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
 };
 use crate::proto::outcome::PeerCode;
+use crate::proto::replication::frames::RequestFrame;
 use crate::wire::internal::{
     encode, on_request_event, refusal, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
     Text,
@@ -40,6 +42,9 @@ const CLOSE_REFUSED: u32 = 2;
 const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 /// Stream bytes read in one go before other streams get their turn.
 const READ_QUANTUM_BYTES: usize = 1 << 20;
+
+/// Shared by the cores, so that a follower can tell the later of two connections.
+static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1);
 
 /// One accepted peer connection.
 pub(super) struct PeerConn {
@@ -98,8 +103,7 @@ impl Core {
         self.metrics
             .connections_opened
             .inc(ConnectionRole::PeerListener);
-        self.peers_accepted += 1;
-        let serial = self.peers_accepted << 16 | u64::from(self.index);
+        let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         self.accepted_peers.insert(
             conn,
             PeerConn {
@@ -169,7 +173,7 @@ impl Core {
         peer.streams.insert(
             stream,
             PeerStream {
-                reader: FrameReader::new(),
+                reader: FrameReader::with_extensions(),
                 held: None,
                 peer_finished: false,
                 has_unread: false,
@@ -307,6 +311,12 @@ impl Core {
                 code,
                 detail,
             } => {
+                let is_greeted = peer.handshake.peer().is_some();
+                let state = peer.streams.get_mut(&stream).filter(|_| is_greeted);
+                if let Some(extension) = state.and_then(|state| state.reader.take_extension()) {
+                    self.on_extension((conn, stream), correlation, extension);
+                    return true;
+                }
                 self.count_peer_refusal(code);
                 self.metrics.frames_refused.inc(match code {
                     PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
@@ -386,9 +396,13 @@ impl Core {
         match message {
             Message::ForwardPublish(publish) => self.on_forwarded_publish(conn, stream, publish),
             Message::CacheOp(op) => self.on_forwarded_cache_op(conn, stream, op),
-            Message::Records(m) => self.on_records(conn, stream, m),
-            Message::Bootstrap(m) => self.on_bootstrap(conn, stream, &m),
-            Message::Rebuild(m) => self.on_rebuild(conn, stream, &m),
+            Message::Records(m) => {
+                self.on_replication(conn, stream, RequestFrame::of_records(m, None))
+            }
+            Message::Bootstrap(m) => {
+                self.on_replication(conn, stream, RequestFrame::of_bootstrap(m))
+            }
+            Message::Rebuild(m) => self.on_replication(conn, stream, RequestFrame::of_rebuild(m)),
             // The greeting was handled before; answers never arrive here.
             Message::Hello(_)
             | Message::HelloOk(_)

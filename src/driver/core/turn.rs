@@ -90,6 +90,7 @@ impl Core {
             self.forward_orders.sweep();
             self.tend_groups();
             self.tend_compaction();
+            self.tend_led_shards();
             self.report();
         }
         let took = self.now.elapsed().as_micros() as u64;

@@ -127,13 +127,16 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(super) fn note_refusal(&mut self, now: MonoTime, sent: &InFlight<T>, code: PeerCode) {
-        let is_forward = matches!(sent.family, Family::Publish | Family::Cache);
+        let is_forward = matches!(
+            sent.family,
+            Family::Publish | Family::Cache | Family::CacheKey
+        );
         match code {
             PeerCode::UnsupportedKind => {
                 self.legacy_only |= is_forward && sent.kind == ForwardKind::Authorized;
             }
             // A records batch may be damaged on its way and is sent again on this connection; a
-            // cache operation is answered so for its value (a sum out of range), which a client
+            // put or an add is answered so for its value (a sum out of range), which a client
             // chooses and must not cost the link. Anything else unreadable means that the two
             // sides disagree about a layout.
             PeerCode::Malformed

@@ -5,6 +5,7 @@
 //! must be done. The broker's driver and the simulator drive the very same machines.
 //!
 //! * [`types`]: keys, views, requests and answers, shared by both sides.
+//! * `frames`: those requests and answers as they travel.
 //! * [`history`]: which leader wrote which part of a log, and the rules of its upkeep.
 //! * [`follower`]: one follower's copy of one log.
 //! * [`leader`]: one shard this broker leads: shipping, the mark, opening.
@@ -13,6 +14,7 @@
 //! last record; *durable tail* one past the last synced record. A range excludes its end.
 
 pub mod follower;
+pub(crate) mod frames;
 pub mod history;
 pub mod leader;
 pub mod types;

@@ -10,7 +10,11 @@ use crate::wire::internal::Payloads;
 
 use super::history::History;
 
-pub use crate::wire::internal::ReplicaLog;
+pub use crate::wire::internal::{ReplicaLog, ReplicaStatus};
+
+/// The `expected_offset` of a `FencedEpoch` that is about another process of the same leader, not
+/// about a newer generation.
+pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 
 /// One log of one shard: the key of every map of replicated logs. The shard carries its kind, because a
 /// stream and a cache may share all their names.
@@ -128,6 +132,20 @@ pub struct LogState {
     pub history: History,
 }
 
+impl LogState {
+    /// What a leader is told of the log once all of it is synced.
+    pub(crate) fn status(&self) -> ReplicaStatus {
+        let newest = self.history.last();
+        ReplicaStatus {
+            base: self.base,
+            tail: self.tail,
+            commit: self.commit,
+            generation: newest.map(|entry| entry.generation),
+            generation_start: newest.map_or(0, |entry| entry.start),
+        }
+    }
+}
+
 /// What a leader asks of a follower's copy of one log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicateRequest {
@@ -139,7 +157,7 @@ pub struct ReplicateRequest {
     pub body: ReplicateBody,
 }
 
-/// The three kinds of request.
+/// The kinds of request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicateBody {
     /// Store these records, the first at `first_offset`. None at all is a probe.
@@ -161,9 +179,90 @@ pub enum ReplicateBody {
         /// Where the new copy starts.
         base_offset: u64,
     },
+    /// [`Self::Records`] with the leader's commit offset.
+    Committed {
+        /// Where the batch starts in the leader's log.
+        first_offset: u64,
+        /// As it travelled.
+        checksum: u64,
+        /// The records in order.
+        payloads: Payloads,
+        /// One past the last record that a majority holds.
+        commit: u64,
+    },
+    /// Say what the replica holds.
+    Status {
+        /// The sender is open for writes: refuse its older connections, and enter its generation
+        /// into the history if the whole log is known to equal the sender's.
+        confirm: bool,
+    },
+    /// Trim the log to where the leader's starts.
+    Trim {
+        /// First offset the leader holds.
+        base_offset: u64,
+    },
 }
 
 impl ReplicateBody {
+    /// First offset, checksum and records of a batch.
+    pub(crate) fn batch(&self) -> Option<(u64, u64, &Payloads)> {
+        match self {
+            Self::Records {
+                first_offset,
+                checksum,
+                payloads,
+            }
+            | Self::Committed {
+                first_offset,
+                checksum,
+                payloads,
+                ..
+            } => Some((*first_offset, *checksum, payloads)),
+            Self::Bootstrap { .. }
+            | Self::Rebuild { .. }
+            | Self::Status { .. }
+            | Self::Trim { .. } => None,
+        }
+    }
+
+    /// Bytes of its records as they travel.
+    pub(crate) fn wire_bytes(&self) -> usize {
+        self.batch()
+            .map_or(0, |(.., payloads)| payloads.as_wire().len())
+    }
+
+    pub(crate) fn fails_checksum(&self) -> bool {
+        self.batch()
+            .is_some_and(|(_, checksum, payloads)| checksum != payloads.batch_checksum())
+    }
+
+    pub(crate) fn commit(&self) -> Option<u64> {
+        let Self::Committed { commit, .. } = self else {
+            return None;
+        };
+        Some(*commit)
+    }
+
+    /// A batch with that commit offset; any other request as it is.
+    pub(crate) fn with_commit(self, commit: Option<u64>) -> Self {
+        match (self, commit) {
+            (
+                Self::Records {
+                    first_offset,
+                    checksum,
+                    payloads,
+                },
+                Some(commit),
+            ) => Self::Committed {
+                first_offset,
+                checksum,
+                payloads,
+                commit,
+            },
+            (body, _) => body,
+        }
+    }
+
     /// Records with the checksum that belongs to them.
     pub fn records(first_offset: u64, payloads: Payloads) -> Self {
         Self::Records {
@@ -191,6 +290,8 @@ pub enum ReplicateAnswer {
         /// For people.
         detail: &'static str,
     },
+    /// What the replica holds.
+    Status(ReplicaStatus),
 }
 
 impl ReplicateAnswer {
@@ -206,7 +307,7 @@ impl ReplicateAnswer {
     /// The code of a refusal.
     pub const fn code(&self) -> Option<PeerCode> {
         match self {
-            Self::Ok { .. } => None,
+            Self::Ok { .. } | Self::Status(_) => None,
             Self::Refused { code, .. } => Some(*code),
         }
     }

@@ -132,6 +132,13 @@ impl Judge {
         self.replication.marks.retain(|(of, _, _), _| *of != node);
     }
 
+    /// An operator or a dead disk has put an older image of a log in its place.
+    pub(crate) fn on_log_replaced(&mut self, node: usize, key: LogKey, generation: u64) {
+        self.replication.verified.remove(&(node, key));
+        self.replication.accepted.remove(&(node, key));
+        self.on_placed(node, key, generation);
+    }
+
     /// What was known of a copy is gone with it.
     pub fn forget_copy(&mut self, node: usize, key: LogKey) {
         self.replication.verified.remove(&(node, key));
@@ -168,6 +175,7 @@ impl Judge {
         if is_fencing {
             let named = match answer {
                 ReplicateAnswer::Ok { durable_offset } => durable_offset,
+                ReplicateAnswer::Status(status) => status.tail,
                 ReplicateAnswer::Refused {
                     expected_offset, ..
                 } => expected_offset,

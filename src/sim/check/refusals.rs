@@ -6,7 +6,7 @@
 use super::Judge;
 use crate::ids::{Generation, NodeId};
 use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::proto::replication::{ReplicaView, ReplicateBody};
+use crate::proto::replication::ReplicaView;
 use crate::sim::disk::LogKey;
 
 /// Why a request has to be refused before anything of it counts.
@@ -52,14 +52,8 @@ pub fn refused_for(
     if !view.is_follower(me) {
         return Some(RefusedFor::NotAFollower);
     }
-    match &request.body {
-        ReplicateBody::Records {
-            checksum, payloads, ..
-        } if payloads.batch_checksum() != *checksum => Some(RefusedFor::Checksum),
-        ReplicateBody::Records { .. }
-        | ReplicateBody::Bootstrap { .. }
-        | ReplicateBody::Rebuild { .. } => None,
-    }
+    let (_, checksum, payloads) = request.body.batch()?;
+    (payloads.batch_checksum() != checksum).then_some(RefusedFor::Checksum)
 }
 
 impl Judge {

@@ -314,8 +314,17 @@ impl Judge {
             self.fail(28, seen);
         }
         let base = match body {
-            ReplicateBody::Records { .. } => return,
-            ReplicateBody::Bootstrap { base_offset } => *base_offset,
+            ReplicateBody::Committed { commit, .. } if Some(*commit) > mark => {
+                let seen =
+                    format!("n{node} tells n{to} the commit offset {commit}, marked {mark:?}");
+                return self.fail(24, seen);
+            }
+            ReplicateBody::Records { .. }
+            | ReplicateBody::Committed { .. }
+            | ReplicateBody::Status { .. } => return,
+            ReplicateBody::Bootstrap { base_offset } | ReplicateBody::Trim { base_offset } => {
+                *base_offset
+            }
             ReplicateBody::Rebuild { base_offset } => {
                 let halt = self.replication.halts.get(&(to, key, generation)).copied();
                 let may = matches!(

@@ -18,8 +18,9 @@ use crate::proto::ownership::{
     admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
 };
 use crate::proto::replication::follower::FollowerRequest;
+use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
-use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
+use crate::proto::replication::ReplicateAnswer;
 use crate::proto::MonoTime;
 use crate::sim::disk::{LogKey, SimLog};
 use crate::sim::env::{Env, Fault};
@@ -27,7 +28,7 @@ use crate::sim::network::{Arrival, ConnId, Side};
 use crate::sim::workload;
 use crate::wire::internal::{
     encode, on_request_event, refusal, unsupported_kind_refusal, CacheOk, Credential, DecodeError,
-    FrameReader, Hello, Inbound, Kind, Message, ReplicaLog, ShardRef, Text,
+    FrameReader, Hello, Inbound, Kind, Message, ShardRef, Text,
 };
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +39,6 @@ const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 pub struct ReplicateOwed {
     conn: ConnId,
     stream: u8,
-    kind: Kind,
     correlation: CorrelationId,
 }
 
@@ -81,7 +81,15 @@ impl Core {
             }
             Arrival::Bytes { stream, bytes } => {
                 if let Some(peer) = self.accepted.get_mut(&conn) {
-                    peer.streams.entry(stream).or_default().reader.push(bytes);
+                    let fresh = || PeerStream {
+                        reader: FrameReader::with_extensions(),
+                        ..PeerStream::default()
+                    };
+                    peer.streams
+                        .entry(stream)
+                        .or_insert_with(fresh)
+                        .reader
+                        .push(bytes);
                     self.take_peer_frames(env, conn, stream);
                 }
             }
@@ -163,6 +171,18 @@ impl Core {
                 code,
                 detail,
             } => {
+                let state = peer.streams.get_mut(&stream).filter(|_| !self.is_legacy);
+                let extension = state.and_then(|state| state.reader.take_extension());
+                if let Some(extension) = extension {
+                    let asked = extension.ok().and_then(RequestFrame::of_extension);
+                    self.on_peer_replicate(
+                        env,
+                        conn,
+                        stream,
+                        asked.expect("I41: senders are sound"),
+                    );
+                    return true;
+                }
                 let answer = refusal(Kind::Hello, correlation, code, Offset(0), detail);
                 self.answer_peer(env, conn, stream, &answer);
             }
@@ -231,7 +251,6 @@ impl Core {
             correlation,
             kind,
         };
-        let asking = ((conn, stream), (kind, correlation));
         match message {
             Message::ForwardPublish(m) => {
                 let work = Work::Publish(m.payloads);
@@ -245,22 +264,13 @@ impl Core {
                 self.on_forward(env, asked, work, waiter);
             }
             Message::Records(m) => {
-                let body = ReplicateBody::Records {
-                    first_offset: m.first_offset.0,
-                    checksum: m.checksum,
-                    payloads: m.payloads,
-                };
-                self.on_peer_replicate(env, asking, (m.log, &m.shard), body);
+                self.on_peer_replicate(env, conn, stream, RequestFrame::of_records(m, None))
             }
             Message::Bootstrap(m) => {
-                let base_offset = m.base_offset.0;
-                let body = ReplicateBody::Bootstrap { base_offset };
-                self.on_peer_replicate(env, asking, (m.log, &m.shard), body);
+                self.on_peer_replicate(env, conn, stream, RequestFrame::of_bootstrap(m))
             }
             Message::Rebuild(m) => {
-                let base_offset = m.base_offset.0;
-                let body = ReplicateBody::Rebuild { base_offset };
-                self.on_peer_replicate(env, asking, (m.log, &m.shard), body);
+                self.on_peer_replicate(env, conn, stream, RequestFrame::of_rebuild(m))
             }
             Message::Hello(_)
             | Message::HelloOk(_)
@@ -277,13 +287,9 @@ impl Core {
     }
 
     /// A replicate message goes to the core that owns its log.
-    fn on_peer_replicate(
-        &mut self,
-        env: &mut Env,
-        ((conn, stream), (kind, correlation)): ((ConnId, u8), (Kind, CorrelationId)),
-        (log, named): (ReplicaLog, &ShardRef),
-        body: ReplicateBody,
-    ) {
+    fn on_peer_replicate(&mut self, env: &mut Env, conn: ConnId, stream: u8, asked: RequestFrame) {
+        let (correlation, log, named, body) =
+            (asked.correlation, asked.log, &asked.shard, asked.body);
         let shard = env.catalog.shard_by_ref(kind_of(log), named);
         let shard = shard.filter(|shard| env.catalog.is_replicated(*shard));
         let sender = self
@@ -292,7 +298,13 @@ impl Core {
             .and_then(|peer| peer.handshake.peer());
         let (Some(shard), Some(sender)) = (shard, sender.map(Arc::from)) else {
             let code = PeerCode::StaleRoute;
-            let answer = refusal(kind, correlation, code, Offset(0), "unknown shard");
+            let answer = refusal(
+                Kind::records(log),
+                correlation,
+                code,
+                Offset(0),
+                "unknown shard",
+            );
             return self.answer_peer(env, conn, stream, &answer);
         };
         let request = FollowerRequest {
@@ -310,7 +322,6 @@ impl Core {
         let owed = ReplicateOwed {
             conn,
             stream,
-            kind,
             correlation,
         };
         self.replicate_owed.insert(ticket, owed);
@@ -335,25 +346,7 @@ impl Core {
         let Some(owed) = self.replicate_owed.remove(&ticket) else {
             return;
         };
-        let correlation = owed.correlation;
-        let message = match answer {
-            ReplicateAnswer::Ok { durable_offset } => Message::ReplicateOk {
-                correlation,
-                durable_offset: Offset(durable_offset),
-            },
-            ReplicateAnswer::Refused {
-                code,
-                expected_offset,
-                detail,
-            } => refusal(
-                owed.kind,
-                correlation,
-                code,
-                Offset(expected_offset),
-                detail,
-            ),
-        };
-        self.answer_peer(env, owed.conn, owed.stream, &message);
+        self.send_to_peer(env, owed.conn, owed.stream, answer.frame(owed.correlation));
     }
 
     fn on_forward(
@@ -442,6 +435,7 @@ impl Core {
                 correlation,
                 durable_offset,
             },
+            Ok(PeerReply::Status(_)) => unreachable!("no client asks for a status"),
             Err(why) => refusal(kind, correlation, why.peer_code(), Offset(0), "refused"),
         };
         self.answer_peer(env, conn, stream, &answer);
@@ -454,6 +448,11 @@ impl Core {
         stream: u8,
         answer: &Message,
     ) {
+        let frame = encode(answer).expect("an answer of bounded fields encodes");
+        self.send_to_peer(env, conn, stream, frame);
+    }
+
+    fn send_to_peer(&mut self, env: &mut Env, conn: ConnId, stream: u8, frame: Bytes) {
         let Some(peer) = self.accepted.get_mut(&conn) else {
             return;
         };
@@ -461,7 +460,6 @@ impl Core {
             assert!(state.owed > 0, "I40: a second answer to one request");
             state.owed -= 1;
         }
-        let frame: Bytes = encode(answer).expect("an answer of bounded fields encodes");
         env.send(conn, Side::Listener, stream, frame);
     }
 }

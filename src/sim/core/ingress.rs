@@ -119,7 +119,10 @@ impl Core {
         }
         let (family, bytes) = match &request.work {
             Work::Publish(payloads) => (Family::Publish, payloads.as_wire().len()),
-            Work::Cache(op) => (Family::Cache, op.held_bytes()),
+            Work::Cache(op) => (
+                crate::proto::convert::family_of_op(op.forward_op()),
+                op.held_bytes(),
+            ),
         };
         let now = self.now(env);
         let link = self.ensure_link(env, node);
@@ -287,7 +290,7 @@ impl Core {
                     None => Ended::Indeterminate,
                 }
             }
-            Ok(PeerReply::Durable(_)) => Ended::Indeterminate,
+            Ok(PeerReply::Durable(_) | PeerReply::Status(_)) => Ended::Indeterminate,
             Err(refusal) if refusal.is_certain() => Ended::Refused,
             Err(_) => Ended::Indeterminate,
         };

@@ -11,8 +11,8 @@ use super::Core;
 use crate::ids::{Generation, NodeId};
 use crate::proto::convert::PeerReply;
 use crate::proto::replication::leader::{
-    FollowerIdx, HaltReason, LogStart, QuorumWaits, RebuildSlots, ReportId, ShardEvent,
-    ShardLeader, ShardSpec, ShipLimits, ShownMark,
+    FollowerIdx, HaltReason, HaltedReplica, LogStart, QuorumWaits, RebuildSlots, ReportId,
+    ShardEvent, ShardLeader, ShardSpec, ShipLimits, ShownMark,
 };
 use crate::proto::MonoTime;
 use crate::sim::catalog::Acknowledge;
@@ -48,6 +48,8 @@ pub(super) struct Led {
     pub generation: u64,
     pub followers: Vec<usize>,
     pub is_superseded: bool,
+    /// Its logs have passed, and the judge holds followers against them.
+    is_verified: bool,
 }
 
 /// Who waits, for which answer, until the log is on a majority up to where.
@@ -143,6 +145,12 @@ impl Leads {
 }
 
 impl Core {
+    /// What `/replication/halted` lists of a shard.
+    pub(crate) fn halts(&self, shard: usize) -> Vec<HaltedReplica> {
+        let led = self.leads.led.get(&shard);
+        led.map_or(vec![], |led| led.machine.halted().collect())
+    }
+
     /// The catalog has been read: leads what it gives this broker, lets go of what it takes.
     pub(super) fn leads_on_view(&mut self, env: &mut Env, version: usize) {
         let shards: Vec<usize> = self.leads.led.keys().copied().collect();
@@ -221,17 +229,16 @@ impl Core {
             })
             .collect();
         let gate = SimGate::new(env, (shard, assignment.generation), &followers);
-        match ShardLeader::begin(spec, gate.clone(), &logs) {
+        match ShardLeader::begin_unverified(spec, gate.clone(), &logs) {
             Ok(machine) => {
                 self.close_replicas(shard);
-                env.judge
-                    .on_begin(self.at.node, keys, assignment.generation, &self.journal);
                 let led = Led {
                     machine,
                     gate,
                     generation: assignment.generation,
                     followers,
                     is_superseded: false,
+                    is_verified: false,
                 };
                 self.leads.led.insert(shard, led);
                 self.run_leads(env);
@@ -254,6 +261,13 @@ impl Core {
     }
 
     pub(super) fn take_lead_events(&mut self, env: &mut Env, shard: usize) {
+        let led = self.leads.led.get_mut(&shard);
+        if let Some(led) = led.filter(|led| !led.is_verified && !led.machine.is_verifying()) {
+            led.is_verified = true;
+            let keys = logs_of_shard(env, shard);
+            env.judge
+                .on_begin(self.at.node, &keys, led.generation, &self.journal);
+        }
         while let Some(event) = self
             .leads
             .led
@@ -356,6 +370,7 @@ impl Core {
                         &self.journal,
                     );
                 }
+                self.journal.note_commit(key, mark);
                 self.leads.shown.entry(shard).or_default().raise(mark);
                 self.release_waits(env, shard, mark);
             }

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use super::{Core, Timer};
 use crate::ids::CorrelationId;
-use crate::proto::convert::{answer_of, PeerReply};
+use crate::proto::convert::{next_answer, PeerReply};
 use crate::proto::peer::{
     ConnectionEpoch, LinkAction, LinkLimits, LinkReport, PeerLink, StreamSlot,
 };
 use crate::sim::env::{Env, Fault};
 use crate::sim::network::{Arrival, ConnId, Side};
-use crate::wire::internal::{encode, on_answer_event, FrameReader, Hello, Message, Text};
+use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
 /// The link to one broker and its connection.
 #[derive(Debug)]
@@ -201,10 +201,13 @@ impl Link {
         stream: u8,
         bytes: Bytes,
     ) -> bool {
-        let reader = self.readers.entry(stream).or_default();
+        let reader = self
+            .readers
+            .entry(stream)
+            .or_insert_with(FrameReader::with_extensions);
         reader.push(bytes);
-        for event in reader.by_ref() {
-            match on_answer_event(event).ok().and_then(answer_of) {
+        while let Some(answer) = next_answer(reader) {
+            match answer.ok() {
                 Some((correlation, answer)) => {
                     self.machine.on_answer(epoch, now, correlation, answer);
                 }

@@ -125,7 +125,7 @@ impl Core {
             tail: seen.tail(),
             durable_tail: self.journal.durable_tail(key),
             accepted: Generation(seen.accepted()),
-            commit: 0,
+            commit: self.journal.commit(key),
             history: history.expect("I12: a history on disk ascends"),
         }
     }
@@ -196,17 +196,15 @@ impl Core {
         request: FollowerRequest,
         reply: ReplyTo,
     ) {
-        let is_damaged = match &request.body {
-            ReplicateBody::Records {
-                checksum, payloads, ..
-            } => payloads.batch_checksum() != *checksum,
-            ReplicateBody::Bootstrap { .. } | ReplicateBody::Rebuild { .. } => false,
-        };
+        let is_damaged = request.body.fails_checksum();
         let held = Held {
             reply,
             generation: request.generation.0,
             is_rebuild: matches!(request.body, ReplicateBody::Rebuild { .. }),
-            is_batch: matches!(&request.body, ReplicateBody::Records { payloads, .. } if !payloads.is_empty()),
+            is_batch: request
+                .body
+                .batch()
+                .is_some_and(|(.., payloads)| !payloads.is_empty()),
             is_damaged,
         };
         let token = self.token();
@@ -258,6 +256,9 @@ impl Core {
     fn run_follower_action(&mut self, env: &mut Env, key: LogKey, action: FollowerAction) {
         match action {
             FollowerAction::Answer { request, answer } => {
+                if let Some(log) = self.replicas.logs.get(&key) {
+                    self.journal.note_commit(key, log.durable_commit());
+                }
                 self.answer_replicate(env, key, request, answer);
             }
             FollowerAction::Disk { ticket, work } => self.do_disk_work(env, key, ticket, work),
@@ -359,23 +360,15 @@ impl Core {
     }
 
     fn do_disk_work(&mut self, env: &mut Env, key: LogKey, ticket: u64, work: DiskWork) {
-        let gives_up = matches!(
-            work,
-            DiskWork::Truncate {
-                is_rebuild: true,
-                ..
-            }
-        );
         let (generation, change) = match self.change_of(env, key, work) {
             Ok(change) => change,
             Err(error) => return self.end_disk_work(key, ticket, Err(error)),
         };
-        let is_rebuild = gives_up
-            || self
-                .replicas
-                .held
-                .values()
-                .any(|(of, held)| *of == key && held.is_rebuild);
+        let is_rebuild = self
+            .replicas
+            .held
+            .values()
+            .any(|(of, held)| *of == key && held.is_rebuild);
         if let Change::RaiseBase { base } = &change {
             env.judge
                 .on_base_raised(self.at.node, key, *base, &self.journal);

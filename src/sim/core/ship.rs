@@ -6,15 +6,15 @@ use super::lead::Leads;
 use super::{Core, CoreInput};
 use crate::ids::{CorrelationId, Offset};
 use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
 use crate::proto::outcome::{ForwardKind, SendResult};
 use crate::proto::peer::{Request, StreamSlot};
+use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::leader::{Answered, Ask, AskId, Asked, Fetched, FollowerIdx};
 use crate::proto::replication::types::is_main;
 use crate::proto::replication::ReplicateBody;
 use crate::sim::disk::{LogKey, SimLog};
 use crate::sim::env::{Env, Fault};
-use crate::wire::internal::{encode, Bootstrap, Message, Payloads, Rebuild, Records, ReplicaLog};
+use crate::wire::internal::{encode, Message, Payloads, Records, ReplicaLog};
 
 /// The stream all replicate messages to one follower travel on.
 const SHIP_STREAM: StreamSlot = StreamSlot(2);
@@ -68,6 +68,10 @@ impl Core {
             Ask::Rebuild { base } => ReplicateBody::Rebuild {
                 base_offset: base.0,
             },
+            Ask::Trim { base } => ReplicateBody::Trim {
+                base_offset: base.0,
+            },
+            Ask::Status { confirm } => ReplicateBody::Status { confirm },
             Ask::Fetch {
                 from, max_records, ..
             } => {
@@ -145,16 +149,12 @@ impl Core {
         id: AskId,
         body: ReplicateBody,
     ) {
-        let Some(led) = self.leads.led.get(&shard) else {
+        let Some(led) = self.leads.led.get_mut(&shard) else {
             return;
         };
         let node = led.followers[usize::from(follower.0)];
-        let family = match &body {
-            ReplicateBody::Records { .. } => Family::ReplicateRecords,
-            ReplicateBody::Bootstrap { .. } | ReplicateBody::Rebuild { .. } => {
-                Family::ReplicateControl
-            }
-        };
+        let body = led.machine.with_commit(follower, log, body);
+        let family = body.family();
         let ship = Ship {
             shard,
             generation: led.generation,
@@ -209,44 +209,22 @@ impl Core {
             let report = env.reports.of(ship.shard, ship.generation);
             env.judge.check_unnamed((self.at.node, to), key, report);
         }
-        let log = ship.log;
-        let message = match &ship.body {
-            ReplicateBody::Records {
-                first_offset,
-                checksum,
-                payloads,
-            } => {
-                let damage = env.may_inject && env.random.faults.chance(10);
-                let payloads = match damage {
-                    true => {
-                        env.count_fault(Fault::DamagedBatch);
-                        damaged(payloads, env.random.faults.number())
-                    }
-                    false => payloads.clone(),
-                };
-                Message::Records(Records {
-                    correlation,
-                    log,
-                    shard,
-                    first_offset: Offset(*first_offset),
-                    checksum: *checksum,
-                    payloads,
-                })
+        let (log, mut body) = (ship.log, ship.body.clone());
+        if let ReplicateBody::Records { payloads, .. } | ReplicateBody::Committed { payloads, .. } =
+            &mut body
+        {
+            if env.may_inject && env.random.faults.chance(10) {
+                env.count_fault(Fault::DamagedBatch);
+                *payloads = damaged(payloads, env.random.faults.number());
             }
-            ReplicateBody::Bootstrap { base_offset } => Message::Bootstrap(Bootstrap {
-                correlation,
-                log,
-                shard,
-                base_offset: Offset(*base_offset),
-            }),
-            ReplicateBody::Rebuild { base_offset } => Message::Rebuild(Rebuild {
-                correlation,
-                shard,
-                log,
-                base_offset: Offset(*base_offset),
-            }),
+        }
+        let frame = RequestFrame {
+            correlation,
+            shard,
+            log,
+            body,
         };
-        encode(&message).ok()
+        Some(frame.into_parts().ok()?.concat().into())
     }
 
     /// A batch in which this leader contradicts what it wrote at its own generation and the follower has
@@ -292,17 +270,7 @@ impl Core {
         let Some(ship) = self.leads.ships.remove(&token) else {
             return;
         };
-        let answer = match result {
-            SendResult::Ok(PeerReply::Durable(durable)) => Answered::Ok { durable: durable.0 },
-            SendResult::Error(error) => Answered::Refused {
-                code: error.code,
-                expected: error.expected_offset.0,
-            },
-            SendResult::NotSent(_) => Answered::NotSent,
-            SendResult::Ok(_) | SendResult::NotLeader(_) | SendResult::Unknown(_) => {
-                Answered::Unknown
-            }
-        };
+        let answer = Answered::of(&result);
         env.judge
             .on_ship_answer(self.at.node, ship.shard, ship.generation, answer);
         let Leads { led, slots, .. } = &mut self.leads;

@@ -76,12 +76,16 @@ fn no_correlation(kind: u16, body_bytes: usize) -> DecodeError {
 }
 
 /// A cursor over a body. `at` never passes the end.
-struct Fields {
+pub(super) struct Fields {
     body: Bytes,
     at: usize,
 }
 
 impl Fields {
+    pub(super) fn new(body: Bytes) -> Self {
+        Self { body, at: 0 }
+    }
+
     fn message(&mut self, kind: Kind, correlation: CorrelationId) -> Result<Message, BodyError> {
         match kind {
             Kind::ForwardPublish => self.forward_publish(correlation, false),
@@ -119,7 +123,7 @@ impl Fields {
             Kind::ReplicateRebuild => Ok(Message::Rebuild(Rebuild {
                 correlation,
                 shard: self.shard_ref()?,
-                log: ReplicaLog::decode(self.u8("log")?)?,
+                log: self.log()?,
                 base_offset: self.offset("base_offset")?,
             })),
             Kind::ReplicateOk => Ok(Message::ReplicateOk {
@@ -158,14 +162,22 @@ impl Fields {
         correlation: CorrelationId,
         log: ReplicaLog,
     ) -> Result<Message, BodyError> {
-        Ok(Message::Records(Records {
+        self.batch(correlation, log).map(Message::Records)
+    }
+
+    pub(super) fn batch(
+        &mut self,
+        correlation: CorrelationId,
+        log: ReplicaLog,
+    ) -> Result<Records, BodyError> {
+        Ok(Records {
             correlation,
             log,
             shard: self.shard_ref()?,
             first_offset: self.offset("first_offset")?,
             checksum: self.u64("checksum")?,
             payloads: self.payloads()?,
-        }))
+        })
     }
 
     fn bootstrap(
@@ -198,11 +210,10 @@ impl Fields {
     }
 
     fn cache_ok(&mut self, correlation: CorrelationId) -> Result<Message, BodyError> {
-        let value = match self.u8("present")? {
-            0 => None,
-            1 => Some(self.prefixed("value")?),
-            value => return Err(BodyError::BadPresence { value }),
-        };
+        let value = self
+            .flag("present")?
+            .then(|| self.prefixed("value"))
+            .transpose()?;
         Ok(Message::CacheOk(CacheOk { correlation, value }))
     }
 
@@ -221,7 +232,7 @@ impl Fields {
         })
     }
 
-    fn shard_ref(&mut self) -> Result<ShardRef, BodyError> {
+    pub(super) fn shard_ref(&mut self) -> Result<ShardRef, BodyError> {
         Ok(ShardRef {
             tenant: self.text("tenant_id")?,
             namespace: self.text("namespace")?,
@@ -249,6 +260,10 @@ impl Fields {
 
     fn prefixed(&mut self, field: &'static str) -> Result<Bytes, BodyError> {
         let need = self.u32(field)? as usize;
+        self.take(need, field)
+    }
+
+    pub(super) fn take(&mut self, need: usize, field: &'static str) -> Result<Bytes, BodyError> {
         let left = self.body.len() - self.at;
         if need > left {
             return Err(BodyError::PastEnd { field, need, left });
@@ -258,15 +273,27 @@ impl Fields {
         Ok(bytes)
     }
 
+    pub(super) fn flag(&mut self, field: &'static str) -> Result<bool, BodyError> {
+        match self.u8(field)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            value => Err(BodyError::BadPresence { value }),
+        }
+    }
+
+    pub(super) fn log(&mut self) -> Result<ReplicaLog, BodyError> {
+        ReplicaLog::decode(self.u8("log")?)
+    }
+
     fn error_code(&mut self) -> Result<ErrorCode, BodyError> {
         ErrorCode::decode(u16::from_be_bytes(self.array("code")?))
     }
 
-    fn offset(&mut self, field: &'static str) -> Result<Offset, BodyError> {
+    pub(super) fn offset(&mut self, field: &'static str) -> Result<Offset, BodyError> {
         self.u64(field).map(Offset)
     }
 
-    fn u64(&mut self, field: &'static str) -> Result<u64, BodyError> {
+    pub(super) fn u64(&mut self, field: &'static str) -> Result<u64, BodyError> {
         self.array(field).map(u64::from_be_bytes)
     }
 
@@ -293,7 +320,7 @@ impl Fields {
         }
     }
 
-    fn finish(&self) -> Result<(), BodyError> {
+    pub(super) fn finish(&self) -> Result<(), BodyError> {
         match self.body.len() - self.at {
             0 => Ok(()),
             extra => Err(BodyError::TrailingBytes { extra }),

@@ -134,11 +134,18 @@ fn fixed_frame<const WORDS: usize, const FRAME: usize>(
 }
 
 fn header(kind: Kind, body_bytes: usize) -> Result<[u8; HEADER_BYTES], EncodeError> {
+    header_of_code(kind.code(), body_bytes)
+}
+
+pub(super) fn header_of_code(
+    kind: u16,
+    body_bytes: usize,
+) -> Result<[u8; HEADER_BYTES], EncodeError> {
     if body_bytes > MAX_INTERNAL_BODY_BYTES as usize {
         return Err(EncodeError::BodyTooLarge { bytes: body_bytes });
     }
     Ok(Header {
-        kind: kind.code(),
+        kind,
         length_bytes: body_bytes as u32,
     }
     .to_bytes())
@@ -240,7 +247,7 @@ fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
     put_credential(m.credential.as_ref(), out);
 }
 
-fn put_records_head(m: &Records, out: &mut BytesMut) {
+pub(super) fn put_records_head(m: &Records, out: &mut BytesMut) {
     put_shard_ref(&m.shard, out);
     out.put_u64(m.first_offset.0);
     out.put_u64(m.checksum);
@@ -251,7 +258,7 @@ fn put_refusal(m: &Refusal, out: &mut BytesMut) {
     put_text(&m.detail, out);
 }
 
-fn put_shard_ref(shard: &ShardRef, out: &mut BytesMut) {
+pub(super) fn put_shard_ref(shard: &ShardRef, out: &mut BytesMut) {
     put_text(&shard.tenant, out);
     put_text(&shard.namespace, out);
     put_text(&shard.stream, out);

@@ -17,6 +17,7 @@ mod codes;
 mod decode;
 mod encode;
 mod error;
+mod extension;
 mod header;
 pub mod hex;
 pub mod json;
@@ -34,6 +35,8 @@ pub use encode::{
     records_parts, replicate_ok_frame,
 };
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
+pub(crate) use extension::Extension;
+pub use extension::ReplicaStatus;
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 pub use message::{

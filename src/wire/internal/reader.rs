@@ -14,8 +14,9 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
 
-use super::error::FatalReason;
-use super::header::{Header, CORRELATION_BYTES, HEADER_BYTES};
+use super::error::{BodyError, FatalReason};
+use super::extension::{is_extension, Extension};
+use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::Kind;
 use crate::ids::CorrelationId;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
@@ -49,7 +50,7 @@ enum State {
         have: usize,
     },
     Body {
-        kind: Kind,
+        kind: u16,
         length: usize,
         partial: Vec<u8>,
     },
@@ -74,6 +75,9 @@ pub struct FrameReader {
     pending: VecDeque<Bytes>,
     pending_bytes: usize,
     body_limit_bytes: u32,
+    reads_extensions: bool,
+    /// Kind and body of the last event, if it was an extension.
+    extension: Option<(u16, Bytes)>,
 }
 
 impl Default for FrameReader {
@@ -96,7 +100,24 @@ impl FrameReader {
             pending: VecDeque::new(),
             pending_bytes: 0,
             body_limit_bytes: limit_bytes.min(MAX_INTERNAL_BODY_BYTES),
+            reads_extensions: false,
+            extension: None,
         }
+    }
+
+    /// Also keeps the body of an [`Extension`], which is reported as [`ReadEvent::Unknown`], until
+    /// the next event.
+    pub(crate) fn with_extensions() -> Self {
+        Self {
+            reads_extensions: true,
+            ..Self::new()
+        }
+    }
+
+    /// The extension that the last event stood for, if it did.
+    pub(crate) fn take_extension(&mut self) -> Option<Result<Extension, BodyError>> {
+        let (kind, body) = self.extension.take()?;
+        Extension::decode(kind, body).transpose()
     }
 
     /// Bytes held: chunks not looked at yet and the frame under way.
@@ -153,13 +174,15 @@ impl FrameReader {
             }
         };
         let length = header.length_bytes as usize;
-        self.state = match Kind::from_code(header.kind) {
-            Some(kind) => State::Body {
-                kind,
+        let is_kept = Kind::from_code(header.kind).is_some()
+            || (self.reads_extensions && is_extension(header.kind));
+        self.state = match is_kept {
+            true => State::Body {
+                kind: header.kind,
                 length,
                 partial: Vec::new(),
             },
-            None => State::Skip {
+            false => State::Skip {
                 kind: header.kind,
                 left: length,
                 correlation: [0; CORRELATION_BYTES],
@@ -183,7 +206,7 @@ impl FrameReader {
             let body = self.pending.front()?.slice(..length);
             consume(&mut self.pending, &mut self.pending_bytes, length);
             self.state = BETWEEN_FRAMES;
-            return Some(Some(ReadEvent::Frame { kind, body }));
+            return Some(Some(self.event_of(kind, body)));
         }
         while partial.len() < length {
             let chunk = self.pending.front()?;
@@ -194,7 +217,17 @@ impl FrameReader {
         }
         let body = Bytes::from(std::mem::take(partial));
         self.state = BETWEEN_FRAMES;
-        Some(Some(ReadEvent::Frame { kind, body }))
+        Some(Some(self.event_of(kind, body)))
+    }
+
+    fn event_of(&mut self, kind: u16, body: Bytes) -> ReadEvent {
+        if let Some(kind) = Kind::from_code(kind) {
+            return ReadEvent::Frame { kind, body };
+        }
+        // A header that leaves no room for the id was fatal.
+        let correlation = correlation_of(&body).unwrap_or_default();
+        self.extension = Some((kind, body));
+        ReadEvent::Unknown { kind, correlation }
     }
 
     fn skip_body(&mut self) -> Option<Option<ReadEvent>> {
@@ -236,6 +269,7 @@ impl Iterator for FrameReader {
     type Item = ReadEvent;
 
     fn next(&mut self) -> Option<ReadEvent> {
+        self.extension = None;
         loop {
             let event = match self.state {
                 State::Header { .. } => self.read_header()?,

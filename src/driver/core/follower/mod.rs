@@ -182,6 +182,9 @@ impl Core {
                 copy.machine.on_base_seen(self.storage.base(log));
             }
             let Some(action) = copy.machine.poll_action() else {
+                if let Some(log) = log.filter(|_| !copy.is_retired) {
+                    self.storage.note_commit(log, copy.machine.durable_commit());
+                }
                 break;
             };
             match action {

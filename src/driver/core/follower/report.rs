@@ -46,11 +46,8 @@ impl Core {
             FollowerNote::Bootstrapped { base } => {
                 tracing::info!(log = %key, base, "an empty copy starts where its leader's log starts");
             }
-            FollowerNote::Rebuilt { base, records: 0 } => {
-                tracing::info!(log = %key, base, "the copy is compared with its leader's log anew; what differs is replaced");
-            }
             FollowerNote::Rebuilt { base, records } => {
-                tracing::warn!(log = %key, base, records, "the leader no longer has what this copy begins with; the rest is compared anew");
+                tracing::warn!(log = %key, base, records, "the replica is discarded and rebuilt from its leader");
             }
             FollowerNote::Shortened { base, records } => {
                 tracing::debug!(log = %key, base, records, "the head that its leader has compacted is given up");

@@ -1,5 +1,6 @@
 //! Which shards this broker leads, and the change from one assignment to the next.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use storage_uring::LogRef;
@@ -12,9 +13,9 @@ use crate::admin::ShardFailure;
 use crate::catalog::{Consistency, RouteTable, ShardRoute};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    LogStart, MajorityAlone, QuorumWaits, ShardLeader, ShardSpec, ShownMark,
+    LogStart, MajorityAlone, OpeningPhase, QuorumWaits, ShardLeader, ShardSpec, ShownMark,
 };
-use crate::proto::replication::types::logs_of;
+use crate::proto::replication::types::{log_word, logs_of};
 use crate::wire::internal::{ShardRef, Text};
 
 /// What of an assignment the leader's machine is made from.
@@ -99,10 +100,13 @@ impl Core {
             let Ok(opened) = opened else {
                 return;
             };
-            let damage = self.storage.damage(opened).filter(|_| logs.is_empty());
+            let damage = self.storage.damage(opened);
             if let Some(damage) = damage {
                 // Not a record of it may be shown to anybody, and nobody may compare with it.
-                return self.refuse_to_lead(shard, format!("its log is damaged: {damage}"));
+                return self.refuse_to_lead(
+                    shard,
+                    format!("its {} log is damaged: {damage}", log_word(*log)),
+                );
             }
             logs.push((*log, opened));
         }
@@ -250,7 +254,7 @@ impl Core {
             limits: self.settings.ship_limits,
             seed: self.random_u64(),
         };
-        match ShardLeader::begin(spec, MajorityAlone, &starts) {
+        match ShardLeader::begin_unverified(spec, MajorityAlone, &starts) {
             Ok(machine) => {
                 self.shipping.last_epoch += 1;
                 let epoch = self.shipping.last_epoch;
@@ -283,13 +287,35 @@ impl Core {
     }
 
     pub(in crate::driver::core) fn refuse_to_lead(&mut self, shard: &Arc<ShardId>, error: String) {
-        tracing::error!(%shard, error, "this broker may not lead the shard");
+        if !self.shipping.refused.contains_key(shard) {
+            tracing::error!(%shard, error, "this broker may not lead the shard");
+        }
         let failure = ShardFailure {
             shard: shard.to_string(),
             error,
             remedy: "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest".to_owned(),
         };
         self.shipping.refused.insert(Arc::clone(shard), failure);
+    }
+
+    /// Once a second: opens shards that a full disk kept closed, and keeps followers connected. Only
+    /// a new connection shows that the follower of an idle shard came back with less than it had.
+    pub(in crate::driver::core) fn tend_led_shards(&mut self) {
+        if self.is_draining || self.storage.failure().is_some() {
+            return;
+        }
+        for at in self.shipping.indices() {
+            let machine = self.shipping.get(at).and_then(|led| led.machine.as_ref());
+            if machine.is_some_and(|machine| machine.opening() == OpeningPhase::Failed) {
+                self.start_machine(at);
+            }
+        }
+        let led = self.shipping.led.iter().flatten();
+        let followers: HashSet<&NodeId> = led.flat_map(|led| &led.followers).collect();
+        let followers: Vec<NodeId> = followers.into_iter().cloned().collect();
+        for node in &followers {
+            self.lane_link_is_up(node);
+        }
     }
 
     /// Shards that waited for their logs to be quiet.

@@ -23,14 +23,6 @@ impl Batch {
         let checksum = payloads.batch_checksum();
         Ok(Self { payloads, checksum })
     }
-
-    /// A batch without records: a probe.
-    pub fn empty() -> Self {
-        Self {
-            payloads: Payloads::empty(),
-            checksum: 0,
-        }
-    }
 }
 
 /// The newest batches of a core: the followers of a log take the same records one after the

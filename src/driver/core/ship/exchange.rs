@@ -2,22 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::super::link::LinkToken;
 use super::super::Core;
-use super::batch::Batch;
 use super::lane::Place;
-use crate::ids::{CorrelationId, NodeId, Offset};
+use crate::ids::{CorrelationId, NodeId};
 use crate::metrics::ShipOutcome;
 use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
 use crate::proto::outcome::{ForwardKind, NotSentCause, PeerCode, SendResult};
 use crate::proto::peer::{Request, StreamSlot, REPLICATION_SLOT};
+use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::leader::Answered;
-use crate::wire::internal::{
-    encode, records_parts, Bootstrap, EncodeError, Message, Rebuild, Records,
-};
+use crate::proto::replication::ReplicateBody;
 
 /// The fixed part of a request, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;
@@ -30,26 +25,15 @@ pub(in crate::driver::core) struct ShipToken(pub u64);
 pub(super) struct ShipAsk {
     place: Place,
     bytes: u64,
-    body: ShipBody,
-}
-
-pub(super) enum ShipBody {
-    Records { first: u64, batch: Batch },
-    Bootstrap { base: Offset },
-    Rebuild { base: Offset },
+    body: ReplicateBody,
 }
 
 impl Core {
-    pub(super) fn send_ask(&mut self, place: Place, body: ShipBody) {
-        let payload_bytes = match &body {
-            ShipBody::Records { batch, .. } => batch.payloads.as_wire().len(),
-            ShipBody::Bootstrap { .. } | ShipBody::Rebuild { .. } => 0,
-        };
-        let family = match &body {
-            ShipBody::Records { .. } => Family::ReplicateRecords,
-            ShipBody::Bootstrap { .. } | ShipBody::Rebuild { .. } => Family::ReplicateControl,
-        };
-        let bytes = FRAME_HEAD_BYTES + payload_bytes;
+    pub(super) fn send_ask(&mut self, place: Place, mut body: ReplicateBody) {
+        if let Some(machine) = self.shipping.machine(place.at, place.epoch) {
+            body = machine.with_commit(place.follower, place.log, body);
+        }
+        let (family, bytes) = (body.family(), FRAME_HEAD_BYTES + body.wire_bytes());
         let node = place.node.clone();
         let token = self.shipping.asks.insert(ShipAsk {
             place,
@@ -98,37 +82,13 @@ impl Core {
         else {
             return self.unwritten(node, correlation);
         };
-        let shard = led.shard_ref.clone();
-        let log = ask.place.log;
-        let parts: Result<[Bytes; 2], EncodeError> = match &ask.body {
-            ShipBody::Records { first, batch } => records_parts(&Records {
-                correlation,
-                log,
-                shard,
-                first_offset: Offset(*first),
-                checksum: batch.checksum,
-                payloads: batch.payloads.clone(),
-            }),
-            ShipBody::Bootstrap { base } => {
-                let message = Message::Bootstrap(Bootstrap {
-                    correlation,
-                    log,
-                    shard,
-                    base_offset: *base,
-                });
-                encode(&message).map(|frame| [frame, Bytes::new()])
-            }
-            ShipBody::Rebuild { base } => {
-                let message = Message::Rebuild(Rebuild {
-                    correlation,
-                    shard,
-                    log,
-                    base_offset: *base,
-                });
-                encode(&message).map(|frame| [frame, Bytes::new()])
-            }
+        let frame = RequestFrame {
+            correlation,
+            shard: led.shard_ref.clone(),
+            log: ask.place.log,
+            body: ask.body.clone(),
         };
-        match parts {
+        match frame.into_parts() {
             Ok(parts) => self.write_to_link(node, slot, parts),
             Err(error) => {
                 self.metrics.internal_faults.inc();
@@ -152,18 +112,7 @@ impl Core {
         }
         self.dirty_lane(&place.node);
         self.metrics.ship_batches.inc(outcome_label(&result));
-        let answer = match result {
-            SendResult::Ok(PeerReply::Durable(durable)) => Answered::Ok { durable: durable.0 },
-            SendResult::Error(error) => Answered::Refused {
-                code: error.code,
-                expected: error.expected_offset.0,
-            },
-            SendResult::NotSent(_) => Answered::NotSent,
-            // No other answer is of this request's family; the link has seen to that.
-            SendResult::Ok(PeerReply::Appended(_) | PeerReply::Cached(_))
-            | SendResult::NotLeader(_)
-            | SendResult::Unknown(_) => Answered::Unknown,
-        };
+        let answer = Answered::of(&result);
         let now = self.mono;
         let rebuilds = Arc::clone(&self.settings.rebuilds);
         if let Some(machine) = self.shipping.machine(place.at, place.epoch) {

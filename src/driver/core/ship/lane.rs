@@ -19,13 +19,13 @@ use super::super::reads::ReadWaiter;
 use super::super::timers::Timer;
 use super::super::Core;
 use super::batch::Batch;
-use super::exchange::ShipBody;
 use super::line::Line;
 use super::LedIdx;
 use crate::ids::{NodeId, Offset};
 use crate::proto::peer::LinkPhase;
 use crate::proto::replication::leader::{Ask, AskId, Asked, Fetched, FollowerIdx};
-use crate::wire::internal::ReplicaLog;
+use crate::proto::replication::ReplicateBody;
+use crate::wire::internal::{Payloads, ReplicaLog};
 
 /// How long a lane leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
@@ -167,7 +167,7 @@ impl Core {
     }
 
     /// Whether the lane may send now; dials, or sets a timer, when not.
-    fn lane_link_is_up(&mut self, node: &NodeId) -> bool {
+    pub(super) fn lane_link_is_up(&mut self, node: &NodeId) -> bool {
         let Some(index) = self.routes.node_by_id(node.as_str()) else {
             return false;
         };
@@ -204,12 +204,17 @@ impl Core {
                 max_bytes,
                 max_records,
             } => return self.fetch(place, from.0, max_bytes as usize, max_records as usize),
-            Ask::Probe { at } => ShipBody::Records {
-                first: at.0,
-                batch: Batch::empty(),
+            Ask::Probe { at } => ReplicateBody::records(at.0, Payloads::empty()),
+            Ask::Bootstrap { base } => ReplicateBody::Bootstrap {
+                base_offset: base.0,
             },
-            Ask::Bootstrap { base } => ShipBody::Bootstrap { base },
-            Ask::Rebuild { base } => ShipBody::Rebuild { base },
+            Ask::Rebuild { base } => ReplicateBody::Rebuild {
+                base_offset: base.0,
+            },
+            Ask::Trim { base } => ReplicateBody::Trim {
+                base_offset: base.0,
+            },
+            Ask::Status { confirm } => ReplicateBody::Status { confirm },
         };
         self.send_ask(place, body);
     }
@@ -345,7 +350,12 @@ impl Core {
             self.metrics
                 .ship_bytes
                 .add(batch.payloads.total_payload_bytes() as u64);
-            self.send_ask(place, ShipBody::Records { first, batch });
+            let body = ReplicateBody::Records {
+                first_offset: first,
+                checksum: batch.checksum,
+                payloads: batch.payloads,
+            };
+            self.send_ask(place, body);
         }
     }
 

@@ -40,8 +40,8 @@ use storage_uring::{ControlEvent, LogRef};
 use crate::admin::ShardFailure;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    FollowerIdx, MajorityAlone, OpeningPhase, QuorumWaits, RebuildSlots, ShardEvent, ShardLeader,
-    ShownMark,
+    Dispute, FollowerIdx, MajorityAlone, OpeningPhase, QuorumWaits, RebuildSlots, ShardEvent,
+    ShardLeader, ShownMark,
 };
 use crate::proto::replication::types::log_word;
 use crate::proto::MonoTime;
@@ -112,6 +112,10 @@ struct LedShard {
 }
 
 impl LedShard {
+    fn dispute(&self) -> Option<&Dispute> {
+        self.machine.as_ref()?.dispute()
+    }
+
     /// A newer generation exists: nothing more is sent or acknowledged at this one.
     fn is_superseded(&self) -> bool {
         let opening = self.machine.as_ref().map(ShardLeader::opening);
@@ -283,20 +287,27 @@ impl Core {
     fn on_shard_event(&mut self, at: LedIdx, event: ShardEvent) {
         match event {
             ShardEvent::Record { log } => self.record_generation(at, log),
-            ShardEvent::Opened => self.tell_opened(at),
+            ShardEvent::Opened => {
+                if let Some(shard) = self.shipping.get(at).map(|led| Arc::clone(&led.shard)) {
+                    self.shipping.refused.remove(&shard);
+                }
+                self.tell_opened(at);
+            }
             ShardEvent::Marked { mark } => {
                 let Some(led) = self.shipping.get_mut(at) else {
                     return;
                 };
                 let shown = led.shown.raise(mark);
-                if let (true, Some((_, log))) = (led.is_quorum, led.logs.first().copied()) {
+                let (_, log) = led.logs[0];
+                self.storage.note_commit(log, mark);
+                if led.is_quorum {
                     self.storage.set_retention_bound(log, shown);
                     self.wake_readers(log);
                 }
                 self.release_waits(at, mark);
             }
             ShardEvent::Superseded => {
-                if let Some(led) = self.shipping.get(at) {
+                if let Some(led) = self.shipping.get(at).filter(|led| led.dispute().is_none()) {
                     tracing::warn!(shard = %led.shard, generation = %led.generation, "a newer generation of the shard exists: nothing more is taken, sent or acknowledged at this one");
                 }
                 self.fail_waits(at);

@@ -33,6 +33,9 @@ impl Core {
                 reason,
             } => {
                 self.metrics.ship_halts.inc(halt_label(reason));
+                if let Some(dispute) = led.dispute().filter(|dispute| dispute.reason == reason) {
+                    return tracing::error!(%shard, reason = reason.name(), remedy = reason.remedy(), "{dispute}");
+                }
                 tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = reason.remedy(), "a replica is halted");
             }
             ShardEvent::Paused {
@@ -107,7 +110,15 @@ impl Core {
     }
 
     pub(in crate::driver::core) fn refused_leads(&self) -> impl Iterator<Item = ShardFailure> + '_ {
-        self.shipping.refused.values().cloned()
+        let disputed = self.shipping.led.iter().flatten().filter_map(|led| {
+            let dispute = led.dispute()?;
+            Some(ShardFailure {
+                shard: led.shard.to_string(),
+                error: dispute.to_string(),
+                remedy: dispute.reason.remedy().to_owned(),
+            })
+        });
+        self.shipping.refused.values().cloned().chain(disputed)
     }
 
     /// The mark and the state of a led shard, for its line in the status.
@@ -117,6 +128,7 @@ impl Core {
     ) -> Option<(Option<u64>, &'static str)> {
         let led = self.shipping.get(*self.shipping.by_shard.get(shard)?)?;
         Some(match &led.machine {
+            Some(machine) if machine.dispute().is_some() => (machine.mark(), "halted"),
             Some(machine) => (machine.mark(), machine.opening().name()),
             None => (None, "settling"),
         })
@@ -131,5 +143,8 @@ fn halt_label(reason: HaltReason) -> HaltLabel {
         HaltReason::Unsupported => HaltLabel::Unsupported,
         HaltReason::Unauthorized => HaltLabel::Unauthorized,
         HaltReason::Storage => HaltLabel::Storage,
+        HaltReason::Malformed => HaltLabel::Malformed,
+        HaltReason::LeaderBehind => HaltLabel::LeaderBehind,
+        HaltReason::DuplicateLeader => HaltLabel::DuplicateLeader,
     }
 }

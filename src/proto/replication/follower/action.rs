@@ -14,22 +14,12 @@ pub struct FollowerRequest {
     pub request: u64,
     /// The name the sender greeted with, and proved if peers are authenticated.
     pub sender: Arc<str>,
-    /// Names the connection it came on; another connection may be another process.
+    /// Names the connection it came on; a later one has a higher number, and may be another process.
     pub connection: u64,
     /// The generation the sender leads at.
     pub generation: Generation,
     /// What it asks.
     pub body: ReplicateBody,
-}
-
-impl FollowerRequest {
-    /// Bytes it keeps in memory while it waits.
-    pub(super) fn held_bytes(&self) -> usize {
-        match &self.body {
-            ReplicateBody::Records { payloads, .. } => payloads.as_wire().len(),
-            ReplicateBody::Bootstrap { .. } | ReplicateBody::Rebuild { .. } => 0,
-        }
-    }
 }
 
 /// What the driver does for a follower's log.
@@ -101,7 +91,7 @@ pub enum DiskWork {
         generation: Generation,
         /// The new tail.
         tail: u64,
-        /// That leader had the copy given up, so that anything may go.
+        /// Always false: a rebuild places the log anew.
         is_rebuild: bool,
     },
     /// Give up the records below `base`, which is at most the tail.
@@ -179,11 +169,11 @@ pub enum FollowerNote {
         /// Its base.
         base: u64,
     },
-    /// The copy was given up: what is kept of it is compared with the leader's log from `base` on.
+    /// The replica was discarded.
     Rebuilt {
-        /// Where the comparison begins.
+        /// Where the new one starts.
         base: u64,
-        /// How many records went at once.
+        /// How many records went.
         records: u64,
     },
     /// The copy is about to begin where its leader's log begins by now.

@@ -6,9 +6,13 @@ use crate::ids::{Generation, NodeId};
 use crate::proto::outcome::PeerCode;
 use crate::proto::ownership::{check_replication, ReplicaSetView};
 use crate::proto::replication::history::Newest;
-use crate::proto::replication::types::{ReplicaView, ReplicateAnswer, ReplicateBody};
+use crate::proto::replication::types::{
+    ReplicaView, ReplicateAnswer, ReplicateBody, DUPLICATE_LEADER,
+};
 
 type Refusal = (PeerCode, &'static str);
+
+const BAD_CHECKSUM: Refusal = (PeerCode::Malformed, "the batch fails its checksum");
 
 impl FollowerLog {
     /// Takes a request through all checks and decides it as far as the log's state allows now.
@@ -17,15 +21,31 @@ impl FollowerLog {
             .and_then(|()| self.authorise(&request))
             .and_then(|()| checksum_holds(&request.body))
             .and_then(|()| self.usable(&request.body));
-        if let Err((code, detail)) = checked {
-            return self.refuse(&request, code, detail);
+        if let Err(refusal) = checked {
+            let hint = if refusal == BAD_CHECKSUM {
+                self.at.tail
+            } else {
+                0
+            };
+            return self.refuse_at(&request, refusal, hint);
+        }
+        if self.is_displaced(&request) {
+            let refusal = (
+                PeerCode::FencedEpoch,
+                "another process leads under this node id",
+            );
+            return self.refuse_at(&request, refusal, DUPLICATE_LEADER);
         }
         if self.health != LogHealth::Broken {
             self.accept(&request);
         }
         self.make_contact(&request);
         match request.body {
-            ReplicateBody::Records { .. } => self.decide_records(request),
+            ReplicateBody::Records { .. } | ReplicateBody::Committed { .. } => {
+                self.decide_records(request)
+            }
+            ReplicateBody::Status { confirm } => self.decide_status(&request, confirm),
+            ReplicateBody::Trim { base_offset } => self.decide_trim(&request, base_offset),
             ReplicateBody::Bootstrap { base_offset } => self.decide_bootstrap(request, base_offset),
             ReplicateBody::Rebuild { base_offset } => self.decide_rebuild(request, base_offset),
         }
@@ -98,7 +118,6 @@ impl FollowerLog {
             mark,
             connection: Some(connection),
         });
-        self.given_up = None;
     }
 
     /// The mark of the generation before stands when the same process has led ever since the newest records
@@ -153,29 +172,17 @@ fn authority(
 }
 
 fn numbers_are_sound(body: &ReplicateBody) -> Result<(), Refusal> {
-    match body {
-        ReplicateBody::Records {
-            first_offset,
-            payloads,
-            ..
-        } if first_offset.checked_add(payloads.len() as u64).is_none() => {
+    match body.batch() {
+        Some((first, _, payloads)) if first.checked_add(payloads.len() as u64).is_none() => {
             Err((PeerCode::Malformed, "the batch ends past the last offset"))
         }
-        ReplicateBody::Records { .. }
-        | ReplicateBody::Bootstrap { .. }
-        | ReplicateBody::Rebuild { .. } => Ok(()),
+        Some(_) | None => Ok(()),
     }
 }
 
 fn checksum_holds(body: &ReplicateBody) -> Result<(), Refusal> {
-    match body {
-        ReplicateBody::Records {
-            checksum, payloads, ..
-        } if *checksum != payloads.batch_checksum() => {
-            Err((PeerCode::Malformed, "the batch fails its checksum"))
-        }
-        ReplicateBody::Records { .. }
-        | ReplicateBody::Bootstrap { .. }
-        | ReplicateBody::Rebuild { .. } => Ok(()),
+    match body.fails_checksum() {
+        true => Err(BAD_CHECKSUM),
+        false => Ok(()),
     }
 }

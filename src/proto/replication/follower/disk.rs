@@ -31,6 +31,7 @@ impl FollowerLog {
             }
             DiskWork::Place { base, .. } => {
                 at.history.clear();
+                at.commit = 0;
                 (at.base, at.tail, at.durable_tail) = (*base, *base, *base);
             }
         }

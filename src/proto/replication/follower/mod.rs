@@ -16,15 +16,15 @@
 //! * I17: records are stored at the offset the leader named, or not at all.
 //! * I19, I20: only records of an older generation are dropped, from its start on at most, and never one
 //!   that this generation's leader agreed with.
-//! * I21: only a rebuild gives a log up, and what it holds from the leader's base on stays until the leader's own
-//!   bytes replace it: of a stream, a leader that is lost meanwhile has cost no copy of anything. A log that is a
-//!   state has lost its head before what stands for that is there; a damaged one is given up whole.
+//! * I21: a bootstrap removes nothing. A rebuild discards the log in one durable step, so that nothing of it
+//!   is compared or answered afterwards, whenever the process dies.
 
 mod action;
 mod checks;
 mod disk;
 pub mod position;
 mod records;
+mod status;
 mod whole;
 
 use std::collections::VecDeque;
@@ -115,8 +115,6 @@ enum Change {
     Bootstrap { base: u64 },
     /// Discard and place.
     Rebuild { base: u64 },
-    /// Compare everything from here on anew, and let go of what differs.
-    GiveUp { base: u64 },
 }
 
 /// Disk work started and not reported yet.
@@ -169,8 +167,8 @@ pub struct FollowerLog {
     /// The log with all started work applied; `durable_tail` alone lags behind it.
     at: LogState,
     matched: Option<Matched>,
-    /// The generation whose leader had the copy given up.
-    given_up: Option<Generation>,
+    /// The newest connection on which an open leader confirmed itself, and its generation.
+    confirmed: Option<(Generation, u64)>,
     /// The generation whose leader disagreed with a record a majority holds.
     below_commit: Option<Generation>,
     waiting: VecDeque<FollowerRequest>,
@@ -196,7 +194,7 @@ impl FollowerLog {
             health: LogHealth::Opening,
             at: LogState::default(),
             matched: None,
-            given_up: None,
+            confirmed: None,
             below_commit: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
@@ -231,7 +229,7 @@ impl FollowerLog {
             tail: self.at.tail,
             durable_tail: self.at.durable_tail,
             accepted: self.at.accepted,
-            match_mark: self.matched.as_ref().and_then(|matched| matched.mark),
+            match_mark: self.match_mark(),
             waiting: self.waiting.len() + usize::from(self.current.is_some()),
             owed: self.owed.len(),
         }
@@ -253,6 +251,11 @@ impl FollowerLog {
         matched
             .mark
             .filter(|_| matched.generation == generation && is_of_its_run)
+    }
+
+    /// The commit offset, as far as this replica has the records below it synced; for storage to keep.
+    pub(crate) fn durable_commit(&self) -> u64 {
+        self.at.commit.min(self.at.durable_tail)
     }
 
     /// Whether no request waits for an answer.
@@ -286,7 +289,7 @@ impl FollowerLog {
     /// What storage holds: at opening, and in answer to [`FollowerAction::ReportState`].
     pub fn on_state(&mut self, state: LogState) {
         self.at = state;
-        (self.matched, self.given_up) = (None, None);
+        self.matched = None;
         self.resync = None;
         if self.health == LogHealth::Opening {
             self.health = LogHealth::Open;
@@ -316,7 +319,7 @@ impl FollowerLog {
             accepted,
             ..LogState::default()
         };
-        (self.matched, self.given_up) = (None, None);
+        self.matched = None;
         self.resync = None;
     }
 
@@ -343,7 +346,7 @@ impl FollowerLog {
 
     /// A request arrived. One that finds the queue full is refused at once.
     pub fn on_request(&mut self, request: FollowerRequest) {
-        let bytes = request.held_bytes();
+        let bytes = request.body.wire_bytes();
         let is_full = self.waiting.len() >= FOLLOWER_WAITING_REQUESTS
             || (!self.waiting.is_empty() && self.waiting_bytes + bytes > FOLLOWER_WAITING_BYTES);
         if is_full {
@@ -418,7 +421,7 @@ impl FollowerLog {
         let Some(request) = self.waiting.pop_front() else {
             return false;
         };
-        self.waiting_bytes -= request.held_bytes();
+        self.waiting_bytes -= request.body.wire_bytes();
         self.decide(request);
         true
     }
@@ -452,10 +455,10 @@ impl FollowerLog {
         Positions {
             base: self.at.base,
             tail: self.at.tail,
-            match_mark: self.matched.as_ref().and_then(|matched| matched.mark),
+            match_mark: self.match_mark(),
             newest: self.at.history.newest(self.at.tail),
             commit: self.at.commit,
-            is_given_up: self.given_up.is_some(),
+            is_given_up: false,
         }
     }
 
@@ -477,6 +480,24 @@ impl FollowerLog {
     fn refuse(&mut self, request: &FollowerRequest, code: PeerCode, detail: &'static str) {
         let answer = ReplicateAnswer::refused(code, detail);
         self.owe(request, OwedAnswer::Fixed(answer));
+    }
+
+    fn refuse_at(
+        &mut self,
+        request: &FollowerRequest,
+        (code, detail): (PeerCode, &'static str),
+        expected_offset: u64,
+    ) {
+        let answer = ReplicateAnswer::Refused {
+            code,
+            expected_offset,
+            detail,
+        };
+        self.owe(request, OwedAnswer::Fixed(answer));
+    }
+
+    fn match_mark(&self) -> Option<u64> {
+        self.matched.as_ref()?.mark
     }
 
     fn note(&mut self, note: FollowerNote) {

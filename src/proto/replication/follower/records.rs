@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::position::{
-    droppable, has_nothing_to_show, highest_start, is_below_the_unknown, overlap, Undroppable,
+    droppable, has_nothing_to_show, highest_start, is_below_the_unknown, overlap,
 };
 use super::{
     Change, Current, DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::limits::FOLLOWER_COMPARE_READ_BYTES;
 use crate::proto::outcome::PeerCode;
-use crate::proto::replication::types::{ReplicateAnswer, ReplicateBody};
+use crate::proto::replication::types::ReplicateAnswer;
 use crate::wire::internal::Payloads;
 
 impl FollowerLog {
@@ -53,7 +53,7 @@ impl FollowerLog {
     fn decide_probe(&mut self, request: &FollowerRequest, first: u64) {
         let is_matched = self.matched.as_ref().is_some_and(|m| m.mark.is_some());
         if is_matched {
-            return self.owe(request, OwedAnswer::Matched);
+            return self.owe_matched(request);
         }
         let at = &self.at;
         if first > at.base {
@@ -69,13 +69,16 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
+    /// Takes the leader's commit offset as far as this log is known to be the leader's, and answers.
+    fn owe_matched(&mut self, request: &FollowerRequest) {
+        let told = request.body.commit().min(self.match_mark());
+        self.at.commit = self.at.commit.max(told.unwrap_or(0));
+        self.owe(request, OwedAnswer::Matched);
+    }
+
     fn owe_gap(&mut self, request: &FollowerRequest, expected_offset: u64) {
-        let answer = ReplicateAnswer::Refused {
-            code: PeerCode::LogGap,
-            expected_offset,
-            detail: "the batch starts past what this copy can place",
-        };
-        self.owe(request, OwedAnswer::Fixed(answer));
+        let detail = "the batch starts past what this copy can place";
+        self.refuse_at(request, (PeerCode::LogGap, detail), expected_offset);
     }
 
     /// Asks for stored records that are durable by now.
@@ -140,7 +143,7 @@ impl FollowerLog {
             Ok(()) => self.wait(request, Stage::AwaitQuiet(Change::Truncate { at })),
             Err(why) => {
                 let generation = request.generation;
-                if why == Undroppable::BelowCommit {
+                if at < self.at.commit {
                     self.below_commit = Some(generation);
                 }
                 self.note(FollowerNote::Conflict {
@@ -148,12 +151,11 @@ impl FollowerLog {
                     at,
                     why,
                 });
-                let answer = ReplicateAnswer::Refused {
-                    code: PeerCode::LogConflict,
-                    expected_offset: at,
-                    detail: "the stored records differ",
-                };
-                self.owe(&request, OwedAnswer::Fixed(answer));
+                self.refuse_at(
+                    &request,
+                    (PeerCode::LogConflict, "the stored records differ"),
+                    at,
+                );
             }
         }
     }
@@ -165,7 +167,7 @@ impl FollowerLog {
         self.start(DiskWork::Truncate {
             generation,
             tail: at,
-            is_rebuild: self.given_up.is_some(),
+            is_rebuild: false,
         });
         self.note(FollowerNote::Truncated {
             generation,
@@ -193,11 +195,11 @@ impl FollowerLog {
             });
         }
         self.raise_mark(range.end);
-        self.owe(request, OwedAnswer::Matched);
+        self.owe_matched(request);
     }
 
     /// Enters the generation into the history before its first record.
-    fn begin_if_first(&mut self, request: &FollowerRequest) {
+    pub(super) fn begin_if_first(&mut self, request: &FollowerRequest) {
         let generation = request.generation;
         let has_begun = self
             .at
@@ -219,17 +221,8 @@ impl FollowerLog {
 
 /// The offsets of a batch and its records.
 fn batch(request: &FollowerRequest) -> Option<(Range<u64>, &Payloads)> {
-    match &request.body {
-        ReplicateBody::Records {
-            first_offset,
-            payloads,
-            ..
-        } => {
-            let end = first_offset.checked_add(payloads.len() as u64)?;
-            Some((*first_offset..end, payloads))
-        }
-        ReplicateBody::Bootstrap { .. } | ReplicateBody::Rebuild { .. } => None,
-    }
+    let (first, _, payloads) = request.body.batch()?;
+    Some((first..first.checked_add(payloads.len() as u64)?, payloads))
 }
 
 /// The first offset at which the batch and the stored records from `from` on differ.

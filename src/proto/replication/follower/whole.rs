@@ -1,4 +1,4 @@
-//! Requests about a whole copy: placing an empty one, discarding one.
+//! Requests about a whole copy: placing an empty one, trimming one, discarding one.
 
 use super::{
     Change, DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, OwedAnswer,
@@ -26,49 +26,39 @@ impl FollowerLog {
         }
         let detail = "this copy holds records that start elsewhere";
         self.refuse(&request, PeerCode::LogConflict, detail);
-        self.take_base(&request, base);
     }
 
-    /// The leader has nothing below `base` any more. The offer itself moves nothing; what this copy may do
-    /// without is a matter of its own: what is known to equal the leader's, and is not on its way to the disk.
-    /// That all which stands for it is here as well is the leader's word, who tells nobody before.
-    fn take_base(&mut self, request: &FollowerRequest, base: u64) {
-        let mark = self.matched.as_ref().and_then(|matched| matched.mark);
-        let is_held = self.at.base < base && mark >= Some(base);
-        if self.takes_base && is_held && base <= self.at.durable_tail {
-            let generation = request.generation;
-            let records = base - self.at.base;
-            self.note(FollowerNote::Shortened { base, records });
-            self.start(DiskWork::RaiseBase { generation, base });
-        }
-    }
-
-    /// A rebuild gives the copy up. Its records stay where they may be the leader's: they are compared from
-    /// `base` on, and only what differs is replaced. Throwing them away first would leave fewer copies of what
-    /// a majority holds, just when nobody knows whether the leader lives until the new one is level.
+    /// The leader has nothing below `base` any more.
     ///
-    /// Of a stream nothing more is promised, or needed. A log that is a state says less without its head until it
-    /// has all that was written for that, and it gives the head up at once: a leader that is lost meanwhile leaves
-    /// a copy of its companions that nobody should lead with.
+    /// A compacted log that is matched that far follows; the leader says so only once the records
+    /// that replace the head are here. A main log that is not matched that far drops the head that
+    /// nobody can compare now and keeps the rest, where a rebuild would discard committed records.
+    pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
+        let is_matched = self.match_mark() >= Some(base);
+        let may = match is_matched {
+            true => self.takes_base && base <= self.at.durable_tail,
+            false => !self.is_companion && base < self.at.durable_tail,
+        };
+        if !may || base <= self.at.base {
+            return self.refuse(request, PeerCode::LogConflict, "nothing to trim to there");
+        }
+        let (generation, records) = (request.generation, base - self.at.base);
+        if is_matched {
+            self.note(FollowerNote::Shortened { base, records });
+        } else {
+            self.match_from(request, base);
+        }
+        self.start(DiskWork::RaiseBase { generation, base });
+        self.owe(request, OwedAnswer::Matched);
+    }
+
+    /// Discards the log, unless this leader has contradicted a committed record of it.
     pub(super) fn decide_rebuild(&mut self, request: FollowerRequest, base: u64) {
-        let at = &self.at;
-        let has_committed = at.base <= base && base < at.commit && base <= at.tail;
-        if has_committed && self.below_commit == Some(request.generation) {
+        if base < self.at.commit && self.below_commit == Some(request.generation) {
             let detail = "a record that a majority holds disagrees with this leader";
             return self.refuse(&request, PeerCode::LogConflict, detail);
         }
-        // A copy that begins above the leader's tail would pass for holding what it never held. Of a companion its
-        // leader has the head, and need not have what stands for it here: it has to come whole.
-        let mark = self.matched.as_ref().and_then(|matched| matched.mark);
-        let is_vouched = at.base <= base || (!self.is_companion && mark >= Some(at.base));
-        let holds = at.base < at.tail && base <= at.tail;
-        let is_kept = self.health == LogHealth::Open && holds && is_vouched;
-        let change = match is_kept {
-            true => Change::GiveUp { base },
-            // Nothing is held or can be read, or there would be a hole.
-            false => Change::Rebuild { base },
-        };
-        self.wait(request, Stage::AwaitQuiet(change));
+        self.wait(request, Stage::AwaitQuiet(Change::Rebuild { base }));
     }
 
     /// Nothing started is left: changes the log, if the sender may still ask for it.
@@ -87,7 +77,6 @@ impl FollowerLog {
                 self.place(&request, base);
                 self.note(FollowerNote::Rebuilt { base, records });
             }
-            Change::GiveUp { base } => self.give_up(&request, base),
         }
     }
 
@@ -100,26 +89,6 @@ impl FollowerLog {
             self.accept(request);
         }
         self.match_from(request, base);
-        self.given_up = None;
-        self.owe_ok(request, base);
-    }
-
-    fn give_up(&mut self, request: &FollowerRequest, base: u64) {
-        let generation = request.generation;
-        // The leader can vouch for nothing below its base, unless a majority is known to hold it.
-        let kept_from = match self.at.commit >= base {
-            true => self.at.base,
-            false => self.at.base.max(base),
-        };
-        let records = kept_from - self.at.base;
-        if records > 0 {
-            let base = kept_from;
-            self.start(DiskWork::RaiseBase { generation, base });
-        }
-        self.note(FollowerNote::Rebuilt { base, records });
-        // With what a copy begins that is kept although it begins higher, this leader has agreed.
-        self.match_from(request, base.max(kept_from));
-        self.given_up = Some(generation);
         self.owe_ok(request, base);
     }
 

@@ -3,7 +3,9 @@
 use super::cursor::{AskId, Cursor, Halt, LogView, Pause, PauseCause, Sent};
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
+use crate::ids::Generation;
 use crate::proto::outcome::PeerCode;
+use crate::proto::replication::types::{ReplicaStatus, DUPLICATE_LEADER};
 use crate::proto::MonoTime;
 
 /// What a request came to.
@@ -20,6 +22,8 @@ pub enum Answered {
     NotSent,
     /// Sent, and no answer is coming; it may have been taken.
     Unknown,
+    /// What the follower holds.
+    Status(ReplicaStatus),
 }
 
 /// What the shard has to know of an answer.
@@ -30,6 +34,10 @@ pub(super) struct News {
     pub moved: bool,
     /// A newer generation exists.
     pub superseded: bool,
+    /// Another process leads under this broker's name.
+    pub duplicate: bool,
+    /// The follower holds records up to here that this leader cannot have given it.
+    pub ahead: Option<u64>,
     pub halted: Option<HaltReason>,
     pub paused: Option<PauseCause>,
     pub rebuild: Option<RebuildNews>,
@@ -49,6 +57,7 @@ pub(super) enum RebuildNews {
 /// What an answer is held against.
 pub(super) struct Setting<'a> {
     pub log: &'a LogView,
+    pub generation: Generation,
     pub limits: &'a ShipLimits,
     pub now: MonoTime,
     pub random: &'a mut u64,
@@ -60,9 +69,13 @@ impl Cursor {
         let mut news = News::default();
         if let Answered::Refused {
             code: PeerCode::FencedEpoch,
-            ..
+            expected,
         } = answer
         {
+            if expected == DUPLICATE_LEADER {
+                news.duplicate = true;
+                return news;
+            }
             // Honoured whatever it answers: nothing makes a newer generation go away.
             news.superseded = true;
             self.halt_for(HaltReason::Fenced, at, &mut news);
@@ -80,7 +93,12 @@ impl Cursor {
                 return news;
             }
         }
+        if self.on_exchange(sent, answer, (at.log, at.generation), &mut news) {
+            return news;
+        }
         match answer {
+            // Not about this leader's records: no vote.
+            Answered::Ok { durable } if durable > self.shipped => news.ahead = Some(durable),
             Answered::Ok { durable } => self.on_ok(sent, durable, at, &mut news),
             Answered::Refused { code, expected } => {
                 // The window first: it still knows the lowest place.
@@ -88,7 +106,7 @@ impl Cursor {
                 self.discard();
                 self.on_refused(sent, code, expected, at, &mut news);
             }
-            Answered::NotSent | Answered::Unknown => {
+            Answered::NotSent | Answered::Unknown | Answered::Status(_) => {
                 self.window.push_front((id, sent));
                 self.discard();
                 self.on_lost(sent, at, &mut news);
@@ -106,7 +124,9 @@ impl Cursor {
                 code,
                 PeerCode::LogConflict | PeerCode::Malformed | PeerCode::UnsupportedKind
             ),
-            Answered::Ok { .. } | Answered::NotSent | Answered::Unknown => false,
+            Answered::Ok { .. } | Answered::NotSent | Answered::Unknown | Answered::Status(_) => {
+                false
+            }
         };
         let is_heard = is_refused || matches!(answer, Answered::Ok { .. });
         if !is_heard && self.told_base == base {
@@ -120,8 +140,7 @@ impl Cursor {
         self.is_known_to_take_it = true;
         self.forget_faults();
         news.is_fencing = true;
-        // Never more than the leader holds itself.
-        let durable = durable.min(at.log.synced);
+        self.exchange.on_progress(durable, at.now);
         let before = self.position;
         match sent {
             Sent::Probe { at: probed } => {
@@ -141,14 +160,15 @@ impl Cursor {
                 }
             }
             // It begins there by now; how far it is, others say.
-            Sent::Base { .. } => {}
-            Sent::Bootstrap => {
+            Sent::Base { .. } | Sent::Status { .. } => {}
+            Sent::Bootstrap | Sent::Trim => {
                 self.must_offer = false;
                 self.next = durable;
                 self.position = before.max(Some(durable));
             }
             Sent::Rebuild => {
                 self.halt = None;
+                self.exchange.on_rebuilt(durable);
                 self.must_offer = false;
                 self.next = durable;
                 // What it had answered before, it has thrown away.
@@ -183,13 +203,17 @@ impl Cursor {
             PeerCode::LogGap => self.on_gap(sent, expected, at, news),
             PeerCode::LogConflict => {
                 let reason = match sent {
-                    Sent::Bootstrap => HaltReason::NeedsBootstrap,
+                    Sent::Bootstrap | Sent::Trim => HaltReason::NeedsBootstrap,
                     Sent::Probe { .. }
                     | Sent::Records { .. }
                     | Sent::Base { .. }
+                    | Sent::Status { .. }
                     | Sent::Rebuild => HaltReason::Diverged,
                 };
                 self.halt_for(reason, at, news);
+                if let Some(halt) = &mut self.halt {
+                    halt.differs_at = expected;
+                }
             }
             PeerCode::StaleRoute => {
                 let wait = match at.log.is_probing {
@@ -206,11 +230,11 @@ impl Cursor {
                 self.halt_for(HaltReason::Unsupported, at, news);
             }
             PeerCode::StorageFailed => {
-                let wait = self
-                    .failed
-                    .next(at.limits.failed_base, at.limits.failed_max);
-                self.pause_for(PauseCause::StorageFailed, wait, at.now, news);
-                news.halted = Some(HaltReason::Storage);
+                // A full disk may have space again at any moment. It is reported once.
+                self.pause_for(PauseCause::StorageFailed, at.limits.probe_max, at.now, news);
+                if !std::mem::replace(&mut self.storage_failed, true) {
+                    news.halted = Some(HaltReason::Storage);
+                }
             }
             PeerCode::FencedEpoch => {}
         }
@@ -232,7 +256,12 @@ impl Cursor {
         // It asks for a record to compare, and there is none: it is told where the log begins.
         let has_nothing = match sent {
             Sent::Probe { at: probed } => probed == expected && expected >= at.log.synced,
-            Sent::Records { .. } | Sent::Bootstrap | Sent::Base { .. } | Sent::Rebuild => false,
+            Sent::Records { .. }
+            | Sent::Bootstrap
+            | Sent::Base { .. }
+            | Sent::Rebuild
+            | Sent::Status { .. }
+            | Sent::Trim => false,
         };
         let is_progress = self.gaps == 0 || expected < self.last_gap;
         self.gaps = if is_progress { 1 } else { self.gaps + 1 };
@@ -261,7 +290,7 @@ impl Cursor {
         }
         self.damaged = 0;
         if self.is_known_to_take_it {
-            self.pause_passing(PauseCause::Damaged, at, news);
+            self.halt_for(HaltReason::Malformed, at, news);
         } else {
             // Older peers say so of a kind they do not know.
             self.halt_for(HaltReason::Unsupported, at, news);
@@ -292,11 +321,15 @@ impl Cursor {
                 news.rebuild = Some(RebuildNews::Refused);
                 self.halt_for(HaltReason::Unauthorized, at, news);
             }
+            PeerCode::StorageFailed => {
+                // Its disk may have space again at any moment: the wait does not grow.
+                self.refused_rebuilds.reset();
+                self.put_off_rebuild(at, news);
+            }
             PeerCode::StaleRoute
             | PeerCode::Unavailable
             | PeerCode::Overload
             | PeerCode::Malformed
-            | PeerCode::StorageFailed
             | PeerCode::LogGap
             | PeerCode::LogConflict
             | PeerCode::FencedEpoch => self.put_off_rebuild(at, news),
@@ -334,6 +367,7 @@ impl Cursor {
             reason,
             rebuild_at: at.now + wait,
             is_asked: false,
+            differs_at: 0,
         });
     }
 
@@ -362,11 +396,11 @@ impl Cursor {
         news.paused = Some(cause);
     }
 
-    fn forget_faults(&mut self) {
+    pub(super) fn forget_faults(&mut self) {
         self.gaps = 0;
         self.damaged = 0;
         self.stale.reset();
         self.passing.reset();
-        self.failed.reset();
+        self.storage_failed = false;
     }
 }

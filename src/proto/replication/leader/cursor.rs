@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
 use super::pace::Doubling;
+use super::status::Exchange;
 use crate::ids::Offset;
 use crate::proto::MonoTime;
 
@@ -36,6 +37,10 @@ pub enum Ask {
     Bootstrap { base: Offset },
     /// Discard the copy and begin here.
     Rebuild { base: Offset },
+    /// What it holds; see [`ReplicateBody::Status`](crate::proto::replication::ReplicateBody::Status).
+    Status { confirm: bool },
+    /// Trim the log to where the leader's begins.
+    Trim { base: Offset },
 }
 
 /// A request to carry out.
@@ -116,6 +121,8 @@ pub(super) struct Halt {
     pub rebuild_at: MonoTime,
     /// One is on its way.
     pub is_asked: bool,
+    /// The offset of the record that differs, as far as the follower said.
+    pub differs_at: u64,
 }
 
 /// What is on its way.
@@ -135,6 +142,11 @@ pub(super) enum Sent {
         base: u64,
     },
     Rebuild,
+    Status {
+        confirm: bool,
+    },
+    /// In place of a bootstrap, to a follower that may hold the base.
+    Trim,
 }
 
 /// Where a cursor stands, for listings and tests.
@@ -154,6 +166,11 @@ pub enum CursorPhase {
 /// One follower's place in one log, at one generation.
 #[derive(Debug)]
 pub struct Cursor {
+    /// Where comparison begins.
+    start: u64,
+    /// How far this leader can have filled the follower: its tail when it began, or what it has sent since.
+    pub(super) shipped: u64,
+    pub(super) exchange: Exchange,
     /// The next offset to fetch; a guess until the first answer.
     pub(super) next: u64,
     /// The highest offset answered at this generation.
@@ -179,7 +196,7 @@ pub struct Cursor {
     pub(super) damaged: u32,
     pub(super) stale: Doubling,
     pub(super) passing: Doubling,
-    pub(super) failed: Doubling,
+    pub(super) storage_failed: bool,
     pub(super) refused_rebuilds: Doubling,
 }
 
@@ -197,12 +214,18 @@ pub(super) enum Want {
     /// Tell it where the log begins by now.
     Base,
     Rebuild,
+    Status {
+        confirm: bool,
+    },
 }
 
 impl Cursor {
     /// A cursor of a new generation. `start` is where comparison begins; it counts as nothing.
     pub fn new(start: u64) -> Self {
         Self {
+            start,
+            shipped: start,
+            exchange: Exchange::default(),
             next: start,
             position: None,
             is_started: false,
@@ -222,7 +245,7 @@ impl Cursor {
             damaged: 0,
             stale: Doubling::default(),
             passing: Doubling::default(),
-            failed: Doubling::default(),
+            storage_failed: false,
             refused_rebuilds: Doubling::default(),
         }
     }
@@ -286,11 +309,14 @@ impl Cursor {
         if let Some(halt) = self.halt {
             return (halt.reason.is_rebuildable() && !halt.is_asked).then_some(halt.rebuild_at);
         }
-        self.pause.map(|pause| pause.until)
+        self.pause
+            .map(|pause| pause.until)
+            .or(self.exchange.commit_due)
     }
 
     /// Time passed.
     pub fn on_time(&mut self, now: MonoTime) {
+        self.exchange.commit_due.take_if(|due| *due <= now);
         if self.pause.is_some_and(|pause| pause.until <= now) {
             self.pause = None;
         }
@@ -309,6 +335,17 @@ impl Cursor {
             return Want::Nothing;
         }
         let is_alone = self.window.is_empty();
+        let compare_at = self.exchange.compare_at.filter(|_| !self.is_started);
+        match (self.exchange.must_ask, compare_at) {
+            (true, _) | (_, Some(_)) if !is_alone => return Want::Nothing,
+            (true, _) => {
+                return Want::Status {
+                    confirm: self.exchange.claims,
+                }
+            }
+            (false, Some(from)) => return Want::Fetch { from },
+            (false, None) => {}
+        }
         let is_below = self.is_started && self.next < log.base;
         if is_below && !self.must_offer && !self.probe_refused && log.restated.is_some() {
             // It may hold more than it has said, and an offer of the base would have it give up what it cannot
@@ -365,8 +402,11 @@ impl Cursor {
 
     /// Takes up what [`Self::want`] said.
     pub(super) fn ask(&mut self, want: Want, log: &LogView, limits: &ShipLimits) -> Option<Asked> {
+        self.shipped = self.shipped.max(log.base);
+        let trims = self.exchange.is_understood();
         let (ask, sent) = match want {
             Want::Nothing => return None,
+            Want::Status { confirm } => (Ask::Status { confirm }, Sent::Status { confirm }),
             Want::Probe { at } => (Ask::Probe { at: Offset(at) }, Sent::Probe { at }),
             Want::Fetch { from } => {
                 let id = self.take_id();
@@ -375,7 +415,10 @@ impl Cursor {
                 let ask = Ask::Fetch {
                     from: Offset(from),
                     max_bytes: limits.batch_bytes,
-                    max_records: limits.batch_records,
+                    max_records: match self.exchange.compare_at.filter(|_| !self.is_started) {
+                        Some(_) => 1,
+                        None => limits.batch_records,
+                    },
                 };
                 return Some(Asked { id, ask });
             }
@@ -383,13 +426,21 @@ impl Cursor {
                 self.must_offer = true;
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                (Ask::Bootstrap { base }, Sent::Bootstrap)
+                match trims && !std::mem::take(&mut self.exchange.trim_refused) {
+                    true => (Ask::Trim { base }, Sent::Trim),
+                    false => (Ask::Bootstrap { base }, Sent::Bootstrap),
+                }
             }
             Want::Base => {
                 // Not again, unless it may not have heard it.
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                (Ask::Bootstrap { base }, Sent::Base { base: log.base })
+                // Version 0.1.0 trims on a bootstrap; the protocol has other followers refuse it.
+                let ask = match trims {
+                    true => Ask::Trim { base },
+                    false => Ask::Bootstrap { base },
+                };
+                (ask, Sent::Base { base: log.base })
             }
             Want::Rebuild => {
                 if let Some(halt) = &mut self.halt {
@@ -421,6 +472,7 @@ impl Cursor {
         match fetched {
             Fetched::Records { end, bytes } if end.0 > first => {
                 self.next = end.0;
+                self.shipped = self.shipped.max(end.0);
                 self.window_bytes += bytes;
                 let sent = Sent::Records {
                     first,
@@ -429,6 +481,10 @@ impl Cursor {
                 };
                 self.window.push_back((id, sent));
                 true
+            }
+            Fetched::Trimmed if !self.is_started && self.exchange.compare_at.is_some() => {
+                self.start_over();
+                false
             }
             Fetched::Trimmed => {
                 // What is on its way ends below the leader's base; its answers say where it is.
@@ -468,7 +524,7 @@ impl Cursor {
             .take_if(|pause| pause.cause == PauseCause::Unreachable);
         let was_unsupported = self
             .halt
-            .take_if(|halt| halt.reason == HaltReason::Unsupported);
+            .take_if(|halt| matches!(halt.reason, HaltReason::Unsupported | HaltReason::Malformed));
         self.restart_if(was_unsupported.is_some());
     }
 
@@ -476,10 +532,30 @@ impl Cursor {
     pub fn on_view(&mut self) {
         self.pause
             .take_if(|pause| pause.cause == PauseCause::StaleRoute);
-        let was_refused = self
-            .halt
-            .take_if(|halt| halt.reason == HaltReason::Unauthorized);
+        let was_refused = self.halt.take_if(|halt| {
+            matches!(
+                halt.reason,
+                HaltReason::Unauthorized | HaltReason::Malformed
+            )
+        });
         self.restart_if(was_refused.is_some());
+    }
+
+    /// Forgets where the follower was.
+    pub(super) fn start_over(&mut self) {
+        self.discard();
+        (self.next, self.position, self.told_base) = (self.start, None, 0);
+        (self.is_started, self.must_offer) = (false, false);
+        self.exchange.compare_at = None;
+    }
+
+    /// Ends a halt that waits for a rebuild: the operator may have seen to the replica.
+    pub(super) fn look_again(&mut self) {
+        let waits = |halt: &mut Halt| halt.reason.is_rebuildable() && !halt.is_asked;
+        if self.halt.take_if(waits).is_some() {
+            self.start_over();
+            self.exchange.must_ask = true;
+        }
     }
 
     fn restart_if(&mut self, is_over: bool) {
@@ -503,6 +579,7 @@ impl Cursor {
             self.next = self.next.min(first);
         }
         self.window.clear();
+        self.exchange.commit_told = 0;
         self.window_bytes = 0;
         self.fetching = None;
     }
@@ -514,7 +591,11 @@ impl Sent {
         match self {
             Self::Probe { at } => Some(at),
             Self::Records { first, .. } => Some(first),
-            Self::Bootstrap | Self::Base { .. } | Self::Rebuild => None,
+            Self::Bootstrap
+            | Self::Base { .. }
+            | Self::Rebuild
+            | Self::Status { .. }
+            | Self::Trim => None,
         }
     }
 }

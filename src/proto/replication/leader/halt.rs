@@ -15,6 +15,12 @@ pub enum HaltReason {
     Unauthorized,
     /// Its disk failed.
     Storage,
+    /// It finds every resend of a batch malformed.
+    Malformed,
+    /// It holds records that the leader lacks; the shard is closed.
+    LeaderBehind,
+    /// It follows another process with the leader's node id; the shard is closed.
+    DuplicateLeader,
 }
 
 impl HaltReason {
@@ -26,6 +32,9 @@ impl HaltReason {
         Self::Unsupported,
         Self::Unauthorized,
         Self::Storage,
+        Self::Malformed,
+        Self::LeaderBehind,
+        Self::DuplicateLeader,
     ];
 
     /// The reason's name as written in listings and metrics.
@@ -37,6 +46,9 @@ impl HaltReason {
             Self::Unsupported => "unsupported",
             Self::Unauthorized => "unauthorized",
             Self::Storage => "storage",
+            Self::Malformed => "malformed",
+            Self::LeaderBehind => "leader_behind",
+            Self::DuplicateLeader => "duplicate_leader",
         }
     }
 
@@ -44,7 +56,7 @@ impl HaltReason {
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => {
-                "its copy is discarded and made anew when a rebuild slot is free; with rebuilds switched off, remove its copy by hand and restart it"
+                "it is rebuilt once a rebuild slot is free and a majority agrees with the leader; if it stays listed, compare the replicas with `felix-uring log dump`, and either name the right one leader or stop that broker and give its replica up with `felix-uring log delete`"
             }
             Self::Fenced => {
                 "a newer assignment exists: give every broker the same, newest catalog"
@@ -53,7 +65,10 @@ impl HaltReason {
             Self::Unauthorized => {
                 "that broker's catalog names another leader or other replicas at this generation: give every broker the same catalog"
             }
-            Self::Storage => "check that broker's disk, then restart it: it recovers what is whole",
+            Self::Storage => "if that broker's disk is full, free space: shipping resumes within seconds; if a write failed there (see its status), check the disk and restart it",
+            Self::Malformed => "batches arrive damaged: check memory and versions of both brokers; shipping resumes when that broker reconnects",
+            Self::LeaderBehind => "name the replica that holds the most leader, at the next generation, in every broker's catalog; this broker then catches up as a follower. To give those records up instead, stop their brokers, run `felix-uring log delete` there, and restart this one",
+            Self::DuplicateLeader => "two brokers run with this node id: stop this one, and do not start it again beside the other",
         }
     }
 
@@ -61,7 +76,13 @@ impl HaltReason {
     pub const fn is_rebuildable(self) -> bool {
         match self {
             Self::Diverged | Self::NeedsBootstrap => true,
-            Self::Fenced | Self::Unsupported | Self::Unauthorized | Self::Storage => false,
+            Self::Fenced
+            | Self::Unsupported
+            | Self::Unauthorized
+            | Self::Storage
+            | Self::Malformed
+            | Self::LeaderBehind
+            | Self::DuplicateLeader => false,
         }
     }
 }

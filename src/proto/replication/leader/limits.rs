@@ -21,11 +21,12 @@ pub struct ShipLimits {
     /// Ceiling of the first wait after a passing fault; doubles, with full jitter below it.
     pub passing_base: Duration,
     pub passing_max: Duration,
-    /// First wait after `StorageFailed` and after a refused rebuild; doubles.
+    /// First wait after a refused rebuild; doubles.
     pub failed_base: Duration,
     pub failed_max: Duration,
     /// First wait between two probes of a shard that is not open yet; doubles.
     pub probe_base: Duration,
+    /// Also the wait after `StorageFailed`.
     pub probe_max: Duration,
     /// How often a halted follower looks for a free rebuild slot.
     pub slot_poll: Duration,

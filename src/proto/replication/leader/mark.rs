@@ -65,6 +65,15 @@ impl QuorumMark {
         (self.released.is_none_or(|released| candidate > released)).then_some(candidate)
     }
 
+    /// No later leader can lack the inherited records any more: they may be a mark.
+    pub(super) fn admit_inherited(&mut self) {
+        self.floor = None;
+    }
+
+    pub(super) fn awaits_own_record(&self) -> bool {
+        self.floor.is_some() && self.released.is_none()
+    }
+
     /// The mark is published. Called with what [`Self::candidate`] said, once the gate let it pass.
     pub fn release(&mut self, mark: u64) {
         if self.released.is_none_or(|released| mark > released) {

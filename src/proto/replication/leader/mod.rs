@@ -29,6 +29,8 @@ mod opening;
 mod pace;
 mod readers;
 mod shard;
+mod status;
+mod verify;
 mod waits;
 
 #[cfg(test)]
@@ -43,4 +45,5 @@ pub use mark::QuorumMark;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
 pub use shard::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardLeader, ShardSpec};
+pub(crate) use verify::Dispute;
 pub use waits::QuorumWaits;

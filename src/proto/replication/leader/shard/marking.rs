@@ -34,6 +34,9 @@ impl<G: ReportGate> ShardLeader<G> {
         if !is_leading {
             return;
         }
+        if self.mark.awaits_own_record() && self.is_inheritance_safe() {
+            self.mark.admit_inherited();
+        }
         let Some(candidate) = self.candidate() else {
             return;
         };

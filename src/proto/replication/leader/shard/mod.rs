@@ -2,6 +2,7 @@
 
 mod marking;
 mod types;
+mod verifying;
 mod views;
 mod wants;
 
@@ -12,7 +13,8 @@ use super::cursor::{AskId, Asked, Cursor, Fetched, Want};
 use super::gate::{FollowerPosition, ReportGate, ReportId};
 use super::mark::QuorumMark;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
-use crate::proto::replication::types::is_a_state;
+use super::verify::{Dispute, OwnLog};
+use crate::proto::replication::types::{is_a_state, ReplicateBody};
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -26,6 +28,7 @@ struct ShippedLog {
     restated: u64,
     /// Where this generation begins in it.
     began: u64,
+    own: OwnLog,
     /// In the order of the followers.
     cursors: Vec<Cursor>,
 }
@@ -40,6 +43,10 @@ pub struct ShardLeader<G> {
     /// Where this generation begins in the main log.
     floor: u64,
     committed: u64,
+    /// Whether followers are asked what they hold, and told the commit offset.
+    asks_status: bool,
+    verifying: Option<verifying::Verifying>,
+    dispute: Option<Dispute>,
     gate: G,
     /// The report being stored, and the mark it is to publish, if it is to publish one.
     pending_report: Option<(ReportId, Option<u64>)>,
@@ -71,13 +78,19 @@ impl<G: ReportGate> ShardLeader<G> {
             if !own.is_recorded || start.state.accepted < spec.generation {
                 events.push_back(ShardEvent::Record { log: start.log });
             }
+            let cursor = |_| {
+                let mut cursor = Cursor::new(from);
+                cursor.shipped = start.state.durable_tail;
+                cursor
+            };
             shipped.push(ShippedLog {
                 log: start.log,
                 base: start.state.base,
                 synced: start.state.durable_tail,
                 restated: start.state.durable_tail,
                 began: own.generation_start,
-                cursors: spec.followers.iter().map(|_| Cursor::new(from)).collect(),
+                own: OwnLog::of(&start.state, &spec.me),
+                cursors: spec.followers.iter().map(cursor).collect(),
             });
         }
         let followers = spec.followers.len();
@@ -91,6 +104,9 @@ impl<G: ReportGate> ShardLeader<G> {
                 .first()
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
             gate,
+            asks_status: false,
+            verifying: None,
+            dispute: None,
             pending_report: None,
             positions: Vec::with_capacity(followers),
             random: spec.seed,
@@ -144,7 +160,9 @@ impl<G: ReportGate> ShardLeader<G> {
         slots: &dyn RebuildSlots,
     ) -> Option<(ReplicaLog, Asked)> {
         let (at, want) = self.find_want(follower, now)?;
-        let may_be_filled = self.may_be_filled(at, follower);
+        let may_rebuild = want == Want::Rebuild
+            && self.may_be_filled(at, follower)
+            && self.may_discard(at, usize::from(follower.0));
         // I29: whoever might be promoted on a report may not lose its copy.
         let is_unnamed = want != Want::Rebuild || self.gate.is_unnamed(usize::from(follower.0));
         if !is_unnamed {
@@ -165,7 +183,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let cursor = &mut shipped.cursors[usize::from(follower.0)];
         cursor.on_time(now);
         if want == Want::Rebuild {
-            if !is_unnamed || !may_be_filled || !slots.try_take() {
+            if !is_unnamed || !may_rebuild || !slots.try_take() {
                 if let Some(halt) = &mut cursor.halt {
                     halt.rebuild_at = now + limits.slot_poll;
                 }
@@ -175,6 +193,24 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         let asked = cursor.ask(want, &view, &limits)?;
         Some((log, asked))
+    }
+
+    /// Adds the commit offset to a batch that is about to be sent, if that follower takes one.
+    pub(crate) fn with_commit(
+        &mut self,
+        follower: FollowerIdx,
+        log: ReplicaLog,
+        body: ReplicateBody,
+    ) -> ReplicateBody {
+        let main = self.logs.first_mut().filter(|main| main.log == log);
+        let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
+        let commit = cursor
+            .zip(body.batch())
+            .and_then(|(cursor, (first, _, payloads))| {
+                let end = first + payloads.len() as u64;
+                cursor.exchange.take_commit(self.mark.get()?, end)
+            });
+        body.with_commit(commit)
     }
 
     /// What a fetch came to. True: send the records now, under that id.
@@ -223,12 +259,14 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let mut setting = Setting {
             log: &view,
+            generation: self.spec.generation,
             limits: &limits,
             now,
             random: &mut self.random,
         };
         let news = cursor.on_answer(id, answer, &mut setting);
         self.take_news(at, follower, news, slots);
+        self.verify(now);
     }
 
     fn take_news(
@@ -240,6 +278,9 @@ impl<G: ReportGate> ShardLeader<G> {
     ) {
         let place = usize::from(follower.0);
         let log = self.logs[at].log;
+        if news.duplicate || (news.ahead.is_some() && !self.is_verifying()) {
+            return self.close((place, at), news.ahead, slots);
+        }
         if let Some(reason) = news.halted {
             self.events.push_back(ShardEvent::Halted {
                 follower,
@@ -348,6 +389,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// The connection to that broker has come up anew.
     pub fn on_peer_up(&mut self, follower: FollowerIdx) {
         self.each_cursor(follower, Cursor::on_peer_up);
+        self.ask_again(usize::from(follower.0));
         // Who counts again may be the one that was missing.
         self.advance_mark();
     }
@@ -356,6 +398,9 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
+            if self.asks_status {
+                cursor.look_again();
+            }
         }
         self.advance_mark();
     }
@@ -375,7 +420,16 @@ impl<G: ReportGate> ShardLeader<G> {
             return None;
         }
         let cursors = self.logs.iter().flat_map(|log| &log.cursors);
-        cursors.filter_map(Cursor::next_deadline).min()
+        // A rebuild that is due and cannot be asked for yet must not hide later deadlines.
+        let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());
+        let stragglers = self
+            .verifying
+            .as_ref()
+            .and_then(|verifying| verifying.until);
+        cursors
+            .filter_map(Cursor::next_deadline)
+            .chain(stragglers)
+            .min()
     }
 
     /// Time passed: waits that are over end.
@@ -383,6 +437,7 @@ impl<G: ReportGate> ShardLeader<G> {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_time(now);
         }
+        self.verify(now);
     }
 }
 

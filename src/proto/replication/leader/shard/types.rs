@@ -40,7 +40,8 @@ pub enum ShardEvent {
     Opened,
     /// The mark rose: writes that end at or below it are on a majority.
     Marked { mark: u64 },
-    /// A newer generation exists: take no write, acknowledge none, read the catalog again.
+    /// A newer generation exists, or a follower has shown that this broker must not lead:
+    /// take no write, acknowledge none, read the catalog again.
     Superseded,
     Halted {
         follower: FollowerIdx,
@@ -82,7 +83,9 @@ impl Ask {
     pub const fn is_control(self) -> bool {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => true,
-            Self::Probe { .. } | Self::Fetch { .. } => false,
+            Self::Probe { .. } | Self::Fetch { .. } | Self::Status { .. } | Self::Trim { .. } => {
+                false
+            }
         }
     }
 }

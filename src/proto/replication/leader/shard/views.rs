@@ -21,7 +21,10 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     pub fn opening(&self) -> OpeningPhase {
-        self.opening.phase()
+        match self.opening.phase() {
+            OpeningPhase::Recording if self.is_verifying() => OpeningPhase::Probing,
+            phase => phase,
+        }
     }
 
     /// Whether writes may be taken.
@@ -90,7 +93,14 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// Replicas nothing is shipped to.
     pub fn halted(&self) -> impl Iterator<Item = HaltedReplica> + '_ {
-        self.logs.iter().flat_map(move |shipped| {
+        let disputed = self.dispute().map(|dispute| HaltedReplica {
+            follower: dispute.follower.clone(),
+            log: dispute.log,
+            generation: self.spec.generation,
+            position: dispute.theirs,
+            reason: dispute.reason,
+        });
+        let halted = self.logs.iter().flat_map(move |shipped| {
             let pairs = self.spec.followers.iter().zip(&shipped.cursors);
             pairs.filter_map(move |(follower, cursor)| {
                 Some(HaltedReplica {
@@ -101,7 +111,8 @@ impl<G: ReportGate> ShardLeader<G> {
                     reason: cursor.halted()?,
                 })
             })
-        })
+        });
+        disputed.into_iter().chain(halted)
     }
 
     /// Copies being made anew.

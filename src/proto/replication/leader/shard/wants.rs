@@ -9,10 +9,7 @@ use crate::wire::internal::ReplicaLog;
 
 impl<G: ReportGate> ShardLeader<G> {
     pub(super) fn may_ship(&self) -> bool {
-        matches!(
-            self.opening.phase(),
-            OpeningPhase::Probing | OpeningPhase::Open
-        )
+        matches!(self.opening(), OpeningPhase::Probing | OpeningPhase::Open)
     }
 
     pub(super) fn view(&self, at: usize) -> LogView {
@@ -35,20 +32,20 @@ impl<G: ReportGate> ShardLeader<G> {
         if !self.may_ship() {
             return None;
         }
-        // Until a majority is fenced nothing but the probes of the main log leaves.
-        let logs = if self.opening.is_open() {
-            self.logs.len()
-        } else {
-            1
-        };
-        for at in 0..logs {
+        for at in 0..self.logs.len() {
             let cursor = self.logs[at].cursors.get(usize::from(follower.0))?;
-            let want = cursor.want(&self.view(at), &self.spec.limits, now);
+            let mut want = cursor.want(&self.view(at), &self.spec.limits, now);
+            if at == 0 && self.is_open() {
+                want = cursor.want_of_open(want, self.floor, self.mark.get().unwrap_or(0));
+            }
             let may = match want {
                 Want::Nothing => false,
+                Want::Status { .. } => true,
+                // Until a majority is fenced nothing else but the probes of the main log leaves.
+                _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } => true,
                 Want::Fetch { .. } => {
-                    (self.opening.is_open() || cursor.probe_refused)
+                    (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
                         && self.is_in_turn(at, follower)
                 }
                 Want::Bootstrap | Want::Base | Want::Rebuild => self.opening.is_open(),

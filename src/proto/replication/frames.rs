@@ -1,0 +1,201 @@
+//! Requests and answers of replication as frames, for the broker and the simulator alike.
+
+use bytes::Bytes;
+
+use super::leader::Answered;
+use super::types::{ReplicateAnswer, ReplicateBody};
+use crate::ids::{CorrelationId, Offset};
+use crate::proto::convert::PeerReply;
+use crate::proto::correlation::Family;
+use crate::proto::outcome::SendResult;
+use crate::wire::internal::{
+    encode, records_parts, refusal, replicate_ok_frame, Bootstrap, EncodeError, Extension, Kind,
+    Message, Rebuild, Records, ReplicaLog, ShardRef,
+};
+
+/// A leader's request with the names it travels under.
+#[derive(Debug)]
+pub(crate) struct RequestFrame {
+    pub correlation: CorrelationId,
+    pub shard: ShardRef,
+    pub log: ReplicaLog,
+    pub body: ReplicateBody,
+}
+
+impl RequestFrame {
+    fn new(
+        correlation: CorrelationId,
+        shard: ShardRef,
+        log: ReplicaLog,
+        body: ReplicateBody,
+    ) -> Self {
+        Self {
+            correlation,
+            shard,
+            log,
+            body,
+        }
+    }
+
+    pub fn of_records(m: Records, commit: Option<u64>) -> Self {
+        let body = ReplicateBody::Records {
+            first_offset: m.first_offset.0,
+            checksum: m.checksum,
+            payloads: m.payloads,
+        };
+        Self::new(m.correlation, m.shard, m.log, body.with_commit(commit))
+    }
+
+    pub fn of_bootstrap(m: Bootstrap) -> Self {
+        let base_offset = m.base_offset.0;
+        let body = ReplicateBody::Bootstrap { base_offset };
+        Self::new(m.correlation, m.shard, m.log, body)
+    }
+
+    pub fn of_rebuild(m: Rebuild) -> Self {
+        let base_offset = m.base_offset.0;
+        let body = ReplicateBody::Rebuild { base_offset };
+        Self::new(m.correlation, m.shard, m.log, body)
+    }
+
+    /// `None` for an answer.
+    pub fn of_extension(extension: Extension) -> Option<Self> {
+        Some(match extension {
+            Extension::Committed { records, commit } => Self::of_records(records, Some(commit)),
+            Extension::Status {
+                correlation,
+                shard,
+                log,
+                confirm,
+            } => Self::new(correlation, shard, log, ReplicateBody::Status { confirm }),
+            Extension::Trim(m) => {
+                let base_offset = m.base_offset.0;
+                let body = ReplicateBody::Trim { base_offset };
+                Self::new(m.correlation, m.shard, m.log, body)
+            }
+            Extension::StatusOk { .. } => return None,
+        })
+    }
+
+    /// The frame in pieces that are sent in order; payloads are not copied.
+    pub fn into_parts(self) -> Result<[Bytes; 3], EncodeError> {
+        let Self {
+            correlation,
+            shard,
+            log,
+            body,
+        } = self;
+        let whole = |message| encode(&message).map(|frame| [frame, Bytes::new(), Bytes::new()]);
+        let offer = |shard, base| Bootstrap {
+            correlation,
+            log,
+            shard,
+            base_offset: Offset(base),
+        };
+        let commit = body.commit();
+        match body {
+            ReplicateBody::Records {
+                first_offset,
+                checksum,
+                payloads,
+            }
+            | ReplicateBody::Committed {
+                first_offset,
+                checksum,
+                payloads,
+                ..
+            } => {
+                let records = Records {
+                    correlation,
+                    log,
+                    shard,
+                    first_offset: Offset(first_offset),
+                    checksum,
+                    payloads,
+                };
+                match commit {
+                    Some(commit) => Extension::Committed { records, commit }.parts(),
+                    None => records_parts(&records).map(|[head, rest]| [head, rest, Bytes::new()]),
+                }
+            }
+            ReplicateBody::Bootstrap { base_offset } => {
+                whole(Message::Bootstrap(offer(shard, base_offset)))
+            }
+            ReplicateBody::Rebuild { base_offset } => whole(Message::Rebuild(Rebuild {
+                correlation,
+                shard,
+                log,
+                base_offset: Offset(base_offset),
+            })),
+            ReplicateBody::Trim { base_offset } => {
+                Extension::Trim(offer(shard, base_offset)).parts()
+            }
+            ReplicateBody::Status { confirm } => Extension::Status {
+                correlation,
+                shard,
+                log,
+                confirm,
+            }
+            .parts(),
+        }
+    }
+}
+
+impl ReplicateBody {
+    /// Extensions count as records, whose `Malformed` leaves the link open: some peers say that
+    /// of every kind they do not know.
+    pub(crate) fn family(&self) -> Family {
+        match self {
+            Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,
+            Self::Records { .. }
+            | Self::Committed { .. }
+            | Self::Status { .. }
+            | Self::Trim { .. } => Family::ReplicateRecords,
+        }
+    }
+}
+
+impl ReplicateAnswer {
+    pub(crate) fn frame(self, correlation: CorrelationId) -> Bytes {
+        let frame = match self {
+            Self::Ok { durable_offset } => {
+                let frame = replicate_ok_frame(correlation, Offset(durable_offset));
+                return Bytes::copy_from_slice(&frame);
+            }
+            Self::Status(status) => {
+                let answer = Extension::StatusOk {
+                    correlation,
+                    status,
+                };
+                answer.parts().map(|[frame, ..]| frame)
+            }
+            Self::Refused {
+                code,
+                expected_offset,
+                detail,
+            } => {
+                let (kind, offset) = (Kind::ReplicateRecords, Offset(expected_offset));
+                encode(&refusal(kind, correlation, code, offset, detail))
+            }
+        };
+        frame.expect("an answer's fields are bounded far below a frame")
+    }
+}
+
+impl Answered {
+    pub(crate) fn of(result: &SendResult<PeerReply>) -> Self {
+        match result {
+            SendResult::Ok(PeerReply::Durable(durable)) => Self::Ok { durable: durable.0 },
+            SendResult::Ok(PeerReply::Status(status)) => Self::Status(**status),
+            SendResult::Error(error) => Self::Refused {
+                code: error.code,
+                expected: error.expected_offset.0,
+            },
+            SendResult::NotSent(_) => Self::NotSent,
+            // No other answer is of this request's family; the link has seen to that.
+            SendResult::Ok(PeerReply::Appended(_) | PeerReply::Cached(_))
+            | SendResult::NotLeader(_)
+            | SendResult::Unknown(_) => Self::Unknown,
+        }
+    }
+}

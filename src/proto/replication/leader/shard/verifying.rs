@@ -1,0 +1,218 @@
+//! A leader proves its logs against its followers: before it opens, at every answer later, and
+//! before it has a replica discarded.
+
+use std::time::Duration;
+
+use super::{FollowerIdx, RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
+use crate::proto::replication::leader::cursor::Cursor;
+use crate::proto::replication::leader::halt::HaltReason;
+use crate::proto::replication::leader::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
+use crate::proto::replication::leader::status::Heard;
+use crate::proto::replication::leader::verify::{is_elected, Dispute, Standing};
+use crate::proto::MonoTime;
+
+/// How long a leader that has its majority waits for the other followers. Its own vote is void if
+/// its disk was restored, and only a follower that holds more can show that.
+const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
+
+/// A leader that has not written or shipped anything yet.
+#[derive(Debug)]
+pub(super) struct Verifying {
+    /// Held back: the generation in its history would make a refused log outrank the good ones.
+    records: Vec<ShardEvent>,
+    pub until: Option<MonoTime>,
+    /// How many followers it waits for.
+    expected: usize,
+    /// It has led at this generation before, so a clone of it may be running.
+    must_claim: bool,
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// As [`Self::begin`], for a leader that nobody has vouched for: it first asks its followers
+    /// what they hold, and stays closed while they show that it lacks committed records.
+    pub(crate) fn begin_unverified(
+        spec: ShardSpec,
+        gate: G,
+        logs: &[LogStart],
+    ) -> Result<Self, LeadRefusal> {
+        let mut leader = Self::begin(spec, gate, logs)?;
+        let followers = leader.spec.followers.len();
+        if followers > 0 {
+            let records: Vec<ShardEvent> = leader.events.drain(..).collect();
+            // The verdict is one more thing that the opening waits for.
+            leader.opening = Opening::new(followers, records.len() + 1);
+            leader.verifying = Some(Verifying {
+                must_claim: records.is_empty(),
+                records,
+                until: None,
+                expected: followers,
+            });
+            leader.asks_status = true;
+            (0..followers).for_each(|place| leader.ask_again(place));
+        }
+        Ok(leader)
+    }
+
+    pub(crate) fn is_verifying(&self) -> bool {
+        self.verifying.is_some()
+    }
+
+    /// Why this leader is closed, if a follower is the reason.
+    pub(crate) fn dispute(&self) -> Option<&Dispute> {
+        self.dispute.as_ref()
+    }
+
+    pub(super) fn ask_again(&mut self, place: usize) {
+        for (at, shipped) in self.logs.iter_mut().enumerate() {
+            if let Some(cursor) = shipped.cursors.get_mut(place).filter(|_| self.asks_status) {
+                cursor.look_again();
+                cursor.exchange.restart(at == 0);
+            }
+        }
+    }
+
+    /// How a follower stands, and the log that decides it; `None` when it has no say yet.
+    fn standing(&self, place: usize) -> Option<(Standing, usize)> {
+        let is_blank = self.logs.iter().all(|shipped| shipped.own.is_blank());
+        let mut of_main = None;
+        for (at, shipped) in self.logs.iter().enumerate() {
+            let standing = match shipped.cursors[place].exchange.heard? {
+                Heard::Status(status) if is_blank && status.tail > 0 => Standing::Proof,
+                Heard::Status(status) => shipped.own.judge(&status, self.spec.generation),
+                // Its answer to the probe is all there is to go by.
+                Heard::Unsupported => Standing::NotAhead,
+                Heard::Damaged => continue,
+            };
+            if standing == Standing::Proof {
+                return Some((standing, at));
+            }
+            // Companions do not vote: each log may be longest on another replica.
+            of_main = of_main.or((at == 0).then_some((standing, 0)));
+        }
+        of_main
+    }
+
+    /// Goes on to the opening if what the followers have said allows it.
+    pub(super) fn verify(&mut self, now: MonoTime) {
+        if !self.is_verifying() || self.opening.phase() == OpeningPhase::Fenced {
+            return;
+        }
+        let followers = self.spec.followers.len();
+        let heard = (0..followers).filter_map(|place| Some((place, self.standing(place)?)));
+        let standings: Vec<Standing> = heard.clone().map(|(_, (standing, _))| standing).collect();
+        let is_elected = is_elected(followers + 1, &standings);
+        let status = |at: usize, place: usize| self.logs[at].cursors[place].exchange.status();
+        let rank = |at, place| status(at, place).map(|status| (status.generation, status.tail));
+        let furthest = heard
+            .filter(|(_, (standing, _))| !is_elected && *standing > Standing::NotAhead)
+            .max_by_key(|(place, (_, at))| (rank(0, *place), rank(*at, *place)))
+            .map(|(place, (_, at))| (place, at, status(at, place).map(|status| status.tail)));
+        let Some(verifying) = &mut self.verifying else {
+            return;
+        };
+        if !is_elected && furthest.is_none() {
+            (verifying.until, self.dispute) = (None, None);
+            return;
+        }
+        let is_settled = standings.len() >= verifying.expected || self.dispute.is_some();
+        if !is_settled && now < *verifying.until.get_or_insert(now + STRAGGLER_WAIT) {
+            return;
+        }
+        verifying.until = None;
+        if let Some((place, at, theirs)) = furthest {
+            return self.note_dispute(place, at, theirs);
+        }
+        if std::mem::take(&mut verifying.must_claim) {
+            // Only now, so that an outdated clone cannot stop the broker it was copied from. The
+            // second answers tell whether that one wrote anything in between.
+            (verifying.expected, self.dispute) = (standings.len(), None);
+            for Cursor { exchange, .. } in &mut self.logs[0].cursors {
+                if exchange.status().is_some() {
+                    (exchange.heard, exchange.must_ask, exchange.claims) = (None, true, true);
+                }
+            }
+            return self.verify(now);
+        }
+        self.events.extend(verifying.records.drain(..));
+        (self.verifying, self.dispute) = (None, None);
+        self.on_recorded(true);
+    }
+
+    /// A follower has shown that this leader is wrong: it holds records up to `theirs`, or with
+    /// `None` follows another process. Final, like a newer generation.
+    pub(super) fn close(
+        &mut self,
+        (place, at): (usize, usize),
+        theirs: Option<u64>,
+        slots: &dyn RebuildSlots,
+    ) {
+        if self.opening.phase() != OpeningPhase::Fenced {
+            self.note_dispute(place, at, theirs);
+            self.on_superseded(slots);
+        }
+    }
+
+    fn note_dispute(&mut self, place: usize, at: usize, theirs: Option<u64>) {
+        let reason = theirs.map_or(HaltReason::DuplicateLeader, |_| HaltReason::LeaderBehind);
+        let log = self.logs[at].log;
+        let dispute = Some(Dispute {
+            reason,
+            follower: self.spec.followers[place].clone(),
+            log,
+            theirs,
+            ours: self.logs[at].own.tail,
+        });
+        if self.dispute != dispute {
+            self.dispute = dispute;
+            let follower = FollowerIdx(place as u16);
+            self.events.push_back(ShardEvent::Halted {
+                follower,
+                log,
+                reason,
+            });
+        }
+    }
+
+    /// Whether a halted replica may be discarded. Where it contradicts the leader, the leader may be
+    /// the one that is wrong: a majority without it must hold the leader's version of the record,
+    /// and everything the replica was counted for.
+    pub(super) fn may_discard(&self, at: usize, place: usize) -> bool {
+        let shipped = &self.logs[at];
+        let cursor = &shipped.cursors[place];
+        let Some(halt) = cursor
+            .halt
+            .filter(|halt| halt.reason == HaltReason::Diverged)
+        else {
+            return true;
+        };
+        let holds_nothing = match cursor.exchange.heard {
+            Some(Heard::Damaged) => true,
+            Some(Heard::Status(status)) => status.base == status.tail && cursor.position.is_none(),
+            Some(Heard::Unsupported) | None => false,
+        };
+        let needed = halt.differs_at.saturating_add(1).min(shipped.synced);
+        let needed = cursor.position.max(Some(needed));
+        let agreeing = shipped
+            .cursors
+            .iter()
+            .filter(|other| other.counted() >= needed);
+        holds_nothing || 1 + agreeing.count() >= self.mark.majority()
+    }
+
+    /// Whether no later leader can lack what this one inherited: a majority holds it under this
+    /// generation, or every replica holds it.
+    pub(super) fn is_inheritance_safe(&self) -> bool {
+        let Some(main) = self.logs.first().filter(|_| self.asks_status) else {
+            return false;
+        };
+        let holders = main
+            .cursors
+            .iter()
+            .filter(|cursor| cursor.counted() >= Some(self.floor));
+        let statuses = holders
+            .clone()
+            .filter_map(|cursor| cursor.exchange.status());
+        let confirmed = statuses.filter(|status| status.generation == Some(self.spec.generation));
+        1 + confirmed.count() >= self.mark.majority() || holders.count() == main.cursors.len()
+    }
+}

@@ -1,0 +1,171 @@
+//! Whether a broker's logs are fit to lead with, judged by what its followers hold.
+//!
+//! Raft's election restriction, for a leader that a catalog names. A follower labels what it copies
+//! with its leader's generation, so a newer generation on a shorter log proves nothing unless this
+//! broker led that generation itself. Reasons: `docs/decisions/0006-trust-nothing-at-start.md`.
+
+use std::fmt;
+
+use super::halt::HaltReason;
+use crate::ids::{Generation, NodeId};
+use crate::proto::replication::types::{log_word, LogState, ReplicaLog, ReplicaStatus};
+
+/// One of the leader's logs as it was when the leader began.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OwnLog {
+    pub tail: u64,
+    generation: Option<Generation>,
+    /// This broker led that generation: no replica has more of it, unless this one lost some.
+    led_it: bool,
+}
+
+/// How a follower's log stands to the leader's, from harmless to decisive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    /// It holds nothing, and may have lost its disk.
+    Blank,
+    /// It can hold nothing committed that the leader lacks.
+    NotAhead,
+    /// It holds more of a generation that the leader had caught up with.
+    Longer,
+    /// It may hold committed records that the leader lacks.
+    Ahead,
+    /// It proves that the leader lacks acknowledged records.
+    Proof,
+}
+
+impl OwnLog {
+    pub fn of(state: &LogState, me: &NodeId) -> Self {
+        let newest = state.history.last();
+        Self {
+            tail: state.durable_tail,
+            generation: newest.map(|entry| entry.generation),
+            led_it: newest.is_some_and(|entry| entry.leader == *me),
+        }
+    }
+
+    /// Whether this broker never held or led the log.
+    pub fn is_blank(&self) -> bool {
+        self.tail == 0 && self.generation.is_none()
+    }
+
+    /// How `other` stands to this log, which is to be led at `leading`.
+    pub fn judge(&self, other: &ReplicaStatus, leading: Generation) -> Standing {
+        let is_longer = other.tail > self.tail;
+        let is_same = other.generation == self.generation;
+        let is_ours = other.generation == Some(leading) || (is_same && self.led_it);
+        if other.tail == 0 {
+            Standing::Blank
+        } else if other.commit > self.tail || (is_ours && is_longer) {
+            Standing::Proof
+        } else if other.generation > self.generation {
+            Standing::Ahead
+        } else if !is_longer || self.led_it {
+            Standing::NotAhead
+        } else if is_same && other.generation_start <= self.tail {
+            Standing::Longer
+        } else {
+            Standing::Ahead
+        }
+    }
+}
+
+/// Whether the followers heard so far show that the leader, one of `members`, lacks nothing committed.
+pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
+    let count = |standing| heard.iter().filter(|is| **is == standing).count();
+    let mut votes = 1 + count(Standing::NotAhead);
+    if heard.iter().all(|standing| *standing <= Standing::NotAhead) {
+        votes += count(Standing::Blank);
+    }
+    if members % 2 == 0 {
+        // Half of an even set meets every majority: what only the other half holds is not committed.
+        votes += count(Standing::Longer).min(1);
+    }
+    count(Standing::Proof) == 0 && votes > members / 2
+}
+
+/// Why a leader is closed although its catalog names it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Dispute {
+    pub reason: HaltReason,
+    /// The follower that showed it; of several, the one that holds the most.
+    pub follower: NodeId,
+    pub log: ReplicaLog,
+    /// Where that follower's log ends.
+    pub theirs: Option<u64>,
+    /// Where the leader's ended when it began.
+    pub ours: u64,
+}
+
+impl fmt::Display for Dispute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (follower, log, ours) = (&self.follower, log_word(self.log), self.ours);
+        match self.theirs {
+            Some(theirs) => write!(
+                f,
+                "the shard is closed: {follower} has a longer or newer {log} log (it ends at offset \
+                 {theirs}, this broker's at {ours}). This broker's data was lost, restored or cloned, \
+                 or it was named leader before it had caught up"
+            ),
+            None => write!(
+                f,
+                "the shard is closed: {follower} follows another process with this broker's node id"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Standing::*;
+    use super::*;
+
+    #[test]
+    fn a_follower_is_judged_by_generation_tail_and_commit_offset() {
+        // The leader of generation 5 has ten records, the newest of generation 3.
+        for (led_it, (generation, generation_start, tail, commit), standing) in [
+            (false, (4, 0, 0, 0), Blank),
+            (false, (3, 0, 10, 10), NotAhead),
+            (false, (3, 0, 11, 10), Longer),
+            (false, (3, 11, 11, 0), Ahead),
+            (false, (3, 0, 11, 11), Proof),
+            (false, (2, 0, 11, 0), Ahead),
+            (false, (4, 0, 9, 0), Ahead),
+            (false, (5, 0, 11, 0), Proof),
+            (true, (2, 0, 11, 0), NotAhead),
+            (true, (3, 0, 11, 0), Proof),
+        ] {
+            let own = OwnLog {
+                tail: 10,
+                generation: Some(Generation(3)),
+                led_it,
+            };
+            let other = ReplicaStatus {
+                base: 0,
+                tail,
+                commit,
+                generation: Some(Generation(generation)),
+                generation_start,
+            };
+            assert_eq!(own.judge(&other, Generation(5)), standing, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_majority_that_is_not_ahead_elects_and_one_proof_forbids() {
+        for (members, heard, elects) in [
+            (3, &[][..], false),
+            (3, &[Blank], true),
+            (3, &[Longer], false),
+            (3, &[Ahead, NotAhead], true),
+            (3, &[Longer, Blank], false),
+            (3, &[Proof, NotAhead], false),
+            (2, &[Longer], true),
+            (2, &[Ahead], false),
+            (4, &[Longer, Longer, Longer], false),
+            (4, &[Longer, NotAhead], true),
+        ] {
+            assert_eq!(is_elected(members, heard), elects, "{members} {heard:?}");
+        }
+    }
+}

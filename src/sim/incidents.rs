@@ -1,0 +1,195 @@
+//! Disks that are lost or restored from a backup, leaders that are named without a look at their
+//! logs, and the operator who then does what `/replication/halted` says.
+//!
+//! One incident of a shard at a time: more is the loss of a majority's disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::catalog::Acknowledge;
+use super::core::logs_of_shard;
+use super::disk::{LogImage, LogKey};
+use super::env::{Event, Fault};
+use super::random::Choices;
+use super::world::World;
+use crate::proto::replication::leader::HaltReason;
+
+const RUNS_PER_MILLE: u64 = 400;
+const LOOK_GAP_US: u64 = 700_000;
+
+/// The incidents of one run.
+#[derive(Debug)]
+pub(super) struct Incidents {
+    choices: Choices,
+    is_on: bool,
+    /// The logs of a shard on a broker, some time ago.
+    backups: BTreeMap<(usize, usize), Vec<LogImage>>,
+    /// Shards that have not opened since their leader became doubtful.
+    pub unsettled: BTreeSet<usize>,
+}
+
+impl Incidents {
+    pub fn new(seed: u64) -> Self {
+        let mut choices = Choices::new(seed, 40);
+        Self {
+            is_on: choices.chance(RUNS_PER_MILLE),
+            choices,
+            backups: BTreeMap::new(),
+            unsettled: BTreeSet::new(),
+        }
+    }
+}
+
+impl World {
+    pub(super) fn on_incident_time(&mut self) {
+        if !self.env.may_inject {
+            return;
+        }
+        self.follow_remedies();
+        let shard = self.incidents.choices.index(self.env.catalog.shards.len());
+        if self.incidents.is_on && self.can_bear_an_incident(shard) {
+            self.cause_incident(shard);
+        }
+        let at_us = self.env.now_us + self.incidents.choices.below(LOOK_GAP_US);
+        self.env.queue.push(at_us, Event::Incident);
+    }
+
+    fn can_bear_an_incident(&mut self, shard: usize) -> bool {
+        let replicas = &self.env.catalog.current(shard).replicas;
+        let is_free = |node: &usize| !self.env.plan.legacy_nodes[*node] && !self.held[*node];
+        replicas.len() > 1
+            && replicas.iter().all(is_free)
+            && self.figure_eight.is_none()
+            && !self.moves.contains_key(&shard)
+            && self.leads_openly(shard)
+            && self.mended(shard)
+    }
+
+    fn cause_incident(&mut self, shard: usize) {
+        let current = self.env.catalog.current(shard).clone();
+        let choices = &mut self.incidents.choices;
+        let other = *choices.pick(&current.replicas);
+        let node = *choices.pick(&[current.leader, other]);
+        let is_quorum = self.env.catalog.shards[shard].acknowledge == Acknowledge::Quorum;
+        match (
+            choices.below(5),
+            self.incidents.backups.remove(&(shard, node)),
+        ) {
+            (0, _) if is_quorum => {
+                self.env.count_fault(Fault::CarelessPromotion);
+                self.name_leader(shard, other);
+            }
+            (1, _) => {
+                let nothing = vec![LogImage::default(); self.images(shard, node).len()];
+                self.lose(shard, node, nothing, Fault::DiskLost);
+            }
+            (_, Some(backup)) => self.lose(shard, node, backup, Fault::DiskRestored),
+            (_, None) => {
+                for node in current.replicas {
+                    let images = self.images(shard, node);
+                    self.incidents.backups.insert((shard, node), images);
+                }
+            }
+        }
+    }
+
+    fn images(&self, shard: usize, node: usize) -> Vec<LogImage> {
+        let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
+        let image = |key: LogKey| journal.on_disk(key).cloned().unwrap_or_default();
+        logs_of_shard(&self.env, shard)
+            .into_iter()
+            .map(image)
+            .collect()
+    }
+
+    /// A broker comes back with `left` of a shard. Each of the others holds more, so that no
+    /// majority is without a witness: without one nobody could know.
+    fn lose(&mut self, shard: usize, node: usize, left: Vec<LogImage>, fault: Fault) {
+        let current = self.env.catalog.current(shard).clone();
+        let is_witness = |other: &usize| {
+            let held = self.images(shard, *other);
+            let is_current = |image: &LogImage| {
+                image
+                    .history
+                    .last()
+                    .is_some_and(|entry| entry.generation == current.generation)
+            };
+            let mut pairs = held.iter().zip(&left);
+            is_current(&held[0])
+                && pairs.any(|(held, left)| is_current(held) && held.tail() > left.tail())
+        };
+        if !current.replicas.iter().all(is_witness) {
+            return;
+        }
+        self.env.count_fault(fault);
+        if node == current.leader {
+            self.incidents.unsettled.insert(shard);
+        }
+        let main = logs_of_shard(&self.env, shard)[0];
+        let counted_for = self.images(shard, node)[0].tail();
+        self.mending.insert(shard, (node, main, counted_for));
+        self.replace_logs(shard, node, left);
+    }
+
+    fn replace_logs(&mut self, shard: usize, node: usize, images: Vec<LogImage>) {
+        if self.is_up(node) {
+            self.crash(node);
+        }
+        self.env
+            .note(|| format!("n{node} has other logs of shard {shard}: {images:?}"));
+        self.file_floor[node] = self.files[node];
+        let generation = self.env.catalog.current(shard).generation;
+        for (key, image) in logs_of_shard(&self.env, shard).into_iter().zip(images) {
+            self.env.judge.on_log_replaced(node, key, generation);
+            let journal = &mut self.nodes[node][shard % self.env.plan.cores].journal;
+            journal.replace(key, image);
+        }
+    }
+
+    fn name_leader(&mut self, shard: usize, leader: usize) {
+        let replicas = self.env.catalog.current(shard).replicas.clone();
+        let holders = self.holders_after_replacement(shard, &replicas);
+        let version = self.env.catalog.assign(shard, leader, holders);
+        self.env
+            .note(|| format!("shard {shard}: n{leader} is named, version {version}"));
+        self.incidents.unsettled.insert(shard);
+        self.distribute(version);
+    }
+
+    /// Does what the leaders' lists of halted replicas say. True when there was something to do.
+    pub(super) fn follow_remedies(&mut self) -> bool {
+        let mut has_acted = false;
+        for shard in 0..self.env.catalog.shards.len() {
+            if self.leads_openly(shard) {
+                self.incidents.unsettled.remove(&shard);
+            }
+            let current = self.env.catalog.current(shard).clone();
+            let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
+            halts.retain(|halt| halt.generation.0 == current.generation);
+            let with = |reason| halts.iter().find(|halt| halt.reason == reason);
+            if with(HaltReason::LeaderBehind).is_some() {
+                self.env.judge.count("leaders_refused", 1);
+                let rank = |node: &&usize| {
+                    let main = &self.images(shard, **node)[0];
+                    let led_it = main
+                        .history
+                        .last()
+                        .is_some_and(|entry| entry.leader == **node);
+                    (main.rank(), **node != current.leader, led_it)
+                };
+                let best = current.replicas.iter().max_by_key(rank);
+                self.name_leader(shard, *best.unwrap_or(&current.leader));
+                has_acted = true;
+            } else if let Some(halt) =
+                with(HaltReason::Diverged).filter(|_| self.has_looked_again())
+            {
+                self.env.judge.count("replicas_deleted", 1);
+                let node = self.env.catalog.node_by_name(halt.follower.as_str());
+                let node = node.expect("a follower is in the catalog");
+                let nothing = vec![LogImage::default(); self.images(shard, node).len()];
+                self.replace_logs(shard, node, nothing);
+                has_acted = true;
+            }
+        }
+        has_acted
+    }
+}
