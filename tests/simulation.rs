@@ -92,6 +92,7 @@ fn simulated_clusters_keep_their_invariants() {
         "group_redeliveries",
         "group_positions",
         "handovers",
+        "leaders_refused",
         "subscriptions",
         "subscriber_deliveries",
         "subscriptions_ended_moved",
@@ -133,6 +134,9 @@ fn simulated_clusters_keep_their_invariants() {
         "report_failed",
         "report_answer_lost",
         "promoted_by_report",
+        "disk_lost",
+        "disk_restored",
+        "careless_promotion",
     ] {
         assert!(faults.contains_key(must), "{must} was never injected");
     }

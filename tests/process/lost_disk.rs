@@ -212,17 +212,18 @@ async fn of_a_leader_and_its_clone_only_one_acknowledges() {
     let mut brokers = start(3, 20).await;
     let image = back_up(&mut brokers, 0);
     wait_level(&brokers, 0, LOG, 20).await;
-    // The same ports on another loopback address, as on a cloned host.
-    let original = brokers.cluster.node(0);
-    let beside = |addr: std::net::SocketAddr| format!("127.0.0.2:{}", addr.port());
-    let mut serve = felix(&["serve", "--segment-bytes=12582912", "--config"]);
-    serve.arg(brokers.file(0, "config.toml")).arg("--data-dir").arg(&image);
-    serve.args(crate::support::brokers::small());
-    serve.args(["--client-listen", &beside(original.client_addr())]);
-    serve.args(["--internal-listen", &beside(original.internal_addr())]);
-    serve.args(["--admin-listen", &beside(original.admin_addr())]);
+// The same command line but for the directory and the address, as on a cloned host.
+let original = brokers.cluster.node(0);
+let words = |file: &str| -> Vec<String> {
+let path = format!("/proc/{}/{file}", original.pid().expect("it runs"));
+let text = std::fs::read_to_string(path).expect("readable");
+let text = text.replace(&*original.data_dir().to_string_lossy(), &image.to_string_lossy());
+text.replace("127.0.0.1:", "127.0.0.2:").split_terminator('\0').map(String::from).collect()
+};
+let mut serve = felix(&words("cmdline")[1..]);
+serve.envs(words("environ").iter().filter_map(|pair| pair.split_once('=')));
     let _clone = Running(serve.stderr(Stdio::null()).spawn().expect("started"));
-    let addr = beside(original.client_addr()).parse().expect("an address");
+let addr = ([127, 0, 0, 2], original.client_addr().port()).into();
     let at_clone = Client::dial(addr, brokers.cluster.ca(), None).await.expect("connected");
     let mut of_clone = at_clone.stream(&brokers.token()).await;
     of_clone.publish_until_taken(NAME, LATER).await;

@@ -12,7 +12,7 @@ use crate::support::brokers::Brokers;
 use crate::support::client::{refusal, subscribe_frame, Client, Stream};
 use crate::support::follower::{
     ScriptedFollower, Shipped, BOOTSTRAP, FENCED_EPOCH, LOG_CONFLICT, LOG_GAP, MALFORMED, REBUILD,
-    RECORDS, STALE_ROUTE,
+    RECORDS, STALE_ROUTE, STORAGE_FAILED,
 };
 use crate::support::replica_set::assign;
 
@@ -320,6 +320,48 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
     stream
         .must_publish_with(COPIED, b"first", &mut s.c, 1)
         .await;
+}
+
+/// As followers answer that have trimmed their logs, to a leader that has lost its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_beyond_what_was_shipped_is_no_vote_and_closes_the_shard() {
+    let mut s = Scripted::opened("quorum", 9000).await;
+    let (_client, mut stream, _) = s.client().await;
+    stream.start_publish(COPIED, &["nowhere"]).await;
+    s.b.next_of(RECORDS).await.ok(46).await;
+    assert_eq!(
+        refusal(stream.answers.ack().await.outcome).1,
+        RetryClass::OutcomeUnknown
+    );
+    assert_eq!(wait_for_halted(&s.brokers, 1)[0]["reason"], "leader_behind");
+    assert_eq!(
+        refusal(stream.publish(COPIED, b"more").await).0,
+        "shard_unavailable"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_always_answers_malformed_is_halted_after_three_resends() {
+    let mut s = Scripted::opened("leader", 9000).await;
+    let (_client, mut stream, _) = s.client().await;
+    stream.must_publish(COPIED, "r0").await;
+    for _ in 0..4 {
+        s.b.next_of(RECORDS).await.refuse(MALFORMED, 0).await;
+    }
+    assert_eq!(wait_for_halted(&s.brokers, 1)[0]["reason"], "malformed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_with_a_full_disk_is_asked_every_few_seconds() {
+    let mut s = scripted("quorum", 9000).await;
+    let started = Instant::now();
+    for _ in 0..3 {
+        s.b.next_of(RECORDS).await.refuse(STORAGE_FAILED, 0).await;
+    }
+    s.b.next_of(RECORDS).await.ok(0).await;
+    s.brokers
+        .wait_metric(0, "felix_replicated_shards_open", 1.0);
+    assert!(started.elapsed() < Duration::from_secs(20));
 }
 
 impl Stream {

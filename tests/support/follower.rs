@@ -25,6 +25,7 @@ pub const REBUILD: u16 = 24;
 /// Codes as they are numbered on the wire.
 pub const STALE_ROUTE: u16 = 1;
 pub const MALFORMED: u16 = 6;
+pub const STORAGE_FAILED: u16 = 7;
 pub const LOG_GAP: u16 = 8;
 pub const LOG_CONFLICT: u16 = 9;
 pub const FENCED_EPOCH: u16 = 10;

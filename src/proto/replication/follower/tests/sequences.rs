@@ -193,7 +193,7 @@ impl Run {
                     assert_eq!(self.follower.answer(rebuild), Some(ok(0)));
                     next = 0;
                 }
-                other @ ReplicateAnswer::Refused { .. } => panic!("{other:?}"),
+                other => panic!("{other:?}"),
             }
         }
         let held = &self.follower.synced;

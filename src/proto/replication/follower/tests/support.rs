@@ -382,6 +382,7 @@ impl Replica {
         let generation = self.generations[&request];
         let (is_at_generation, durable) = match answer {
             ReplicateAnswer::Ok { durable_offset } => (true, durable_offset),
+            ReplicateAnswer::Status(status) => (true, status.tail),
             ReplicateAnswer::Refused { code, .. } => (code == PeerCode::LogGap, 0),
         };
         if is_at_generation {
@@ -405,7 +406,7 @@ pub fn ok(durable_offset: u64) -> ReplicateAnswer {
 /// The code of a refusal, with the offset of a gap.
 pub fn refusal(answer: ReplicateAnswer) -> (PeerCode, Option<u64>) {
     match answer {
-        ReplicateAnswer::Ok { durable_offset } => panic!("Ok {durable_offset}"),
+        ReplicateAnswer::Ok { .. } | ReplicateAnswer::Status(_) => panic!("{answer:?}"),
         ReplicateAnswer::Refused {
             code: PeerCode::LogGap,
             expected_offset,
