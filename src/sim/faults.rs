@@ -210,7 +210,9 @@ impl World {
         let key = *self.env.random.faults.pick(&logs);
         let current = self.env.catalog.current(shard).clone();
         let is_follower = current.replicas.contains(&node) && current.leader != node;
-        let is_free = !self.moves.contains_key(&shard) && self.mended(shard);
+        let is_free = !self.moves.contains_key(&shard)
+            && !self.incidents.unsettled.contains(&shard)
+            && self.mended(shard);
         if current.replicas.len() < 3 || !is_follower || !is_free {
             return;
         }

@@ -1,7 +1,7 @@
 //! Seeds that once failed, with the reason; they run before all others.
 
 /// The file, built in: one seed a line, `seed reason`, `#` begins a comment.
-const FILE: &str = include_str!("../../seeds.txt");
+const FILE: &str = include_str!("../../tests/seeds.txt");
 
 /// A seed and why it is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -416,6 +416,31 @@ async fn what_may_be_sent_again_is_and_nothing_else() {
     assert!(owner.try_next_cache().is_none());
 }
 
+/// A client can make an add malformed, by a sum out of range; a get only a broken peer can.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_to_a_get_closes_the_link_and_to_an_add_does_not() {
+    let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
+    brokers.start_node(1);
+    let mut owner = ScriptedOwner::start(&brokers, 0);
+    let mut client = CacheClient::connect(&brokers, 1).await;
+    let asked = tokio::spawn(async move {
+        assert!(client.try_add("k", 3).await.is_err());
+        assert!(client.try_get("k").await.is_err());
+        client
+    });
+    let closed = "felix_connections_closed_total";
+    let before = brokers.metric(1, closed);
+    for _ in 0..2 {
+        let request = owner.next_or_end().await.expect("a request");
+        assert_eq!(brokers.metric(1, closed), before);
+        request
+            .refuse(felix_uring::wire::internal::ErrorCode::Malformed)
+            .await;
+    }
+    let _client = asked.await.expect("no panic");
+    brokers.wait_metric(1, closed, before + 1.0);
+}
+
 /// Most of what the logs hold is dead: their heads are given up, and nothing changes for clients,
 /// nor for a broker that starts on what is left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

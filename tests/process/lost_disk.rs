@@ -23,7 +23,9 @@ const LOG: Log = Log::of(LogKind::Stream, NAME);
 
 /// Node 0 leads, nodes 1 and 2 follow, and all three hold `records`.
 async fn start(nodes: usize, records: u64) -> Brokers {
-    let brokers = Brokers::start_with(nodes, |spec| spec.streams = vec![replicated(NAME, 3, "quorum")]);
+    let brokers = Brokers::start_with(nodes, |spec| {
+        spec.streams = vec![replicated(NAME, 3, "quorum")]
+    });
     publish(&brokers, 0, 0..records).await;
     wait_level(&brokers, 0, LOG, records).await;
     brokers
@@ -46,7 +48,10 @@ fn stop(brokers: &mut Brokers, node: usize) -> PathBuf {
 fn back_up(brokers: &mut Brokers, node: usize) -> PathBuf {
     let data = stop(brokers, node);
     let backup = data.with_extension("backup");
-    assert_eq!(run(Command::new("cp").arg("-a").args([&data, &backup]), LATER).code(), 0);
+    assert_eq!(
+        run(Command::new("cp").arg("-a").args([&data, &backup]), LATER).code(),
+        0
+    );
     brokers.start_node(node);
     backup
 }
@@ -68,7 +73,8 @@ async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
         let status = brokers.cluster.node(leader).status().expect("a status");
         let halt = &status["cores"][0]["replication"]["halted"][0];
         let told = [status["failures"].to_string(), brokers.log(leader)];
-        if halt["reason"] == reason && told.iter().all(|text| text.contains("the shard is closed")) {
+        if halt["reason"] == reason && told.iter().all(|text| text.contains("the shard is closed"))
+        {
             return halt.clone();
         }
         assert!(Instant::now() < deadline, "not closed: {status}");
@@ -77,12 +83,20 @@ async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
 }
 
 /// The leader refuses writes; the replica that it names takes over, and has all `records`.
-async fn follow_the_remedy(mut brokers: Brokers, mut nodes: [usize; 3], generation: u64, records: u64) {
+async fn follow_the_remedy(
+    mut brokers: Brokers,
+    mut nodes: [usize; 3],
+    generation: u64,
+    records: u64,
+) {
     let halt = wait_closed(&brokers, nodes[0], "leader_behind").await;
     assert_eq!(halt["position"], records);
     assert_eq!(status_of(&brokers, nodes[0], LOG)["opening"], "halted");
     let (_client, mut stream) = client(&brokers, nodes[0]).await;
-    assert!(matches!(stream.publish(NAME, "new").await, PublishOutcome::Failed(_)));
+    assert!(matches!(
+        stream.publish(NAME, "new").await,
+        PublishOutcome::Failed(_)
+    ));
 
     nodes.sort_by_key(|node| halt["node"] != format!("node-{}", node + 1));
     assign(&brokers, "stream", NAME, generation, &nodes);
@@ -117,7 +131,8 @@ async fn a_leader_on_its_backup_stays_closed_at_the_next_generation_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_lost_only_counters_stays_closed() {
-    let mut brokers = Brokers::start_with(3, |spec| spec.caches = vec![replicated(NAME, 3, "quorum")]);
+    let mut brokers =
+        Brokers::start_with(3, |spec| spec.caches = vec![replicated(NAME, 3, "quorum")]);
     let backup = back_up(&mut brokers, 0);
     wait_open(&brokers, 0, Log::of(LogKind::Cache, NAME)).await;
     let mut counters = CacheClient::connect(&brokers, 0).await;
@@ -127,7 +142,10 @@ async fn a_leader_that_lost_only_counters_stays_closed() {
         wait_reach(&brokers, follower, Log::of(LogKind::Counters, NAME), 1).await;
     }
     replace_disk(&mut brokers, 0, Some(&backup));
-    assert_eq!(wait_closed(&brokers, 0, "leader_behind").await["log"], "counters");
+    assert_eq!(
+        wait_closed(&brokers, 0, "leader_behind").await["log"],
+        "counters"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,11 +156,19 @@ async fn a_leader_whose_newest_segment_is_gone_costs_its_followers_nothing() {
     brokers.start_node(0);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let (_client, mut stream) = client(&brokers, 0).await;
-    assert!(matches!(stream.publish(NAME, "new").await, PublishOutcome::Failed(_)));
+    assert!(matches!(
+        stream.publish(NAME, "new").await,
+        PublishOutcome::Failed(_)
+    ));
     assign(&brokers, "stream", NAME, 2, &[1, 0, 2]);
     publish(&brokers, 1, 20..21).await;
     wait_level(&brokers, 1, LOG, 21).await;
-    assert_eq!(assert_copies_equal(&mut brokers, &[0, 1, 2], LOG).records.len(), 21);
+    assert_eq!(
+        assert_copies_equal(&mut brokers, &[0, 1, 2], LOG)
+            .records
+            .len(),
+        21
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,7 +176,12 @@ async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
     let mut brokers = start(3, 20).await;
     replace_disk(&mut brokers, 2, None);
     wait_reach(&brokers, 2, LOG, 20).await;
-    assert_eq!(assert_copies_equal(&mut brokers, &[2, 0], LOG).records.len(), 20);
+    assert_eq!(
+        assert_copies_equal(&mut brokers, &[2, 0], LOG)
+            .records
+            .len(),
+        20
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -176,7 +207,15 @@ async fn records_are_given_up_only_by_deleting_the_replicas_that_hold_them() {
     replace_disk(&mut brokers, 0, None);
     wait_closed(&brokers, 0, "leader_behind").await;
     for follower in [1, 2] {
-        let mut delete = felix(&["log", "delete", "--stream", "t1/default/kept", "--shard", "0", "--yes"]);
+        let mut delete = felix(&[
+            "log",
+            "delete",
+            "--stream",
+            "t1/default/kept",
+            "--shard",
+            "0",
+            "--yes",
+        ]);
         let done = run(delete.arg(stop(&mut brokers, follower)), LATER);
         assert_eq!(done.code(), 0, "{}", done.text());
         brokers.start_node(follower);
@@ -212,19 +251,31 @@ async fn of_a_leader_and_its_clone_only_one_acknowledges() {
     let mut brokers = start(3, 20).await;
     let image = back_up(&mut brokers, 0);
     wait_level(&brokers, 0, LOG, 20).await;
-// The same command line but for the directory and the address, as on a cloned host.
-let original = brokers.cluster.node(0);
-let words = |file: &str| -> Vec<String> {
-let path = format!("/proc/{}/{file}", original.pid().expect("it runs"));
-let text = std::fs::read_to_string(path).expect("readable");
-let text = text.replace(&*original.data_dir().to_string_lossy(), &image.to_string_lossy());
-text.replace("127.0.0.1:", "127.0.0.2:").split_terminator('\0').map(String::from).collect()
-};
-let mut serve = felix(&words("cmdline")[1..]);
-serve.envs(words("environ").iter().filter_map(|pair| pair.split_once('=')));
+    // The same command line but for the directory and the address, as on a cloned host.
+    let original = brokers.cluster.node(0);
+    let words = |file: &str| -> Vec<String> {
+        let path = format!("/proc/{}/{file}", original.pid().expect("it runs"));
+        let text = std::fs::read_to_string(path).expect("readable");
+        let text = text.replace(
+            &*original.data_dir().to_string_lossy(),
+            &image.to_string_lossy(),
+        );
+        text.replace("127.0.0.1:", "127.0.0.2:")
+            .split_terminator('\0')
+            .map(String::from)
+            .collect()
+    };
+    let mut serve = felix(&words("cmdline")[1..]);
+    serve.envs(
+        words("environ")
+            .iter()
+            .filter_map(|pair| pair.split_once('=')),
+    );
     let _clone = Running(serve.stderr(Stdio::null()).spawn().expect("started"));
-let addr = ([127, 0, 0, 2], original.client_addr().port()).into();
-    let at_clone = Client::dial(addr, brokers.cluster.ca(), None).await.expect("connected");
+    let addr = ([127, 0, 0, 2], original.client_addr().port()).into();
+    let at_clone = Client::dial(addr, brokers.cluster.ca(), None)
+        .await
+        .expect("connected");
     let mut of_clone = at_clone.stream(&brokers.token()).await;
     of_clone.publish_until_taken(NAME, LATER).await;
 

@@ -27,7 +27,10 @@ async fn a_rebuilt_log_begins_at_the_offset_it_was_given() {
 async fn a_bootstrap_after_a_rebuild_places_the_log() {
     let (site, log) = (Site::start(), ReplicaLog::Stream);
     let (_peer, mut leader) = site.leader(1).await;
-    assert_eq!(ask(&mut leader, &records(log, G, 0, &["a", "b"])).await, Ok(2));
+    assert_eq!(
+        ask(&mut leader, &records(log, G, 0, &["a", "b"])).await,
+        Ok(2)
+    );
     assert_eq!(ask(&mut leader, &rebuild(log, G, 0)).await, Ok(0));
     assert_eq!(ask(&mut leader, &bootstrap(log, G, 50)).await, Ok(50));
 }
@@ -36,7 +39,10 @@ async fn a_bootstrap_after_a_rebuild_places_the_log() {
 async fn a_rebuild_holds_over_a_restart() {
     let (mut site, log) = (Site::start(), ReplicaLog::Stream);
     let (_peer, mut leader) = site.leader(1).await;
-    assert_eq!(ask(&mut leader, &records(log, G, 0, &["a"; 10])).await, Ok(10));
+    assert_eq!(
+        ask(&mut leader, &records(log, G, 0, &["a"; 10])).await,
+        Ok(10)
+    );
     assert_eq!(ask(&mut leader, &rebuild(log, G, 0)).await, Ok(0));
     site.kill_and_restart().await;
     let (_peer, mut leader) = site.leader(1).await;
@@ -79,7 +85,9 @@ async fn no_generation_truncates_below_the_commit_offset_even_after_a_restart() 
     // Kind 26: the body of kind 7, a mark for each record, the log, the commit offset.
     let plain = encode(&records(log, G, 0, &["a"; 4])).expect("a frame");
     let body = [&plain[12..], &[0; 4], &[log.code()], &3u64.to_be_bytes()].concat();
-    leader.send(raw_frame(b"FLXI", 1, 26, body.len() as u32, &body)).await;
+    leader
+        .send(raw_frame(b"FLXI", 1, 26, body.len() as u32, &body))
+        .await;
     assert_eq!(outcome(&leader.message().await), Ok(4));
     site.verify_offline().await;
     site.write_catalog(G + 1, "node-3");

@@ -272,9 +272,6 @@ pub fn assign(brokers: &Brokers, kind: &str, name: &str, generation: u64, nodes:
         assignment.insert("generation".into(), (generation as i64).into());
         let holders: Vec<toml::Value> = nodes.iter().map(|node| id(node).into()).collect();
         assignment.insert("replicas".into(), holders.into());
-        let at = find(catalog, kind);
-        let sharded = catalog[kind][at].as_table_mut().expect("a table");
-        sharded.insert("replicas".into(), (nodes.len() as i64).into());
     });
 }
 

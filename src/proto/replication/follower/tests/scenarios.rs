@@ -107,20 +107,20 @@ fn n07_bootstrap_over_records() {
 /// A copy of a log that says the same without its head, of 50 records of generation 1.
 fn holding_a_state() -> Replica {
     let mut f = holding(50);
-    f.machine = f.machine.clone().of_log(ReplicaLog::Cache);
+    f.machine = f.machine.clone().of_log(ReplicaLog::Counters);
     f
 }
 
 #[test]
 fn a_copy_of_a_state_gives_up_what_its_leader_has_given_up() {
     let mut f = holding_a_state();
-    assert_eq!(refusal(f.bootstrap(1, 30)), refused(PeerCode::LogConflict));
+    assert_eq!(f.trim(1, 30), ok(50));
     assert_eq!((f.applied.base, f.applied.tail()), (30, 50));
-    assert_eq!(f.bootstrap(1, 30), ok(50), "told again");
+    assert_eq!(f.bootstrap(1, 30), ok(50), "it starts there");
     assert_eq!(f.records(1, 50, &["a50"]), ok(51));
     assert_eq!(f.synced.bytes(), names("a", 30..51));
     // An earlier word, late.
-    assert_eq!(refusal(f.bootstrap(1, 20)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(1, 20)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 30);
 }
 
@@ -128,24 +128,24 @@ fn a_copy_of_a_state_gives_up_what_its_leader_has_given_up() {
 fn a_copy_keeps_what_it_does_not_know_to_be_its_leaders() {
     // Another kind of log.
     let mut f = holding(50);
-    assert_eq!(refusal(f.bootstrap(1, 30)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(1, 30)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
     // Beyond its end.
     let mut f = holding_a_state();
-    assert_eq!(refusal(f.bootstrap(1, 51)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(1, 51)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
     // Not compared with this leader yet, then compared up to 20.
     f.set_view(view(2, "b"));
     f.reconnect();
-    assert_eq!(refusal(f.bootstrap(2, 30)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(2, 30)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
     assert_eq!(f.records(2, 0, &refs(&names("a", 0..20))), ok(20));
-    assert_eq!(refusal(f.bootstrap(2, 21)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(2, 21)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
-    assert_eq!(refusal(f.bootstrap(2, 20)), refused(PeerCode::LogConflict));
+    assert_eq!(f.trim(2, 20), ok(20));
     assert_eq!(f.applied.base, 20);
     // From a leader that is none any more.
-    let late = f.send_from("a", 1, ReplicateBody::Bootstrap { base_offset: 40 });
+    let late = f.send_from("a", 1, ReplicateBody::Trim { base_offset: 40 });
     let late = f.answer(late).expect("an answer");
     assert_eq!(refusal(late), refused(PeerCode::FencedEpoch));
     assert_eq!(f.applied.base, 20);
@@ -161,10 +161,10 @@ fn a_copy_keeps_its_head_while_what_comes_behind_is_on_its_way_to_the_disk() {
         1,
         ReplicateBody::records(50, payloads(&["a50", "a51"])),
     );
-    f.send_from("a", 1, ReplicateBody::Bootstrap { base_offset: 51 });
+    f.send_from("a", 1, ReplicateBody::Trim { base_offset: 51 });
     f.sync_all();
     assert_eq!((f.synced.base, f.synced.tail()), (0, 52));
-    f.send_from("a", 1, ReplicateBody::Bootstrap { base_offset: 51 });
+    f.send_from("a", 1, ReplicateBody::Trim { base_offset: 51 });
     f.sync_all();
     assert_eq!(f.synced.base, 51);
 }
@@ -174,10 +174,10 @@ fn a_copy_made_anew_goes_on_giving_up_heads() {
     let mut f = holding_a_state();
     assert_eq!(f.rebuild(1, 10), ok(10));
     assert_eq!(f.records(1, 10, &refs(&names("a", 10..40))), ok(40));
-    assert_eq!(refusal(f.bootstrap(1, 30)), refused(PeerCode::LogConflict));
+    assert_eq!(f.trim(1, 30), ok(40));
     assert_eq!(f.synced.base, 30);
     // No further than this leader has agreed.
-    assert_eq!(refusal(f.bootstrap(1, 41)), refused(PeerCode::LogConflict));
+    assert_eq!(refusal(f.trim(1, 41)), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.base, 30);
     // What it had agreed with stays; the rest may go as before.
     let other = f.records(1, 39, &["other"]);
@@ -186,33 +186,14 @@ fn a_copy_made_anew_goes_on_giving_up_heads() {
     assert_eq!((f.synced.base, f.synced.tail()), (30, 41));
 }
 
-/// Its leader agreed with what it begins with, and still has the head: it need not have what stands for that.
 #[test]
-fn a_companion_that_begins_higher_is_made_anew_whole() {
-    let begins_at_20 = |log| {
-        let mut f = trimmed_to(20, 25);
-        f.machine = f.machine.clone().of_log(log);
-        assert_eq!(f.records(2, 20, &refs(&names("a", 20..22))), ok(22));
-        f
-    };
-    for log in [
-        ReplicaLog::Counters,
-        ReplicaLog::GroupCursors,
-        ReplicaLog::GroupDeadLetters,
-    ] {
-        let mut f = begins_at_20(log);
-        assert_eq!(f.rebuild(2, 0), ok(0));
-        assert_eq!((f.synced.base, f.synced.tail()), (0, 0), "{log:?}");
-    }
-    for log in [ReplicaLog::Stream, ReplicaLog::Cache] {
-        let mut f = begins_at_20(log);
-        assert_eq!(f.rebuild(2, 0), ok(0));
-        assert_eq!(
-            (f.synced.base, f.synced.tail()),
-            (20, 25),
-            "{log:?}: a majority may be counted on it"
-        );
-    }
+fn a_main_log_is_trimmed_to_where_a_new_leader_can_compare_it() {
+    let mut f = holding(50);
+    f.set_view(view(2, "b"));
+    f.reconnect();
+    assert_eq!(f.trim(2, 30), ok(30), "nothing above it is compared yet");
+    assert_eq!(f.synced.bytes(), names("a", 30..50));
+    assert_eq!(f.records(2, 30, &["a30"]), ok(31));
 }
 
 /// Whoever looks at the disk before the new copy is there sees where the old one began.
@@ -484,7 +465,7 @@ fn n23_a_discard_keeps_the_accepted_generation() {
         f.crash();
         f.syncs_at_once = true;
         let is_whole = f.synced.base == 0 && f.synced.tail() == 5;
-        let is_placed = f.synced.base == 3 && f.synced.tail() == 5;
+        let is_placed = f.synced.base == 3 && f.synced.tail() == 3;
         assert!(is_whole || is_placed, "never a mix: {:?}", f.synced);
         assert_eq!(f.synced.accepted, if syncs == 0 { 1 } else { 4 });
         assert!(!is_placed || f.synced.accepted == 4);

@@ -253,6 +253,10 @@ impl Replica {
         self.ask(generation, ReplicateBody::Bootstrap { base_offset })
     }
 
+    pub fn trim(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
+        self.ask(generation, ReplicateBody::Trim { base_offset })
+    }
+
     pub fn rebuild(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
         self.ask(generation, ReplicateBody::Rebuild { base_offset })
     }

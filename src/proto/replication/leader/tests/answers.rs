@@ -20,15 +20,14 @@ fn ok_moves_the_position_and_the_mark() {
 }
 
 #[test]
-fn ok_above_the_leaders_tail_counts_as_the_tail() {
+fn ok_above_what_was_shipped_is_no_vote_and_closes_the_shard() {
     let mut lead = Lead::level(10);
-    lead.append(12);
+    lead.append(20);
     let id = lead.send(B, 12);
-    lead.answer(B, id, ok(400));
-    assert_eq!(lead.cursor(B).position(), Some(12));
-    assert_eq!(lead.leader.mark(), Some(12));
-    lead.append(13);
-    assert_eq!(fetch_from(lead.ask_main(B)), 12);
+    lead.answer(B, id, ok(15));
+    assert_eq!(lead.leader.mark(), Some(10));
+    assert!(!lead.leader.is_open());
+    assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
 }
 
 #[test]
@@ -249,7 +248,7 @@ fn unauthorized_stops_until_the_view_changes() {
 }
 
 #[test]
-fn damaged_batches_are_resent_three_times_and_then_wait() {
+fn damaged_batches_are_resent_three_times_and_then_halt() {
     let mut lead = Lead::level(10);
     lead.append(20);
     for _ in 0..3 {
@@ -261,9 +260,10 @@ fn damaged_batches_are_resent_three_times_and_then_wait() {
     lead.answer(B, id, refused(PeerCode::Malformed));
     assert_eq!(
         lead.cursor(B).phase(),
-        CursorPhase::Paused(PauseCause::Damaged)
+        CursorPhase::Halted(HaltReason::Malformed)
     );
-    lead.pass(Duration::from_secs(5));
+    lead.leader.on_peer_up(B);
+    lead.answer_probe(B, ok(10));
     let id = lead.send(B, 20);
     lead.answer(B, id, ok(20));
     assert_eq!(lead.leader.mark(), Some(20));
@@ -310,10 +310,10 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
 }
 
 #[test]
-fn storage_failed_is_asked_again_after_5_s_doubling_to_5_min() {
+fn storage_failed_is_asked_again_every_2_s() {
     let mut lead = Lead::level(10);
     lead.append(20);
-    for wait in [5, 10, 20, 40, 80, 160, 300, 300] {
+    for wait in [2; 8] {
         let id = lead.send(B, 20);
         lead.answer(B, id, refused(PeerCode::StorageFailed));
         assert_eq!(

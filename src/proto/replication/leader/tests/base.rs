@@ -299,12 +299,12 @@ fn a_follower_is_asked_how_far_it_is_when_what_it_lacks_is_given_up_while_it_is_
         let id = trimmed(&mut lead, B, log, 20);
         let (of, asked) = lead.ask(B).expect("a question");
         assert_eq!((of, asked.ask), (log, probe(10)), "no offer");
-        lead.answer_log(B, log, asked.id, ok(22));
+        lead.answer_log(B, log, asked.id, ok(20));
         // The same read once more, late: that question is answered.
         let (fetched, now) = (Fetched::Trimmed, lead.now);
         assert!(!lead.leader.on_fetched(B, log, id, fetched, now));
         let (of, asked) = lead.ask(B).expect("records");
-        assert_eq!((of, fetch_from(Some(asked))), (log, 22), "it holds more");
+        assert_eq!((of, fetch_from(Some(asked))), (log, 20), "it holds more");
     }
 }
 

@@ -7,6 +7,7 @@ mod rebuild;
 mod reports;
 mod scenarios;
 mod shipping;
+mod verifying;
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -65,7 +65,6 @@ fn no_slot_no_rebuild_and_zero_slots_mean_never() {
 fn a_refused_rebuild_is_asked_again_after_5_s_doubling_to_5_min() {
     for refusal in [
         refused(PeerCode::Unavailable),
-        refused(PeerCode::StorageFailed),
         refused(PeerCode::LogConflict),
         Answered::Unknown,
         Answered::NotSent,
@@ -247,6 +246,9 @@ fn a_new_copy_of_cursors_lets_its_dead_letters_have_the_slot() {
     lead.answer_probe(B, ok(0));
     lead.answer_probe(C, ok(0));
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
+    for log in [letters, cursors] {
+        lead.answer_probe_of(C, log, ok(3));
+    }
     let answer_next = |lead: &mut Lead, expected: ReplicaLog, answer: Answered| {
         let (log, asked) = lead.ask(B).expect("something to send");
         assert_eq!(log, expected, "{asked:?}");
@@ -280,6 +282,8 @@ fn a_new_copy_of_cursors_waits_while_their_dead_letters_are_halted_though_there_
         let mut lead = Lead::stream(0, 0, 3);
         lead.answer_probe(B, ok(0));
         lead.answer_probe(C, ok(0));
+        lead.answer_probe_of(C, letters, ok(0));
+        lead.answer_probe_of(C, cursors, ok(3));
         lead.answer_probe_of(B, letters, refused(code));
         if code == PeerCode::LogConflict {
             // The letters look for a slot while it is another's, and wait.
@@ -336,4 +340,20 @@ fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_level
         panic!("not a fetch: {asked:?}");
     };
     assert_eq!((log, from, max_records), (cursors, Offset(1), 4));
+}
+
+#[test]
+fn a_diverged_follower_is_rebuilt_only_once_a_majority_agrees_without_it() {
+    let mut lead = Lead::level(10);
+    lead.append(12);
+    let id = lead.send(B, 12);
+    let (code, expected) = (PeerCode::LogConflict, 11);
+    lead.answer(B, id, Answered::Refused { code, expected });
+    for end in [11, 12] {
+        assert_eq!(lead.ask(B), None, "the leader may be the one that is wrong");
+        let id = lead.send(C, end);
+        lead.answer(C, id, ok(end));
+        lead.pass(Duration::from_secs(60));
+    }
+    assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Rebuild { .. }));
 }

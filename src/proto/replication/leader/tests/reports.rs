@@ -103,6 +103,7 @@ fn i27_who_halts_while_its_report_is_stored_carries_no_mark() {
     let id = shard.gate.store();
     shard.leader.on_report(id, true);
     assert_eq!(shard.leader.mark(), None, "b holds something else");
+    shard.answer(C, 10, gap(0));
     shard.answer(C, 11, ok(11));
     let id = shard.gate.store();
     shard.leader.on_report(id, true);
@@ -144,6 +145,8 @@ fn i29_a_copy_to_be_made_anew_is_left_out_of_a_report_before() {
     shard.leader.on_report(id, true);
     assert_eq!(shard.leader.mark(), Some(10), "nothing is news");
     shard.now = shard.now + Duration::from_secs(10);
+    shard.answer(C, 10, ok(10));
+    shard.answer(C, 5, ok(5));
     let (log, asked) = shard.ask(B).expect("now it may");
     assert_eq!(log, ReplicaLog::GroupDeadLetters);
     assert!(matches!(asked.ask, Ask::Rebuild { .. }));

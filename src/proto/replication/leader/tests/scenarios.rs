@@ -107,11 +107,15 @@ fn n11_gap_repair_goes_where_the_follower_says_not_to_its_tail() {
 }
 
 #[test]
-fn n12_a_follower_longer_than_the_leader_counts_up_to_the_leaders_tail() {
+fn a_follower_with_more_of_the_leaders_own_generation_keeps_it_closed() {
     let mut lead = Lead::main(0, 0, 11);
     lead.answer_probe(B, ok(14));
-    assert_eq!(lead.cursor(B).position(), Some(11));
-    assert_eq!(lead.leader.mark(), Some(11));
+    assert_eq!((lead.leader.is_open(), lead.leader.mark()), (false, None));
+    let halted = lead.leader.halted().next().unwrap();
+    assert_eq!(
+        (halted.reason, halted.position),
+        (HaltReason::LeaderBehind, Some(14))
+    );
 }
 
 #[test]

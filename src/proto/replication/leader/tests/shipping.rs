@@ -249,12 +249,12 @@ fn i25_a_mark_is_published_only_once_its_report_is_stored() {
 #[test]
 fn i29_a_follower_that_a_report_names_is_not_rebuilt() {
     let logs = [main_log(0, 0, 10)];
-    let mut leader = ShardLeader::begin(spec(2, true), SlowGate::default(), &logs).unwrap();
+    let mut leader = ShardLeader::begin(spec(4, true), SlowGate::default(), &logs).unwrap();
     let slots = Slots { free: Cell::new(2) };
     let mut now = MonoTime::ZERO;
-    for follower in [B, C] {
+    for (follower, held) in [(B, 0), (C, 0), (FollowerIdx(2), 10), (FollowerIdx(3), 10)] {
         let (_, asked) = leader.next_ask(follower, now, &slots).unwrap();
-        leader.on_answer(follower, MAIN, asked.id, ok(0), now, &slots);
+        leader.on_answer(follower, MAIN, asked.id, ok(held), now, &slots);
     }
     for follower in [B, C] {
         let (_, asked) = leader.next_ask(follower, now, &slots).unwrap();
