@@ -21,7 +21,7 @@ use crate::support::replica_set::{
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
 
-/// Node 0 leads, nodes 1 and 2 follow, and all three hold `records`.
+/// Node 0 leads, and all three replicas hold `records`.
 async fn start(nodes: usize, records: u64) -> Brokers {
     let brokers = Brokers::start_with(nodes, |spec| {
         spec.streams = vec![replicated(NAME, 3, "quorum")]
@@ -186,9 +186,10 @@ async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_broker_named_leader_at_a_newer_generation_stays_closed() {
+    // Of four nodes, placement leaves node 1 without a replica.
     let brokers = start(4, 20).await;
-    assign(&brokers, "stream", NAME, 2, &[3, 1, 2]);
-    follow_the_remedy(brokers, [3, 1, 2], 3, 20).await;
+    assign(&brokers, "stream", NAME, 2, &[1, 2, 3]);
+    follow_the_remedy(brokers, [1, 2, 3], 3, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

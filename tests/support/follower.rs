@@ -189,9 +189,11 @@ async fn serve(
             continue;
         }
         if kind > REBUILD {
-            let mut refusal = golden("k09-typical");
-            refusal[12..20].copy_from_slice(&correlation.to_be_bytes());
-            refusal[20..22].copy_from_slice(&UNSUPPORTED_KIND.to_be_bytes());
+            // Kind 3 with a body of 14 bytes: id, code, no detail.
+            let mut refusal = b"FLXI\x00\x01\x00\x03\x00\x00\x00\x0e".to_vec();
+            refusal.extend(correlation.to_be_bytes());
+            refusal.extend(UNSUPPORTED_KIND.to_be_bytes());
+            refusal.extend([0; 4]);
             let _ = send.lock().await.write_all(&refusal).await;
             continue;
         }

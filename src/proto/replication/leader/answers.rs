@@ -93,7 +93,7 @@ impl Cursor {
                 return news;
             }
         }
-        if self.on_exchange(sent, answer, (at.log, at.generation), &mut news) {
+        if self.on_exchange((id, sent), answer, (at.log, at.generation), &mut news) {
             return news;
         }
         match answer {

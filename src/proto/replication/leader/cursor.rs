@@ -571,6 +571,16 @@ impl Cursor {
         id
     }
 
+    /// Throws away what was sent after that request; what was sent before is still answered.
+    pub(super) fn discard_after(&mut self, id: AskId) {
+        while self.window.back().is_some_and(|(later, _)| *later > id) {
+            if let Some((_, Sent::Records { bytes, .. })) = self.window.pop_back() {
+                self.window_bytes -= bytes;
+            }
+        }
+        self.fetching = None;
+    }
+
     /// Throws the window away; the lowest offset that was in it is asked for again.
     pub(super) fn discard(&mut self) {
         let lowest = self.window.iter().filter_map(|(_, sent)| sent.first());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::answers::{Answered, News};
-use super::cursor::{Cursor, LogView, Sent, Want};
+use super::cursor::{AskId, Cursor, LogView, Sent, Want};
 use crate::ids::Generation;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicaStatus;
@@ -120,7 +120,7 @@ impl Cursor {
     /// Takes an answer that only these exchanges have. False: it is one for the table of answers.
     pub(super) fn on_exchange(
         &mut self,
-        sent: Sent,
+        (id, sent): (AskId, Sent),
         answer: Answered,
         (log, leading): (&LogView, Generation),
         news: &mut News,
@@ -161,7 +161,7 @@ impl Cursor {
             {
                 (exchange.takes_commit, exchange.commit_sent) = (false, false);
                 self.next = self.next.min(at);
-                self.discard();
+                self.discard_after(id);
             }
             _ => return false,
         }
