@@ -135,6 +135,7 @@ fn each_mistake_has_its_line_and_a_remedy() {
             1,
             "whole number from 0",
         ),
+        ("generation = 3", "generation =\u{a0}3", 1, "U+00A0"),
         ("generation = 3", "generation = ", 1, "not TOML"),
         (
             "generation = 3",

@@ -32,10 +32,19 @@ pub fn parse_catalog(
 ) -> Result<Catalog, CatalogErrors> {
     let mut faults = Faults::new(path, text);
     let (document, syntax) = DeTable::parse_recoverable(text);
+    let lines: Vec<&str> = text.lines().collect();
     for error in &syntax {
         let line = faults.line_of(error.span().map_or(0, |span| span.start));
         let first = error.message().lines().next().unwrap_or("bad syntax");
-        faults.at(line, format!("not TOML: {first}"), "correct the syntax");
+        let shown = lines.get(line as usize - 1).copied().unwrap_or_default();
+        let remedy = match shown.chars().find(|c| c.is_whitespace() && !c.is_ascii()) {
+            Some(space) => format!(
+                "replace the character U+{:04X} with a plain space",
+                u32::from(space)
+            ),
+            None => "correct the syntax".to_owned(),
+        };
+        faults.at(line, format!("not TOML: {first}"), remedy);
     }
     if !syntax.is_empty() {
         // What a broken file seems to lack is not worth reporting.

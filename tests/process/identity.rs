@@ -374,15 +374,21 @@ async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
     );
     set(&brokers, "stream", "shards", 2);
     assert_refused(&mut brokers, 2, remedy);
-    set(&brokers, "stream", "shards", 1);
+    let mut delete = felix(&["log", "delete", "--stream=t1/default/events", "--yes"]);
+    let deleted = run(delete.arg(data_dir(&brokers, 0)), LATER);
+    assert_eq!(deleted.code(), 0, "{deleted:?}");
+    let checked = run(&mut check_config(&brokers), LATER);
+    assert!(
+        checked.code() == 0 && !checked.stdout.contains(remedy),
+        "{checked:?}"
+    );
     brokers.start_node(0);
-    assert_eq!(publish(&brokers, 0, "events").await, 1);
+    assert_eq!(publish(&brokers, 0, "events").await, 0);
 }
 
 #[test]
 fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     let mut brokers = Brokers::start(1);
-    wait_log(&brokers, 0, "/node-1/data is a new data directory");
     brokers.cluster.stop().expect("stopped");
     // The refusal of this edit shows that the data was found.
     set(&brokers, "stream", "shards", 2);
@@ -394,6 +400,7 @@ fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     };
     assert!(check("data").contains("data-dir = data is relative"));
     assert!(check("~/data").contains("had 1 shards"));
+    wait_log(&brokers, 0, "/node-1/data is a new data directory");
     let literal = elsewhere.path().join("~");
     std::fs::create_dir(&literal).expect("made");
     std::fs::rename(home.join("data"), literal.join("data")).expect("moved");

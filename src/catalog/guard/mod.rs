@@ -24,6 +24,7 @@ use super::{Catalog, CatalogError, NodeInfo};
 use crate::ids::{Generation, ShardId};
 use crate::proto::MonoTime;
 
+#[cfg(feature = "runtime")]
 pub(crate) use cluster::fingerprint;
 use cluster::ClusterIdentity;
 use retention::Lowered;

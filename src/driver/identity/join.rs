@@ -6,7 +6,7 @@
 
 use std::error::Error;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
@@ -47,6 +47,7 @@ pub(super) struct Survey(mpsc::Receiver<(NodeId, Answer)>);
 impl Survey {
     pub fn start(
         me: &NodeId,
+        from: IpAddr,
         tls: &Arc<rustls::ClientConfig>,
         peers: &[&NodeInfo],
         shards: Vec<ShardId>,
@@ -56,6 +57,7 @@ impl Survey {
         for peer in peers {
             let inquiry = Inquiry {
                 me: me.clone(),
+                from,
                 tls: Arc::clone(tls),
                 peer: (*peer).clone(),
                 shards: Arc::clone(&shards),
@@ -76,6 +78,7 @@ impl Survey {
 
 struct Inquiry {
     me: NodeId,
+    from: IpAddr,
     tls: Arc<rustls::ClientConfig>,
     peer: NodeInfo,
     shards: Arc<[ShardId]>,
@@ -109,7 +112,7 @@ impl Inquiry {
         let at = attempt
             .checked_rem(addrs.len())
             .ok_or("its name has no address")?;
-        let mut link = BlockingLink::dial(addrs[at], name, &self.tls)?;
+        let mut link = BlockingLink::dial(self.from, addrs[at], name, &self.tls)?;
         let stream = link.open_stream()?;
         let hello = Message::Hello(Hello {
             correlation: CorrelationId(0),
@@ -179,11 +182,18 @@ struct BlockingLink {
 
 impl BlockingLink {
     fn dial(
+        from: IpAddr,
         addr: SocketAddr,
         name: &str,
         tls: &Arc<rustls::ClientConfig>,
     ) -> Result<Self, Failure> {
         let socket = match addr {
+            // The address that firewalls know this broker by.
+            _ if from.is_ipv4() == addr.is_ipv4()
+                && (addr.ip().is_loopback() || !from.is_loopback()) =>
+            {
+                UdpSocket::bind((from, 0))
+            }
             SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
             SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
         }?;

@@ -2,6 +2,7 @@
 //! the cores are to follow. Lives on the control thread.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +33,7 @@ pub(in crate::driver) struct CatalogKeeper {
     grace: Duration,
     state: Arc<SharedState>,
     tls: Arc<rustls::ClientConfig>,
+    dial_from: IpAddr,
     started: Instant,
     watch: CatalogWatch,
     guard: Guard,
@@ -57,10 +59,12 @@ impl CatalogKeeper {
         state: &Arc<SharedState>,
     ) -> Result<Self, ServeError> {
         let (dir, node) = (&config.data_dir, config.node_id.as_str());
-        let names = recovered.log_names().into_iter().map(|log| (log, 0));
-        let stored = stored_shards(names.chain(recovered.accepted()));
-        for (shard, generation) in stored.iter().filter(|(_, generation)| generation.0 > 0) {
-            state.note_accepted(shard, *generation);
+        let accepted = stored_shards(recovered.accepted().into_iter());
+        // A deleted log keeps its generation, but has no data to protect.
+        let mut stored = stored_shards(recovered.logs_with_data().into_iter().map(|log| (log, 0)));
+        for (shard, generation) in accepted {
+            state.note_accepted(&shard, generation);
+            stored.entry(shard).and_modify(|known| *known = generation);
         }
         let saved = files::read_identity(dir)?;
         if saved.is_none() && stored.is_empty() {
@@ -87,6 +91,7 @@ impl CatalogKeeper {
             grace: config.retention_grace,
             state: Arc::clone(state),
             tls: Arc::clone(tls.client_config()),
+            dial_from: config.internal_listen.ip(),
             started,
             watch: file.watch(started),
             guard,
@@ -215,7 +220,7 @@ impl CatalogKeeper {
         self.objections.clear();
         self.survey = (!self.guard.has_joined()).then(|| {
             let (peers, shards) = (self.guard.awaited(&catalog), self.guard.withheld(&catalog));
-            Survey::start(&self.node, &self.tls, &peers, shards)
+            Survey::start(&self.node, self.dial_from, &self.tls, &peers, shards)
         });
     }
 
