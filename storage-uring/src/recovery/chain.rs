@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use super::generations::corrected;
 use super::scan::Since;
 use super::source::{SegmentSource, Window};
 use crate::error::StorageError;
@@ -355,6 +356,12 @@ fn open_segment(
     let first = live_header(uuid, core, seq, &file, bytes)?;
     let has_damaged_link =
         first.is_none() && rewritten.is_none() && resembles_header(bytes, seq, 0);
+    // The group stays damaged, but without its link groups that were undone before it would pass for the log's.
+    let decode = |bytes: &[u8]| live_header(uuid, core, seq, &file, bytes).ok()?;
+    let first = match has_damaged_link {
+        true => corrected(&mut bytes.to_vec(), GROUP_HEADER_BYTES, decode),
+        false => first,
+    };
     window.release();
     window.check(&file)?;
     Ok(Some(Segment {

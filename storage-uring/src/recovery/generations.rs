@@ -11,7 +11,11 @@ use crate::format::rewritten::{piece_at, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES}
 use crate::name::MAX_NAME_BYTES;
 
 /// Decodes `bytes`, flipping one bit among the first `len` bytes if that is what it takes.
-fn corrected<T>(bytes: &mut [u8], len: usize, decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
+pub(super) fn corrected<T>(
+    bytes: &mut [u8],
+    len: usize,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) -> Option<T> {
     if let Some(whole) = decode(bytes) {
         return Some(whole);
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::scan::{CoreScan, Damage, Scanner};
+use super::scan::{CoreScan, Damage, Scanner, SURVIVORS_MAX};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 
@@ -54,6 +54,10 @@ impl Scanner<'_> {
         };
         self.out.keeps_tail = true;
         self.out.lost_end = true;
+        if !self.out.cuts.is_empty() {
+            // What is left uncut must not fill the jump at the next start.
+            self.out.next_group = self.out.next_group.saturating_add(SURVIVORS_MAX as u64 + 1);
+        }
         self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);
         let (end, position) = self.out.end;
         let last = self.segments.iter().find(|segment| segment.seq == end);

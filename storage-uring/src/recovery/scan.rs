@@ -400,7 +400,11 @@ impl Scanner<'_> {
             _ => {}
         }
         let behind = &self.segments[at + 1..];
-        if is_end && behind.iter().any(|segment| segment.has_damaged_link) {
+        if is_end
+            && behind
+                .iter()
+                .any(|it| it.has_damaged_link || it.fault.is_some())
+        {
             return Verdict::Damaged(
                 "a group is not readable, nor is the link that may leave it out",
             );

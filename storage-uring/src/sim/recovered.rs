@@ -166,7 +166,10 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
         freed,
         ..
     } = scan;
-    let notes = format!("{cuts:?} {damages:?} {steps:?} end {end:?} next {next_group}");
+    let notes = format!(
+        "{cuts:?} {damages:?} {steps:?} end {end:?} next {next_group} {:?}",
+        since.marker
+    );
     let notes = if std::env::var_os("FELIX_MODEL_EVENTS").is_some() {
         format!("{notes} {freed:?} {chapters:#?}")
     } else {
