@@ -15,6 +15,7 @@ mod core;
 mod error;
 mod nudge;
 mod read_ready;
+mod syscalls;
 mod task;
 mod wake_guard;
 mod warm_up;

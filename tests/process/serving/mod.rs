@@ -4,6 +4,7 @@ mod health;
 mod links;
 mod logging;
 mod ports;
+mod rings;
 mod settings;
 
 use std::process::{Child, Command};
