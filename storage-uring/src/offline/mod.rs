@@ -195,7 +195,12 @@ impl Reader {
             let file = self.layout.segment(*core, *seq);
             let mut block = Vec::new();
             let read = std::fs::File::open(&file)
-                .and_then(|it| it.take(ALIGN as u64).read_to_end(&mut block));
+                .and_then(|it| it.take(2 * ALIGN as u64).read_to_end(&mut block));
+            // A blank file is recovery's to judge: it knows whether records were there.
+            if block.len() > ALIGN && block.iter().all(|byte| *byte == 0) {
+                continue;
+            }
+            block.truncate(ALIGN);
             // A running broker may have freed it meanwhile.
             if SegmentHeader::decode(&block).is_err() && file.exists() {
                 read.map_err(|error| StorageError::io("reading", &file, error))?;
