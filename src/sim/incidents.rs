@@ -177,7 +177,7 @@ impl World {
                     let journal = &self.nodes[**node][shard % self.env.plan.cores].journal;
                     let keys = logs_of_shard(&self.env, shard);
                     let is_whole = !keys.iter().any(|key| journal.is_damaged(*key));
-                    (is_whole, main.rank(), **node != current.leader, led_it)
+                    (is_whole, **node != current.leader, main.rank(), led_it)
                 };
                 let best = current.replicas.iter().max_by_key(rank);
                 self.name_leader(shard, *best.unwrap_or(&current.leader));

@@ -233,6 +233,11 @@ impl Core {
         if !env.may_inject || !env.random.faults.chance(15) {
             return None;
         }
+        // A follower whose disk was replaced may no longer have the record to hold it against.
+        let losses = [Fault::DiskLost, Fault::DiskRestored];
+        if losses.iter().any(|loss| env.faults.contains_key(loss)) {
+            return None;
+        }
         let ship = self.leads.ships.get(&token)?;
         let led = self.leads.led.get(&ship.shard)?;
         let held = led.machine.cursor(ship.follower, ship.log)?.counted()?;
