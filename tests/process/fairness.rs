@@ -194,7 +194,13 @@ async fn held_falls_to(brokers: &Brokers, what: &str, most: u64) {
 fn descriptors(brokers: &Brokers) -> usize {
     let pid = brokers.cluster.node(0).pid().expect("it runs");
     let listed = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("a process of ours");
-    listed.count()
+    // Segments are preallocated in the background, whatever connections do.
+    let targets = listed
+        .flatten()
+        .filter_map(|fd| std::fs::read_link(fd.path()).ok());
+    targets
+        .filter(|target| !target.to_string_lossy().contains("core-log"))
+        .count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

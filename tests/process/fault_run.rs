@@ -360,7 +360,7 @@ impl Run<'_> {
         self.checked_below = last + 1;
     }
 
-    /// The way of docs/operations.md: old and new leader alone, then the new one, then all.
+    /// The way of docs/replication.md: old and new leader alone, then the new one, then all.
     async fn move_under_load(&mut self, next: usize) {
         let (old, third) = (self.leader, NODES - self.leader - next);
         self.assign(&[old, next]);

@@ -183,6 +183,7 @@ async fn a_broker_that_may_not_lead_shows_nothing() {
     }
     assign(&brokers, "stream", NAME, 1, &[1, 0, 2]);
     for node in 0..3 {
+        crate::identity::force_catalog(&brokers, node);
         brokers.start_node(node);
     }
     let deadline = Instant::now() + LATER;
