@@ -36,7 +36,7 @@ pub enum Seen {
     Value(Option<u64>),
     Stored,
     Sum(Option<i64>),
-    /// A mark of the test itself: `Keep` and `Lose`.
+    /// A mark of the test itself: `Keep`, `Lose`, and a delete whose answer a broker may have lost.
     Done,
     /// Nobody told.
     Unknown,
@@ -70,10 +70,11 @@ impl Held {
                 value: Some(value),
                 ..self
             }),
-            Call::Delete => fits(Seen::Value(self.value)).then_some(Self {
-                value: None,
-                ..self
-            }),
+            Call::Delete => (operation.seen == Seen::Done || fits(Seen::Value(self.value)))
+                .then_some(Self {
+                    value: None,
+                    ..self
+                }),
             Call::Add(delta) => {
                 let sum = Some(self.sum.unwrap_or(0) + delta);
                 fits(Seen::Sum(sum)).then_some(Self { sum, ..self })
