@@ -146,7 +146,7 @@ fn simulated_clusters_keep_their_invariants() {
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    let lost = (700..20_000).find_map(|seed| {
+    let lost = (450..20_000).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)
     });

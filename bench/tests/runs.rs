@@ -229,7 +229,7 @@ fn puts_stand_beside_publishes_and_every_put_is_accounted_for() {
 #[test]
 fn a_cache_is_watched_while_it_compacts() {
     let report = command_to_json(
-        "cache --compaction --no-probe --duration 3s --warmup 0s --keys 64 --in-flight 16 --value-bytes 8KiB \
+        "cache --compaction --no-probe --duration 6s --warmup 0s --keys 64 --in-flight 16 --value-bytes 8KiB \
         --mix get=20,put=80 --read-back 10",
     );
     assert!(

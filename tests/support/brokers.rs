@@ -193,6 +193,8 @@ impl Brokers {
 
     /// What a node has logged.
     pub fn log(&self, index: usize) -> String {
+        // A thread of its own writes the lines, a moment after what they tell of.
+        std::thread::sleep(Duration::from_millis(100));
         std::fs::read_to_string(self.cluster.node(index).log_path()).unwrap_or_default()
     }
 }

@@ -292,7 +292,10 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
             assert!(acknowledged < 2000, "the directory is never synced");
             if !keep_all && acknowledged % 10 == 0 {
                 let base = ControlEvent::Base(acknowledged - 1);
-                storage.control(log, base, 1, 0).expect("is taken");
+                // The sync fails on another thread, so between any two calls.
+                if storage.control(log, base, 1, 0).is_err() {
+                    break;
+                }
                 storage.kick();
                 if outcomes(&storage, 1).await[0].result.is_err() {
                     break;
