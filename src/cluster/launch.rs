@@ -42,7 +42,8 @@ impl Cluster {
             .iter()
             .enumerate()
             .map(|(index, node)| {
-                BrokerNode::new(node.clone(), child_spec(spec, &plan, index, node), spec)
+                let child = child_spec(spec, &plan, index, node);
+                BrokerNode::new(node.clone(), child, affinity(spec, index), spec)
             })
             .collect();
         Ok(Self {
@@ -253,6 +254,18 @@ fn child_spec(spec: &ClusterSpec, plan: &ClusterPlan, index: usize, node: &NodeP
         env,
         log: node.log.clone(),
     }
+}
+
+/// A pinned broker's own CPUs and those that are nobody's. Left to itself it would move its helper threads
+/// to every CPU but its own, and so onto its neighbours' data cores.
+fn affinity(spec: &ClusterSpec, index: usize) -> Vec<usize> {
+    let Some(own) = spec.cpus.get(index).filter(|own| !own.is_empty()) else {
+        return Vec::new();
+    };
+    let mut cpus = shard_executor::topology::allowed_cpus().unwrap_or_default();
+    cpus.retain(|cpu| !spec.cpus.iter().any(|taken| taken.contains(cpu)));
+    cpus.extend(own);
+    cpus
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ impl fmt::Display for NodeExit {
 pub struct BrokerNode {
     plan: NodePlan,
     child_spec: ChildSpec,
+    /// Where its threads may run; empty for anywhere.
+    cpus: Vec<usize>,
     child: Option<ChildProcess>,
     ready_timeout: Duration,
     stop_timeout: Duration,
@@ -63,10 +65,16 @@ pub struct BrokerNode {
 
 impl BrokerNode {
     /// A broker that is not started.
-    pub(super) fn new(plan: NodePlan, child_spec: ChildSpec, spec: &ClusterSpec) -> Self {
+    pub(super) fn new(
+        plan: NodePlan,
+        child_spec: ChildSpec,
+        cpus: Vec<usize>,
+        spec: &ClusterSpec,
+    ) -> Self {
         Self {
             plan,
             child_spec,
+            cpus,
             child: None,
             ready_timeout: spec.ready_timeout,
             stop_timeout: spec.stop_timeout,
@@ -111,9 +119,11 @@ impl BrokerNode {
     pub fn start(&mut self) -> Result<(), ClusterError> {
         if self.child.is_none() {
             let child =
-                ChildProcess::start(&self.child_spec).map_err(|source| ClusterError::Spawn {
-                    node: self.node_id().to_string(),
-                    source,
+                ChildProcess::start_on(&self.child_spec, self.cpus.clone()).map_err(|source| {
+                    ClusterError::Spawn {
+                        node: self.node_id().to_string(),
+                        source,
+                    }
                 })?;
             self.child = Some(child);
         }

@@ -36,6 +36,11 @@ impl ChildProcess {
     /// Starts the child in a process group of its own, so that Ctrl-C in a terminal reaches only
     /// its parent, which then stops it in order.
     pub fn start(spec: &ChildSpec) -> std::io::Result<Self> {
+        Self::start_on(spec, Vec::new())
+    }
+
+    /// The same, confined to `cpus` unless that is empty.
+    pub(super) fn start_on(spec: &ChildSpec, cpus: Vec<usize>) -> std::io::Result<Self> {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -57,8 +62,8 @@ impl ChildProcess {
             }
         }
         let parent = std::process::id();
-        // SAFETY: the closure runs in the child between fork and exec and only makes two system
-        // calls, both async-signal-safe; it allocates nothing.
+        // SAFETY: the closure runs in the child between fork and exec and only makes system
+        // calls, all async-signal-safe; it allocates nothing.
         unsafe {
             command.pre_exec(move || {
                 if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
@@ -67,6 +72,10 @@ impl ChildProcess {
                 // The parent may have died before the line above took effect.
                 if libc::getppid() as u32 != parent {
                     return Err(std::io::Error::from_raw_os_error(libc::ESRCH));
+                }
+                if !cpus.is_empty() {
+                    // The broker says it better if its CPUs cannot be used.
+                    let _ = shard_executor::topology::pin_current_thread(&cpus);
                 }
                 Ok(())
             });

@@ -99,6 +99,17 @@ fn only_the_data_core_runs_on_its_cpu() {
 }
 
 #[test]
+fn a_pinned_local_broker_stays_off_its_neighbours_cpu() {
+    let [own, .., other] = allowed_cpus().unwrap()[..] else {
+        return eprintln!("SKIPPED: needs two CPUs");
+    };
+    let brokers = Brokers::start_with(2, |spec| spec.cpus = vec![vec![own], vec![other]]);
+    let mut there = threads(&brokers);
+    there.retain(|thread| thread.cpus.contains(&other));
+    assert!(there.is_empty(), "{there:?}");
+}
+
+#[test]
 fn a_stuck_core_is_the_reason_for_not_being_ready() {
     let brokers = Brokers::start_with(1, |spec| spec.cores_per_node = 2);
     eventually("both cores report", || {
