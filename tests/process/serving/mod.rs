@@ -1,5 +1,6 @@
 //! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
 
+mod clock;
 mod health;
 mod links;
 mod logging;

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
 
 use super::{eventually, log, publish, restart_with, segments, status, stop};
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{Brokers, FIRST};
 use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -87,4 +87,25 @@ async fn the_parent_of_the_data_directory_need_not_be_readable() {
     brokers.start_node(0);
     set_mode(0o700);
     publish(&brokers, 0..1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_want_of_descriptors_is_named_once() {
+    let brokers = Brokers::start(1);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish(FIRST, "first").await;
+    let pid = brokers.cluster.node(0).pid().unwrap();
+    let limited = std::process::Command::new("prlimit")
+        .args([&format!("--pid={pid}"), "--nofile=8:"])
+        .status();
+    assert!(limited.unwrap().success());
+    // More than a segment, so that another is needed.
+    for _ in 0..40 {
+        stream.publish(FIRST, vec![7; 500_000]).await;
+    }
+    eventually(|| brokers.log(0).contains("for another segment"));
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let log = brokers.log(0);
+    assert_eq!(log.matches("no file descriptor for another").count(), 1);
+    assert!(!log.contains("space for"));
 }
