@@ -91,7 +91,9 @@ async fn the_parent_of_the_data_directory_need_not_be_readable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_want_of_descriptors_is_named_once() {
-    let brokers = Brokers::start(1);
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.extra_args.push("--segment-bytes=16777216".into())
+    });
     let (_client, mut stream) = client(&brokers, 0).await;
     stream.must_publish(FIRST, "first").await;
     let pid = brokers.cluster.node(0).pid().unwrap();
