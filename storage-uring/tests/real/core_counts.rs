@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use shard_executor::rt::{spawn_core, CoreSpec};
@@ -172,12 +174,17 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
             };
             storage.set_retention(log, retention);
         };
+        let waiting = Arc::new(AtomicU8::new((1 << cores) - 1));
         let after = async move |storage: &Storage, core: u16| {
             // Core 1 has no older segments before the fourth start.
             let gives_back = matches!((round, core), (1.., 0) | (3, 1));
             let freed = || storage.stats().machine.segments_freed;
             for _ in 0..600 {
                 if !gives_back || freed() > 0 {
+                    waiting.fetch_and(!(1 << core), Ordering::Relaxed);
+                }
+                // One core's segments hold the other's logs, so retention stays on until both are done.
+                if waiting.load(Ordering::Relaxed) == 0 {
                     break;
                 }
                 shard_executor::rt::sleep(Duration::from_millis(50)).await;
