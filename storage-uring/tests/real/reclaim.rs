@@ -75,6 +75,9 @@ fn old_segments_go_and_what_is_kept_stays() {
         assert!(stats.machine.segments_freed > 20, "{stats:?}");
         assert!(stats.machine.retention_raises > 0, "{stats:?}");
         assert!(stats.machine.restatements > 0, "{stats:?}");
+        // What is read below must not be given up meanwhile.
+        storage.set_retention(log, Retention::default());
+        until("nothing is on its way", || storage.is_settled(log)).await;
         let base = storage.base(log);
         assert!((4000 - base) * 8000 >= KEPT_BYTES, "{base}");
         let trimmed = storage.read(log, 0, 100).await;
