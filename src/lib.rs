@@ -10,7 +10,7 @@
 //! * `driver`: the event loop of a core (glommio, QUIC, storage).
 //! * `admin`, `cluster`, `cli`: control thread, local clusters, commands.
 //!
-//! Everything from `driver` down needs the default feature `runtime`.
+//! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
 
 pub mod auth;
 pub mod catalog;
@@ -24,15 +24,14 @@ pub mod tls;
 pub mod version;
 pub mod wire;
 
-#[cfg(feature = "runtime")]
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub mod admin;
 #[cfg(feature = "runtime")]
 pub mod cli;
 #[cfg(feature = "runtime")]
 pub mod cluster;
-#[cfg(feature = "runtime")]
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub mod driver;
-#[cfg(feature = "runtime")]
 mod logging;
 #[cfg(feature = "runtime")]
 pub mod preflight;

@@ -10,15 +10,20 @@
 //! Invariants: not ready before every hold is released; never ready again once draining; a slow
 //! or hostile client costs at most one connection for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
 
+#[cfg(feature = "runtime")]
 mod client;
 mod process;
+#[cfg(feature = "runtime")]
 mod routes;
+#[cfg(feature = "runtime")]
 mod server;
 mod snapshot;
 mod state;
 
+#[cfg(feature = "runtime")]
 pub use client::{get, HttpError, HttpResponse};
 pub use process::ProcessUsage;
+#[cfg(feature = "runtime")]
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 pub use snapshot::{
     AcceptedPeersSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot, HaltedSnapshot,

@@ -123,6 +123,7 @@ pub struct NameHasher(u64);
 
 /// A map by what the operator's file names.
 pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
+pub(crate) type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
 
 impl NameHasher {
     fn word(&mut self, word: u64) {

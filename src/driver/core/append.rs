@@ -7,12 +7,13 @@
 //! * INV-3: nothing is appended unless this broker leads the shard at exactly the generation the
 //!   request was admitted at, checked on the core that owns the shard.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use storage_uring::{AppendError, CommitError, Completion, LogKind, LogName, LogRef};
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Host, Mesh, Storage};
 use crate::ids::{CorrelationId, Generation, Offset, ShardId, ShardKind};
 use crate::proto::outcome::Appended;
 use crate::wire::internal::Payloads;
@@ -22,7 +23,7 @@ use super::cache::CacheWrite;
 use super::client::ClientPublish;
 use super::message::{AppendRefusal, AppendResult, LaneAppend, LaneMsg, UnknownWrite};
 use super::ship::LedIdx;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// Who is told what an append came to.
@@ -97,7 +98,7 @@ impl AppendWaiter {
 pub(super) struct OpenLog {
     pub log: LogRef,
     /// Reads that wait for the next record.
-    pub waiting_reads: HashMap<super::reads::ReadWaiter, (u64, usize)>,
+    pub waiting_reads: NameMap<super::reads::ReadWaiter, (u64, usize)>,
 }
 
 pub(super) fn log_name(shard: &ShardId, kind: LogKind) -> LogName {
@@ -110,7 +111,7 @@ pub(super) fn log_name(shard: &ShardId, kind: LogKind) -> LogName {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Appends here or hands the batch to the core that owns the shard.
     pub(super) fn append(
         &mut self,
@@ -246,7 +247,7 @@ impl Core {
                 self.log_shards.insert(log, Arc::clone(shard));
                 let open = OpenLog {
                     log,
-                    waiting_reads: HashMap::new(),
+                    waiting_reads: NameMap::default(),
                 };
                 self.logs.insert(Arc::clone(shard), open);
                 Ok(log)
@@ -374,7 +375,7 @@ impl Core {
         if self.lane_backlog[core].is_empty() {
             match self.port.try_send(core, message) {
                 Ok(()) => self.metrics.lane_sent.inc(),
-                Err(full) => self.lane_backlog[core].push_back(full.value),
+                Err(full) => self.lane_backlog[core].push_back(full),
             }
         } else {
             self.lane_backlog[core].push_back(message);
@@ -387,7 +388,7 @@ impl Core {
         for core in 0..self.lane_backlog.len() {
             while let Some(message) = self.lane_backlog[core].pop_front() {
                 if let Err(full) = self.port.try_send(core, message) {
-                    self.lane_backlog[core].push_front(full.value);
+                    self.lane_backlog[core].push_front(full);
                     waits = true;
                     break;
                 }

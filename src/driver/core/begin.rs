@@ -6,10 +6,11 @@
 
 use storage_uring::{ControlEvent, LogRef};
 
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::Generation;
 
 use super::append::AppendWaiter;
-use super::Core;
+use super::EventLoop;
 
 /// Why a log may not be written to at a generation.
 #[derive(Debug)]
@@ -37,7 +38,7 @@ impl Begun {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Sees to it that what is appended next to `log` lies behind the record of its generation.
     pub(super) fn begin_generation(
         &mut self,

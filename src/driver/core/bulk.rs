@@ -11,21 +11,21 @@
 //! * BULK-3: a batch of which a piece was appended is never answered as refused.
 //! * INV-3 holds for each piece: ownership is checked when it is appended.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use storage_uring::{AppendError, LogRef};
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, Offset, ShardId};
 use crate::wire::internal::Payloads;
 
 use super::append::AppendWaiter;
 use super::message::{AppendRefusal, AppendResult, UnknownWrite};
-use super::Core;
+use super::EventLoop;
 
-/// Payload bytes of a piece, give or take a record; a batch of no more is no large one.
-const PIECE_BYTES: usize = 1 << 20;
 /// A piece is appended after this long even if much is queued for the disk, so that many small appends cannot
 /// keep a large one waiting for ever.
 const LONGEST_WAIT: Duration = Duration::from_millis(5);
@@ -38,6 +38,7 @@ pub(super) struct BulkAppend<W> {
     pub payloads: Payloads,
     /// Records appended already.
     appended: usize,
+    piece_bytes: usize,
     /// Where the first of them lies.
     first: Option<Offset>,
     /// A piece of it came to nothing.
@@ -47,17 +48,19 @@ pub(super) struct BulkAppend<W> {
 
 /// The large batches of a core, by shard.
 pub(super) struct BulkQueue<W> {
-    queues: HashMap<Arc<ShardId>, VecDeque<BulkAppend<W>>>,
+    queues: NameMap<Arc<ShardId>, VecDeque<BulkAppend<W>>>,
     /// Shards with something waiting; the next piece is of the first.
     turns: VecDeque<Arc<ShardId>>,
     next_id: u64,
+    piece_bytes: usize,
     last_piece_at: Option<Instant>,
 }
 
-impl<W> Default for BulkQueue<W> {
-    fn default() -> Self {
+impl<W> BulkQueue<W> {
+    pub fn new(piece_bytes: usize) -> Self {
         Self {
-            queues: HashMap::new(),
+            piece_bytes,
+            queues: NameMap::default(),
             turns: VecDeque::new(),
             next_id: 0,
             last_piece_at: None,
@@ -87,7 +90,7 @@ impl<W> BulkQueue<W> {
 
     /// Whether a batch for the shard has to wait here: it is large, or others of its shard wait.
     pub fn must_wait(&self, shard: &ShardId, payloads: &Payloads) -> bool {
-        let is_large = payloads.total_payload_bytes() > PIECE_BYTES && payloads.len() > 1;
+        let is_large = payloads.total_payload_bytes() > self.piece_bytes && payloads.len() > 1;
         is_large || (!self.turns.is_empty() && self.queues.contains_key(shard))
     }
 
@@ -110,6 +113,7 @@ impl<W> BulkQueue<W> {
             generation,
             payloads,
             appended: 0,
+            piece_bytes: self.piece_bytes,
             first: None,
             has_failed: false,
             waiter,
@@ -158,7 +162,7 @@ impl<W> BulkAppend<W> {
         let (mut count, mut bytes) = (0, 0);
         for record in self.payloads.iter().skip(from) {
             // One record, whatever its size.
-            if count > 0 && bytes + record.len() > PIECE_BYTES {
+            if count > 0 && bytes + record.len() > self.piece_bytes {
                 break;
             }
             count += 1;
@@ -202,7 +206,7 @@ fn piece_is_due(queued_bytes: usize, bound_bytes: usize, since_last: Option<Dura
     queued_bytes < bound_bytes || since_last.is_none_or(|waited| waited >= LONGEST_WAIT)
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Appends the next piece of a large batch, while little is queued for the disk. True when another could be
     /// appended at once.
     pub(super) fn run_bulk(&mut self) -> bool {
@@ -342,7 +346,7 @@ mod tests {
 
     #[test]
     fn only_what_is_large_or_follows_what_is_large_waits() {
-        let mut queue = BulkQueue::default();
+        let mut queue = BulkQueue::new(1 << 20);
         let (a, b) = (shard("a"), shard("b"));
         assert!(!queue.must_wait(&a, &batch(4, 100)));
         // A single record cannot be divided.
@@ -357,7 +361,7 @@ mod tests {
 
     #[test]
     fn shards_take_turns_and_a_shard_keeps_its_order() {
-        let mut queue = BulkQueue::default();
+        let mut queue = BulkQueue::new(1 << 20);
         let (a, b) = (shard("a"), shard("b"));
         push(&mut queue, &a, batch(3, 1 << 20), 1);
         push(&mut queue, &a, batch(2, 10), 2);
@@ -380,7 +384,7 @@ mod tests {
 
     #[test]
     fn pieces_hold_as_many_records_as_fit_and_one_at_least() {
-        let mut queue = BulkQueue::default();
+        let mut queue = BulkQueue::new(1 << 20);
         let a = shard("a");
         push(&mut queue, &a, batch(5, 400 << 10), 1);
         assert_eq!(
@@ -393,7 +397,7 @@ mod tests {
 
     #[test]
     fn a_batch_with_a_piece_in_the_log_is_never_refused() {
-        let mut queue = BulkQueue::default();
+        let mut queue = BulkQueue::new(1 << 20);
         let a = shard("a");
         push(&mut queue, &a, batch(3, 1 << 20), 1);
         let refused = |queue: &mut BulkQueue<u32>, why| queue.front(&a).unwrap().refused(why);
@@ -434,7 +438,7 @@ mod tests {
 
     #[test]
     fn a_failure_stops_the_batch_it_belongs_to_and_no_other() {
-        let mut queue = BulkQueue::default();
+        let mut queue = BulkQueue::new(1 << 20);
         let a = shard("a");
         push(&mut queue, &a, batch(3, 1 << 20), 1);
         let id = queue.front(&a).unwrap().id;

@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
+use crate::driver::core::host::{Decision, Host};
 use crate::ids::{CorrelationId, Generation, ShardId};
-use crate::limits::{CACHE_INDEX_BYTES_PER_CORE, CACHE_VALUE_BYTES_PER_CORE};
+use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
 use crate::proto::cache::{
     Applied, CacheFailure, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged,
     Written,
@@ -28,11 +29,8 @@ use super::client::ClientCache;
 use super::group::{GroupAt, GroupWrite};
 use super::message::{AppendRefusal, AppendResult, CacheResult, LaneCache, LaneMsg};
 use super::ship::QuorumCache;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
-
-/// Deletes of expired entries written for one log in one go.
-const EXPIRE_QUANTUM: usize = 1024;
 
 /// One log of one cache shard.
 pub(super) type CacheAt = (Arc<ShardId>, CacheLog);
@@ -94,10 +92,18 @@ struct Counted {
 /// Memory of all caches and counters of a core.
 #[derive(Debug, Default)]
 pub(super) struct CacheMemory {
+    max_value_bytes: usize,
     total: Counted,
 }
 
 impl CacheMemory {
+    pub fn new(max_value_bytes: usize) -> Self {
+        Self {
+            max_value_bytes,
+            ..Self::default()
+        }
+    }
+
     fn replace(&mut self, old: Counted, new: Counted) {
         self.total.keys = self.total.keys - old.keys + new.keys;
         self.total.index_bytes = self.total.index_bytes - old.index_bytes + new.index_bytes;
@@ -139,7 +145,7 @@ impl CacheState {
     fn keep_within(&mut self, kind: CacheLog, memory: &mut CacheMemory) {
         self.recount(memory);
         let held = memory.total.value_bytes;
-        let excess = held.saturating_sub(CACHE_VALUE_BYTES_PER_CORE);
+        let excess = held.saturating_sub(memory.max_value_bytes);
         // The few bytes of a group's records stay: the groups are read from memory.
         if let (1.., CacheLog::Values, LogIndex::Values(index)) = (excess, kind, &mut self.index) {
             index.evict(excess);
@@ -148,7 +154,7 @@ impl CacheState {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Does the operation here or hands it to the core that owns the shard.
     pub(super) fn cache(
         &mut self,
@@ -207,7 +213,17 @@ impl Core {
             return self.finish_cache(waiter, Err(CacheFailure::NotReady));
         };
         let (log, end) = (state.log, state.index.next_offset());
-        match state.index.serve(&request, now_ms, is_full) {
+        let served = state.index.serve(&request, now_ms, is_full);
+        if let Ok(served) = &served {
+            self.host.observe(Decision::CacheServed {
+                shard: &at.0,
+                log: at.1,
+                key: &request.key,
+                served,
+                now_ms,
+            });
+        }
+        match served {
             Ok(Served::Found(found)) => {
                 let waiter = self.committed(log, end, waiter, false);
                 self.finish_lookup(at, &request.key, found, waiter);
@@ -395,7 +411,7 @@ impl Core {
             if let (Some(route), LogIndex::Values(index), None) =
                 (route, &mut state.index, &state.loading)
             {
-                let writes = index.stage_expired(now_ms, EXPIRE_QUANTUM);
+                let writes = index.stage_expired(now_ms, self.host.limits().expire_quantum);
                 expired.extend(
                     writes
                         .into_iter()
@@ -404,7 +420,13 @@ impl Core {
             }
         }
         for (at, place, write) in expired {
-            self.append_cache_write(&at, place, Staged::Value(write), None);
+            let write = Staged::Value(write);
+            self.host.observe(Decision::CacheExpiry {
+                shard: &at.0,
+                record: write.record(),
+                now_ms,
+            });
+            self.append_cache_write(&at, place, write, None);
         }
     }
 

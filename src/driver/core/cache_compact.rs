@@ -6,10 +6,9 @@
 
 use storage_uring::{ControlEvent, LogRef};
 
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::Generation;
-use crate::proto::cache::{
-    CacheFailure, CacheLog, Compaction, CompactionLimits, CompactionStep, LogUse,
-};
+use crate::proto::cache::{CacheFailure, Compaction, CompactionStep, LogUse};
 
 use super::append::AppendWaiter;
 use super::cache::{CacheAt, CacheWaiter};
@@ -17,7 +16,7 @@ use super::cache_load::CacheRead;
 use super::message::{AppendResult, ReadResult};
 use super::reads::ReadWaiter;
 use super::timers::Timer;
-use super::Core;
+use super::EventLoop;
 
 /// Records the other replicas may lack of a log that a pass begins on.
 const MAX_LAG: u64 = 16 << 10;
@@ -30,16 +29,7 @@ pub(super) struct RunningCompaction {
     pass: Compaction,
 }
 
-fn limits_of(log: CacheLog) -> CompactionLimits {
-    match log {
-        CacheLog::Values => CompactionLimits::VALUES,
-        CacheLog::Counters | CacheLog::Cursors | CacheLog::DeadLetters => {
-            CompactionLimits::COUNTERS
-        }
-    }
-}
-
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// About once a second: starts a pass over the log that is furthest over its bound.
     pub(super) fn tend_compaction(&mut self) {
         if self.compaction.is_some() || self.is_draining || self.storage.failure().is_some() {
@@ -50,7 +40,10 @@ impl Core {
         let is_shipped = |log| self.held_by_heirs(log) + MAX_LAG >= self.storage.tail(log);
         let wanting = self.caches.iter().filter(|(at, state)| {
             state.loading.is_none()
-                && state.index.log_use().wants_compaction(&limits_of(at.1))
+                && state
+                    .index
+                    .log_use()
+                    .wants_compaction(&self.host.limits().compaction(at.1))
                 && is_shipped(state.log)
         });
         let led = wanting.filter_map(|(at, state)| {
@@ -70,7 +63,7 @@ impl Core {
         let base = self.storage.base(log);
         tracing::debug!(shard = %at.0, log = ?at.1, base, cut, "compacting");
         self.compaction = Some(RunningCompaction {
-            pass: Compaction::new(limits_of(at.1), base, cut),
+            pass: Compaction::new(self.host.limits().compaction(at.1), base, cut),
             at,
             generation,
             log,
@@ -102,6 +95,13 @@ impl Core {
                 .poll(self.mono, live_below, applied, |offset, record| {
                     index.stage_copy(offset, record)
                 });
+            if let Ok(step) = &step {
+                self.host.observe(Decision::Compaction {
+                    shard: &at.0,
+                    log: at.1,
+                    step,
+                });
+            }
             match step {
                 Ok(CompactionStep::Busy) => return,
                 Ok(CompactionStep::Wait { until }) => {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use storage_uring::{LogError, LogKind};
 
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::record::ValueRecord;
 use crate::proto::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest, LogIndex};
@@ -18,7 +19,7 @@ use super::append::log_name;
 use super::cache::{CacheAt, CacheState, CacheWaiter};
 use super::message::ReadResult;
 use super::reads::ReadWaiter;
-use super::Core;
+use super::EventLoop;
 
 /// Bytes of a log read at once while a state is rebuilt.
 const LOAD_STRETCH_BYTES: usize = 1 << 20;
@@ -50,7 +51,7 @@ pub(super) enum CacheRead {
     Compaction { at: CacheAt },
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Whether the state is there and up with its log; starts to read it when it is not.
     pub(super) fn ready_cache(&mut self, at: &CacheAt) -> Result<bool, CacheFailure> {
         if !self.shard_failures.is_empty() && self.shard_failures.contains_key(&at.0) {

@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use crate::driver::core::host::{Host, Mesh, CLIENT_ENDPOINT};
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
 use crate::tls::TlsRefusal;
 
 use super::message::LaneMsg;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
 
 /// Whoever goes on trying must not fill the log: one line a second for each kind of failure.
@@ -22,7 +23,7 @@ impl HandshakeLines {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_pump_event(&mut self, event: PumpEvent) {
         match event {
             PumpEvent::Connected {
@@ -32,7 +33,7 @@ impl Core {
                 remote,
                 peer_certificates,
                 ..
-            } => match (side, endpoint == self.endpoints.client) {
+            } => match (side, endpoint == CLIENT_ENDPOINT) {
                 (Side::Client, _) => self.on_link_connected(conn),
                 (Side::Server, true) => self.on_client_connected(conn, remote),
                 (Side::Server, false) => self.on_peer_accepted(conn, remote, &peer_certificates),
@@ -119,7 +120,7 @@ impl Core {
             }
             return;
         }
-        let is_client = endpoint == self.endpoints.client;
+        let is_client = endpoint == CLIENT_ENDPOINT;
         let fault = match (is_client, reason) {
             (true, CloseReason::TlsRefused { alert: 120, .. }) => HandshakeFault::ClientAlpn,
             (true, CloseReason::TlsRefused { .. }) => HandshakeFault::ClientTls,

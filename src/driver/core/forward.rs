@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::driver::core::host::Host;
 use crate::ids::{NodeId, ShardId};
 use crate::metrics;
 use crate::proto::cache::CacheFailure;
@@ -28,7 +29,7 @@ use super::forward_body::{appended, cached, ForwardBody, ForwardWork};
 use super::forward_orders::ChainId;
 use super::message::{AppendRefusal, AppendResult, CacheResult, UnknownWrite};
 use super::timers::Timer;
-use super::{peer_code, Core};
+use super::{peer_code, EventLoop};
 
 /// A forward until its outcome.
 pub(super) struct PendingForward {
@@ -44,7 +45,7 @@ pub(super) struct PendingForward {
     pub chain: Option<ChainId>,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn start_forward(&mut self, target: Target, body: ForwardBody) -> u64 {
         let limits = self.settings.forward_limits;
         let (machine, step) = Forward::start(body.work.op(), target.clone(), self.mono, limits);

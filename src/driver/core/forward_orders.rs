@@ -2,9 +2,9 @@
 //!
 //! A chain is looked up once a forward; empty ones are swept once a second.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::catalog::NameMap;
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::proto::forward_order::{OrderChain, Turn};
@@ -27,7 +27,7 @@ struct Chain {
 /// All chains of a core.
 #[derive(Debug, Default)]
 pub(super) struct ForwardOrders {
-    by_key: HashMap<OrderKey, ChainId>,
+    by_key: NameMap<OrderKey, ChainId>,
     chains: Vec<Chain>,
     free: Vec<ChainId>,
     /// Chains that may have something to release.

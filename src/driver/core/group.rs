@@ -15,25 +15,27 @@
 
 mod run;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use storage_uring::LogRef;
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, ShardId};
 use crate::limits::{MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
 use crate::proto::cache::{CacheFailure, CacheLog};
 use crate::proto::group::attempts::{stored_failures, Failures};
 use crate::proto::group::entry::{restore, EntryFault, KnownEnds};
-use crate::proto::group::{Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, Restored};
+use crate::proto::group::{Group, GroupAction, GroupOp, GroupRefusal, Restored};
 use crate::proto::replication::leader::Readable;
 use crate::proto::MonoTime;
 
 use super::cache::CacheAt;
 use super::message::{GroupResult, LaneGroup, LaneMsg};
 use super::slots::Slots;
-use super::Core;
+use super::EventLoop;
 
 /// Requests of one core that wait for the logs of their groups.
 const MAX_ASKS_WAITING: usize = 1024;
@@ -76,12 +78,12 @@ struct WaitingAsk {
 /// The groups of one core.
 #[derive(Default)]
 pub(super) struct Groups {
-    shards: HashMap<Arc<ShardId>, HashMap<Arc<str>, Running>>,
+    shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     running: usize,
     /// Who waits for the answer of a machine, by its ticket.
     tickets: Slots<AskedBy>,
     /// Where the ticket of a poll may be found, to cancel it.
-    polls: HashMap<AskedBy, (GroupAt, u64)>,
+    polls: NameMap<AskedBy, (GroupAt, u64)>,
     /// Polls whose records are being read.
     reads: Slots<GroupAt>,
     waiting: Vec<WaitingAsk>,
@@ -125,7 +127,7 @@ impl Groups {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Asks the group here or on the core that owns the shard; the answer comes to `ask`.
     pub(super) fn ask_group(
         &mut self,
@@ -235,7 +237,12 @@ impl Core {
             tracing::warn!(shard = %at.0, group = %at.1, entries, "dead letters past the group's position may be about records that a failover lost: deleted");
         }
         let (base, tail) = (self.storage.base(log), self.readable_end(log));
-        let limits = GroupLimits::default();
+        self.host.observe(Decision::GroupRestored {
+            shard: &at.0,
+            group: &at.1,
+            restored: &restored,
+        });
+        let limits = self.host.limits().groups;
         let machine = Group::new(limits, self.mono, restored, base, tail).with_failures(failures);
         let running = Running {
             machine,

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::catalog::NodeIdx;
+use crate::driver::core::host::{Host, Network};
 use crate::ids::NodeId;
 use crate::metrics::ConnectionRole;
 use crate::proto::convert::PeerReply;
@@ -21,7 +22,7 @@ use super::events::peer_end;
 use super::link_report::{close_cause, closed_by_us, LinkErrors};
 use super::ship::ShipToken;
 use super::timers::Timer;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnId, StreamId};
 
 /// The fixed part of a forward's frame, and more than its names usually take.
@@ -60,7 +61,7 @@ pub(super) struct PeerStream {
     pub reader: FrameReader,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Hands a forward to the link of its owner. `Err` only when the request cannot be encoded
     /// for the wire; every other refusal comes back as the attempt's result.
     pub(super) fn send_on_link(
@@ -150,7 +151,7 @@ impl Core {
             }
             return;
         }
-        let seed = self.random_u64();
+        let seed = self.host.random_u64();
         let info = self.routes.node(node);
         let machine = PeerLink::new(info.node_id.clone(), self.settings.link_limits, seed);
         let link = Link {
@@ -299,12 +300,7 @@ impl Core {
         };
         link.errors.of_transport = None;
         let dialled = match link.addr {
-            Some(addr) => {
-                let config = self.peer_client_config.clone();
-                self.endpoints
-                    .dial
-                    .connect(&mut self.pump, addr, node.as_str(), config, self.now)
-            }
+            Some(addr) => self.pump.dial(addr, node, self.now),
             None => Err("its address has not been resolved yet".to_owned()),
         };
         match dialled {
@@ -352,7 +348,7 @@ impl Core {
         };
         link.errors.of_transport = Some(reason.to_string());
         let was_up = matches!(link.machine.phase(), LinkPhase::Up | LinkPhase::Draining);
-        link.lost_at = was_up.then(Instant::now);
+        link.lost_at = was_up.then(|| self.host.now());
         let Some(dialled) = link.conn.take_if(|dialled| dialled.id == conn) else {
             return;
         };

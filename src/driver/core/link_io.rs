@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::driver::core::host::{Host, Network};
 use crate::ids::{CorrelationId, NodeId};
 use crate::metrics::FrameFault;
 use crate::proto::convert::next_answer;
@@ -10,13 +11,13 @@ use crate::proto::peer::StreamSlot;
 use crate::wire::internal::FrameReader;
 
 use super::link::PeerStream;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, ReadEnd, StreamId};
 
 /// Stream bytes read in one go before other streams get their turn.
 const READ_QUANTUM_BYTES: usize = 1 << 20;
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn transmit_forward(
         &mut self,
         node: &NodeId,

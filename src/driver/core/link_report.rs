@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::driver::core::host::{Host, Network};
 use crate::ids::NodeId;
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
@@ -9,7 +10,7 @@ use crate::proto::backoff::Severity;
 use crate::proto::handshake::{CloseCause, HandshakeFailure};
 use crate::proto::peer::{LinkClose, LinkPhase, LinkReport};
 
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnStats, Refuser};
 
 /// The TLS alert of two ends without a common application protocol (RFC 7301).
@@ -44,7 +45,7 @@ pub(super) struct LinkStatus {
     pub last_error: Option<String>,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn report_link(&mut self, node: &NodeId, report: LinkReport) {
         match report {
             LinkReport::Up => {
@@ -76,7 +77,9 @@ impl Core {
                 }
                 // The machine reports the loss behind the last result of what waited.
                 if let Some(at) = self.links.get_mut(node).and_then(|l| l.lost_at.take()) {
-                    self.metrics.link_loss_release_us.record(at.elapsed());
+                    self.metrics
+                        .link_loss_release_us
+                        .record(self.host.now() - at);
                 }
                 tracing::warn!(peer = %node, cause = cause.name(), unknown_requests, "peer link lost");
             }

@@ -23,6 +23,7 @@ mod forward;
 mod forward_body;
 mod forward_orders;
 mod group;
+pub(crate) mod host;
 mod link;
 mod link_io;
 mod link_report;
@@ -35,21 +36,21 @@ mod peer_server;
 mod reads;
 mod report;
 mod retention;
+#[cfg(feature = "runtime")]
+mod runtime;
 mod ship;
 mod slots;
 mod stop;
 mod timers;
 mod turn;
 
-use std::collections::{HashMap, VecDeque};
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::mpsc::Sender;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use shard_executor::{Inbox, MeshPort, Signal};
-use storage_uring::{Completion, LogRef, Retention, Storage};
+use storage_uring::{Completion, LogRef, Retention};
 
 use crate::admin::{ShardFailure, SharedState};
 use crate::auth::Verifier;
@@ -63,20 +64,18 @@ use crate::proto::ownership::Serving;
 use crate::proto::peer::{LinkLimits, StreamSlot};
 use crate::proto::replication::leader::ShipLimits;
 use crate::proto::MonoTime;
-use crate::tls::PeerTls;
 use crate::wire::client::ServerOffer;
 
-use super::dial_sockets::DialSockets;
-use super::quic::{
-    client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls,
-    SetupError, SharedKeys, StreamId, TransportSettings, UdpIo,
-};
+use super::quic::{ConnId, StreamId, TransportSettings};
+use host::Host;
 use slots::Slots;
 
-pub(in crate::driver) use bulk::bulk_queued_bytes;
 pub use message::{Control, LaneMsg};
+#[cfg(feature = "runtime")]
+pub use runtime::{Core, CoreEnd, CoreParts};
 pub use ship::RebuildBudget;
-pub use stop::CoreEnd;
+#[cfg(feature = "runtime")]
+pub(in crate::driver) use {bulk::bulk_queued_bytes, retention::shard_of, runtime::wall_us};
 
 /// Answers written to a stream and not taken by the other side, past which the stream is not read.
 const MAX_UNTAKEN_ANSWER_BYTES: usize = 1 << 20;
@@ -132,42 +131,18 @@ pub struct Settings {
     pub retention: Retention,
 }
 
-/// Everything one core starts from. Made on the main thread, moved into the executor.
-pub struct CoreParts {
+/// What an event loop starts from, besides its host.
+pub(crate) struct Setup {
     pub index: u16,
     pub settings: Arc<Settings>,
     pub catalog: Arc<Catalog>,
-    pub client_tls: ServerTls,
-    pub peer_tls: Arc<PeerTls>,
-    pub keys: SharedKeys,
-    pub client_socket: UdpSocket,
-    pub internal_socket: UdpSocket,
-    /// Where peers are dialled from; the port is the system's choice.
-    pub dial_from: SocketAddr,
-    pub port: MeshPort<LaneMsg>,
-    pub inbox: Inbox<Control>,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
-    /// Takes what is cut off unfinished, a line a part.
-    pub cut: Sender<String>,
 }
 
-struct Endpoints {
-    client: EndpointId,
-    internal: EndpointId,
-    dial: DialSockets,
-}
-
-impl Endpoints {
-    fn all(&self) -> impl Iterator<Item = EndpointId> {
-        [self.client, self.internal]
-            .into_iter()
-            .chain(self.dial.all())
-    }
-}
-
-/// One core.
-pub struct Core {
+/// Everything that lives on one core.
+pub(crate) struct EventLoop<H: Host> {
+    host: H,
     index: u16,
     me: NodeId,
     settings: Arc<Settings>,
@@ -176,18 +151,14 @@ pub struct Core {
     now: Instant,
     mono: MonoTime,
     wall_us: u64,
-    pump: Pump,
-    endpoints: Endpoints,
-    storage: Storage,
-    signal: Signal,
+    pump: H::Network,
+    storage: H::Storage,
     routes: Arc<RouteTable>,
     verifier: Verifier,
     metrics: Arc<CoreMetrics>,
     state: Arc<SharedState>,
-    cut: Sender<String>,
-    port: MeshPort<LaneMsg>,
+    port: H::Mesh,
     lane_backlog: Vec<VecDeque<LaneMsg>>,
-    inbox: Inbox<Control>,
     timers: timers::Timers,
     is_draining: bool,
     must_cut: bool,
@@ -216,9 +187,9 @@ pub struct Core {
     disk_reads: reads::DiskReads,
     read_results: VecDeque<(u64, message::EventRead)>,
     event_runs: event_run::EventRuns<LogRef>,
-    shard_failures: HashMap<Arc<ShardId>, ShardFailure>,
+    shard_failures: NameMap<Arc<ShardId>, ShardFailure>,
 
-    clients: HashMap<ConnId, client::ClientConn>,
+    clients: NameMap<ConnId, client::ClientConn>,
     server_offer: ServerOffer,
     subscriptions: Slots<client::EventStream>,
     waiting_for_room: client::WaitingForRoom,
@@ -228,19 +199,17 @@ pub struct Core {
     /// Connections of clients taken so far; numbers the sessions of group members.
     client_sessions: u64,
 
-    peer_tls: Arc<PeerTls>,
-    peer_client_config: quinn_proto::ClientConfig,
-    accepted_peers: HashMap<ConnId, peer_server::PeerConn>,
+    accepted_peers: NameMap<ConnId, peer_server::PeerConn>,
     peer_admission: peer_admission::PeerAdmission,
     peer_bounds: peer_bounds::PeerBounds,
-    links: HashMap<NodeId, link::Link>,
-    link_conns: HashMap<ConnId, NodeId>,
-    link_streams: HashMap<(ConnId, StreamId), StreamSlot>,
+    links: NameMap<NodeId, link::Link>,
+    link_conns: NameMap<ConnId, NodeId>,
+    link_streams: NameMap<(ConnId, StreamId), StreamSlot>,
     pending_links: Vec<NodeId>,
-    resolved: HashMap<NodeId, Vec<SocketAddr>>,
+    resolved: NameMap<NodeId, Vec<SocketAddr>>,
     forwards: Slots<forward::PendingForward>,
     forward_orders: forward_orders::ForwardOrders,
-    shipping: ship::Shipping,
+    shipping: ship::Shipping<H::Gate>,
     scratch: BytesMut,
 
     /// Streams with bytes left unread by a quantum or a bound.
@@ -249,65 +218,32 @@ pub struct Core {
     handshake_lines: events::HandshakeLines,
 }
 
-impl Core {
-    /// Builds a core on its executor, sockets and storage included.
-    pub fn new(parts: CoreParts, storage: Storage) -> Result<Self, SetupError> {
-        let now = Instant::now();
+impl<H: Host> EventLoop<H> {
+    pub(crate) fn new(
+        parts: Setup,
+        host: H,
+        pump: H::Network,
+        storage: H::Storage,
+        port: H::Mesh,
+    ) -> Self {
+        let now = host.now();
         let settings = parts.settings;
-        let mut pump = Pump::new(PumpConfig::new(parts.index, settings.cores, parts.keys))?;
-        let client_transport = settings.client_transport.build()?;
-        let peer_transport = settings.peer_transport.build()?;
-        let client = pump.add_endpoint(EndpointSpec {
-            role: 0,
-            io: Box::new(UdpIo::new(parts.client_socket)?),
-            server: Some(ServerSetup {
-                tls: parts.client_tls,
-                transport: client_transport,
-            }),
-            shared_port: settings.cores > 1,
-            max_connections: settings.max_client_connections,
-            max_handshakes: 1024,
-        })?;
-        let tls = ServerTls::Strict(Arc::clone(parts.peer_tls.server_config()));
-        let internal = pump.add_endpoint(EndpointSpec {
-            role: 1,
-            io: Box::new(UdpIo::new(parts.internal_socket)?),
-            server: Some(ServerSetup {
-                tls,
-                transport: Arc::clone(&peer_transport),
-            }),
-            shared_port: settings.cores > 1,
-            max_connections: settings.max_peer_connections,
-            max_handshakes: 256,
-        })?;
-        let dial = DialSockets::open(&mut pump, parts.dial_from)?;
-        let client_tls = Arc::clone(parts.peer_tls.client_config());
-        let peer_client_config = client_config(client_tls, peer_transport)?;
         let routes = RouteTable::build(&parts.catalog, &settings.node_id, settings.cores);
-        let signal = storage.signal();
-        Ok(Self {
+        Self {
             index: parts.index,
             me: settings.node_id.clone(),
             started: now,
             now,
             mono: MonoTime::ZERO,
-            wall_us: wall_us(),
+            wall_us: host.wall_us(),
             pump,
-            endpoints: Endpoints {
-                client,
-                internal,
-                dial,
-            },
             storage,
-            signal,
             routes: Arc::new(routes),
             verifier: Verifier::new(&parts.catalog, settings.token_cache_entries),
             metrics: parts.metrics,
             state: parts.state,
-            cut: parts.cut,
             lane_backlog: (0..settings.cores).map(|_| VecDeque::new()).collect(),
-            port: parts.port,
-            inbox: parts.inbox,
+            port,
             timers: timers::Timers::default(),
             is_draining: false,
             must_cut: false,
@@ -320,12 +256,12 @@ impl Core {
             lane_appends: Slots::default(),
             caches: NameMap::default(),
             cache_clock: OwnerClock::default(),
-            cache_memory: cache::CacheMemory::default(),
+            cache_memory: cache::CacheMemory::new(host.limits().cache_value_bytes),
             cache_reads: Slots::default(),
             lane_caches: Slots::default(),
             followers: follower::Followers::default(),
             replicate_waiters: Slots::default(),
-            bulk: bulk::BulkQueue::default(),
+            bulk: bulk::BulkQueue::new(host.limits().bulk_piece_bytes),
             compaction: None,
             compaction_due: false,
             groups: group::Groups::default(),
@@ -333,26 +269,24 @@ impl Core {
             disk_reads: reads::DiskReads::default(),
             read_results: VecDeque::new(),
             event_runs: event_run::EventRuns::default(),
-            shard_failures: HashMap::new(),
-            clients: HashMap::new(),
+            shard_failures: NameMap::default(),
+            clients: NameMap::default(),
             server_offer: client::server_offer(),
             subscriptions: Slots::default(),
             waiting_for_room: client::WaitingForRoom::default(),
             group_asks: Slots::default(),
             client_buffered_bytes: 0,
             client_sessions: 0,
-            peer_tls: parts.peer_tls,
-            peer_client_config,
-            accepted_peers: HashMap::new(),
+            accepted_peers: NameMap::default(),
             peer_admission: peer_admission::PeerAdmission::new(
                 settings.max_peer_connections_per_node,
             ),
             peer_bounds: peer_bounds::PeerBounds::new(settings.peer_inbound_in_flight),
-            links: HashMap::new(),
-            link_conns: HashMap::new(),
-            link_streams: HashMap::new(),
+            links: NameMap::default(),
+            link_conns: NameMap::default(),
+            link_streams: NameMap::default(),
             pending_links: Vec::new(),
-            resolved: HashMap::new(),
+            resolved: NameMap::default(),
             forwards: Slots::default(),
             forward_orders: forward_orders::ForwardOrders::default(),
             shipping: ship::Shipping::default(),
@@ -361,7 +295,8 @@ impl Core {
             report_at: now,
             handshake_lines: events::HandshakeLines::default(),
             settings,
-        })
+            host,
+        }
     }
 
     /// Whether a shard this broker leads can be served.
@@ -378,10 +313,6 @@ impl Core {
         }
     }
 
-    fn random_u64(&self) -> u64 {
-        rand::random()
-    }
-
     fn report_shard_failure(&mut self, shard: &Arc<ShardId>, error: &storage_uring::LogError) {
         tracing::error!(%shard, %error, "a shard cannot be served; the others go on");
         let failure = ShardFailure {
@@ -391,13 +322,6 @@ impl Core {
         };
         self.shard_failures.insert(Arc::clone(shard), failure);
     }
-}
-
-/// Microseconds since the epoch.
-pub(super) fn wall_us() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| since.as_micros() as u64)
 }
 
 /// The label a refusal of the internal protocol is counted under.

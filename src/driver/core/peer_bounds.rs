@@ -5,17 +5,17 @@
 //!
 //! Invariant: a stream that waits is read on in the turn in which there is room again.
 
-use std::collections::HashSet;
-
+use super::host::Network;
 use super::MAX_UNTAKEN_ANSWER_BYTES;
-use crate::driver::quic::{ConnId, Pump, StreamId};
+use crate::catalog::NameSet;
+use crate::driver::quic::{ConnId, StreamId};
 
 /// What is in work, and the streams that wait.
 pub(super) struct PeerBounds {
     /// Requests read and not answered.
     pub requests: usize,
     most_requests: usize,
-    waiting: HashSet<(ConnId, StreamId)>,
+    waiting: NameSet<(ConnId, StreamId)>,
 }
 
 impl PeerBounds {
@@ -24,17 +24,17 @@ impl PeerBounds {
         Self {
             requests: 0,
             most_requests,
-            waiting: HashSet::new(),
+            waiting: NameSet::default(),
         }
     }
 
-    fn has_room(&self, pump: &Pump, conn: ConnId, stream: StreamId) -> bool {
+    fn has_room(&self, pump: &impl Network, conn: ConnId, stream: StreamId) -> bool {
         self.requests < self.most_requests
             && pump.queued_bytes(conn, stream) < MAX_UNTAKEN_ANSWER_BYTES
     }
 
     /// Whether a stream must not be read on now; it is remembered.
-    pub fn must_wait(&mut self, pump: &Pump, conn: ConnId, stream: StreamId) -> bool {
+    pub fn must_wait(&mut self, pump: &impl Network, conn: ConnId, stream: StreamId) -> bool {
         let must_wait = !self.has_room(pump, conn, stream);
         if must_wait {
             self.waiting.insert((conn, stream));
@@ -43,7 +43,7 @@ impl PeerBounds {
     }
 
     /// Streams that need not wait any longer.
-    pub fn resumed(&mut self, pump: &Pump) -> Vec<(ConnId, StreamId)> {
+    pub fn resumed(&mut self, pump: &impl Network) -> Vec<(ConnId, StreamId)> {
         if self.waiting.is_empty() || self.requests >= self.most_requests {
             return Vec::new();
         }

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use super::append::AppendWaiter;
 use super::cache::CacheWaiter;
 use super::message::{AppendRefusal, AppendResult, CacheResult, UnknownWrite};
-use super::Core;
+use super::EventLoop;
 use crate::auth::{Action, Resource};
+use crate::driver::core::host::Host;
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::CorrelationId;
 use crate::metrics;
@@ -26,7 +27,7 @@ use crate::wire::internal::{
     publish_ok_frame, CacheOk, CacheOp, ForwardPublish, Kind, Message, NotLeader, Text,
 };
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_forwarded_publish(
         &mut self,
         conn: ConnId,

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use crate::driver::core::host::Host;
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::metrics::{FrameFault, InternalKind};
 use crate::proto::outcome::PeerCode;
@@ -21,7 +22,7 @@ use crate::proto::replication::{ReplicaLogKey, ReplicateAnswer};
 use crate::wire::internal::{BodyError, Extension, Kind, ReplicaLog, ShardRef};
 
 use super::message::{LaneMsg, LaneReplicate};
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// Where the answer to a replicate request goes.
@@ -33,7 +34,7 @@ pub(super) struct ReplicateWaiter {
     bytes: usize,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// A request of a kind beyond 24.
     pub(super) fn on_extension(
         &mut self,

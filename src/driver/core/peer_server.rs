@@ -7,15 +7,14 @@
 //! work and what is answered and not sent by [`PeerBounds`](super::peer_bounds::PeerBounds).
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 
+use crate::driver::core::host::{Host, Network};
 use crate::ids::{CorrelationId, Offset};
-use crate::limits::PEER_REPLICATION_BYTES;
 use crate::metrics::{self, CloseReason as ClosedBy, ConnectionRole, FrameFault, InternalKind};
 use crate::proto::convert::greeting_of;
 use crate::proto::handshake::{
@@ -30,7 +29,7 @@ use crate::wire::internal::{
 
 use super::peer_admission::Holder;
 use super::timers::Timer;
-use super::{peer_code, Core};
+use super::{peer_code, EventLoop};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId, StreamMap};
 
 /// No DNS name is longer.
@@ -42,9 +41,6 @@ const CLOSE_REFUSED: u32 = 2;
 const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 /// Stream bytes read in one go before other streams get their turn.
 const READ_QUANTUM_BYTES: usize = 1 << 20;
-
-/// Shared by the cores, so that a follower can tell the later of two connections.
-static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1);
 
 /// One accepted peer connection.
 pub(super) struct PeerConn {
@@ -78,15 +74,14 @@ struct PeerStream {
     owed: u32,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_peer_accepted(
         &mut self,
         conn: ConnId,
         remote: SocketAddr,
         certificates: &[CertificateDer<'static>],
     ) {
-        let (identity, holder) = if self.peer_tls.is_authenticated() {
-            let names = crate::tls::peer_names(certificates);
+        let (identity, holder) = if let Some(names) = self.pump.peer_names(certificates) {
             let Some(holder) = self.peer_admission.admit(&names) else {
                 return self.turn_peer_away(conn, remote, &names);
             };
@@ -103,7 +98,7 @@ impl Core {
         self.metrics
             .connections_opened
             .inc(ConnectionRole::PeerListener);
-        let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
+        let serial = self.host.next_connection_serial();
         self.accepted_peers.insert(
             conn,
             PeerConn {
@@ -147,7 +142,7 @@ impl Core {
         let peer = self.accepted_peers.get_mut(&conn)?;
         let after = peer.replication_bytes + bytes;
         // One batch is taken whatever its size.
-        if peer.replication_bytes > 0 && after > PEER_REPLICATION_BYTES {
+        if peer.replication_bytes > 0 && after > self.host.limits().peer_replication_bytes {
             return None;
         }
         peer.replication_bytes = after;

@@ -7,20 +7,20 @@
 //! Bounds: one read in flight for each subscription; disk reads of a core at once
 //! (a quarter of the queue depth), the rest wait their turn.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::ShardId;
 use crate::proto::replication::leader::Readable;
 
 use super::event_run::EventRun;
 use super::message::{EventRead, LaneMsg, LaneRead, ReadAsk, ReadResult};
-use super::Core;
+use super::slots::Slots;
+use super::EventLoop;
 
 /// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
 const MAX_DISK_READS: usize = 192;
@@ -60,21 +60,20 @@ struct DiskRead {
     readable_end: Option<u64>,
 }
 
-/// A finished disk read.
-struct DiskDone {
-    read: DiskRead,
-    result: Result<ReadBatch, ReadError>,
-}
-
 /// The disk reads of one core.
 #[derive(Default)]
 pub(super) struct DiskReads {
-    running: usize,
+    running: Slots<DiskRead>,
     waiting: VecDeque<DiskRead>,
-    done: Rc<RefCell<Vec<DiskDone>>>,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
+    /// What subscribers may see of a stream's shard; `None` when its log cannot be opened.
+    pub(crate) fn readable_of(&mut self, shard: &Arc<ShardId>) -> Option<Readable> {
+        let log = self.open_log(shard).ok()?;
+        Some(self.readable(log))
+    }
+
     /// Reads here or asks the core that owns the shard.
     pub(super) fn read_log(&mut self, shard: &Arc<ShardId>, core: u16, token: u64, read: ReadAsk) {
         if core == self.index {
@@ -204,32 +203,25 @@ impl Core {
     fn start_disk_reads(&mut self) {
         // The rest of the ring is for commits and for reading ahead.
         let limit = (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS);
-        while self.disk_reads.running < limit {
+        while self.disk_reads.running.len() < limit {
             let Some(read) = self.disk_reads.waiting.pop_front() else {
                 return;
             };
-            let log = read.log;
-            self.disk_reads.running += 1;
-            let storage = self.storage.clone();
-            let done = Rc::clone(&self.disk_reads.done);
-            let signal = self.signal.clone();
-            shard_executor::rt::spawn_local(async move {
-                let result = storage.read(log, read.from, read.max_bytes).await;
-                done.borrow_mut().push(DiskDone { read, result });
-                signal.set();
-            })
-            .detach();
+            let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
+            let ticket = self.disk_reads.running.insert(read);
+            self.storage.start_read(log, from, max_bytes, ticket);
         }
     }
 
     /// Answers the disk reads that finished since the last turn.
     pub(super) fn take_disk_reads(&mut self) {
-        let finished = std::mem::take(&mut *self.disk_reads.done.borrow_mut());
-        if finished.is_empty() {
+        if self.disk_reads.running.is_empty() {
             return;
         }
-        self.disk_reads.running -= finished.len();
-        for DiskDone { read, result } in finished {
+        while let Some((ticket, result)) = self.storage.poll_read() {
+            let Some(read) = self.disk_reads.running.remove(ticket) else {
+                continue;
+            };
             let is_subscriber = read.waiter.is_subscriber();
             let durable_tail = || self.storage.durable_tail(read.log);
             let end = read.readable_end.unwrap_or_else(durable_tail);

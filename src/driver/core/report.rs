@@ -4,11 +4,12 @@ use crate::admin::{
     AcceptedPeersSnapshot, CertificateConnections, CoreSnapshot, HeldSnapshot, PathSnapshot,
     PeerSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot,
 };
-use crate::driver::identity::shard_of;
+use crate::driver::core::host::{Host, Network, Storage};
 use crate::proto::peer::LinkPhase;
 
 use super::peer_server::PeerConn;
-use super::Core;
+use super::retention::shard_of;
+use super::EventLoop;
 
 /// Shards listed in a status report; the rest is in the metrics.
 const MAX_LISTED_SHARDS: usize = 256;
@@ -20,7 +21,7 @@ const DAMAGE_REMEDY: &str =
     the leader, or stop this one and restore a backup, or give up what is lost: \
     `felix-uring log accept-loss DIR --dry-run`";
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
     pub(super) fn report(&mut self) {
         self.copy_totals();
@@ -61,7 +62,7 @@ impl Core {
             .set(self.pump.all_queued_bytes() as u64);
         m.client_buffered_bytes
             .set(self.client_buffered_bytes as u64);
-        self.copy_transport_totals();
+        self.pump.copy_totals(m);
         let stats = self.storage.stats();
         let commits = &stats.machine;
         m.storage_commits.set_total(commits.commits);
@@ -101,40 +102,6 @@ impl Core {
         m.storage_failed_logs.set(stats.failed_logs.len() as u64);
         m.storage_queued_bytes.set(stats.queued_bytes);
         m.storage_free_bytes.set(stats.free_bytes);
-    }
-
-    fn copy_transport_totals(&self) {
-        let m = &self.metrics;
-        let received = self.pump.counters();
-        m.udp_datagrams_in.set_total(received.received_datagrams);
-        m.udp_bytes_in.set_total(received.received_bytes);
-        m.udp_receive_errors.set_total(received.receive_errors);
-        m.handshake_retries.set_total(received.handshake_retries);
-        m.handshakes_deferred
-            .set_total(received.handshakes_deferred);
-        m.closes_unsent.set_total(received.closes_unsent);
-        let mut calls = [0; 5];
-        let mut is_batching_off = false;
-        for endpoint in self.endpoints.all() {
-            let sent = self.pump.send_counters(endpoint);
-            for (sum, value) in calls.iter_mut().zip([
-                sent.calls,
-                sent.datagrams,
-                sent.bytes,
-                sent.errors() - sent.too_large,
-                sent.too_large,
-            ]) {
-                *sum += value;
-            }
-            is_batching_off |= sent.batching_off;
-        }
-        let [sends, datagrams, bytes, errors, oversize] = calls;
-        m.udp_sends.set_total(sends);
-        m.udp_datagrams_out.set_total(datagrams);
-        m.udp_bytes_out.set_total(bytes);
-        m.udp_send_errors.set_total(errors);
-        m.udp_oversize.set_total(oversize);
-        m.udp_gso_off.set(u64::from(is_batching_off));
     }
 
     fn shard_snapshots(&self) -> Vec<ShardSnapshot> {

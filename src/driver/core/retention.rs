@@ -8,14 +8,14 @@
 
 use std::sync::Arc;
 
-use storage_uring::{LogKind, LogRef, Retention};
+use storage_uring::{LogKind, LogName, LogRef, Retention};
 
 use crate::catalog::{core_of, Consistency};
-use crate::driver::identity::shard_of;
-use crate::ids::{ShardId, ShardKind};
+use crate::driver::core::host::{Host, Storage};
+use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
 
 use super::append::log_name;
-use super::Core;
+use super::EventLoop;
 
 /// Most replicas of which a leader and one follower are a majority.
 const REPLICAS_OF_TWO_MAX: usize = 3;
@@ -28,7 +28,21 @@ pub(super) fn follower_bound(replicas: usize, matched: Option<u64>) -> u64 {
     }
 }
 
-impl Core {
+/// A name that no catalog can declare belongs to no shard.
+pub(in crate::driver) fn shard_of(log: &LogName) -> Option<ShardId> {
+    Some(ShardId {
+        kind: match log.kind {
+            LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,
+            LogKind::Cache | LogKind::Counters => ShardKind::Cache,
+        },
+        tenant: TenantId::new(&log.tenant).ok()?,
+        namespace: Namespace::new(&log.namespace).ok()?,
+        name: StreamName::new(&log.name).ok()?,
+        shard: log.shard,
+    })
+}
+
+impl<H: Host> EventLoop<H> {
     /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
     pub(super) fn apply_retention(&self, shard: &ShardId, log: LogRef) {
         if shard.kind != ShardKind::Stream {

@@ -1,53 +1,30 @@
 //! The event loop of a core.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{self, Alarm};
-
 use crate::catalog::RouteTable;
+use crate::driver::core::host::{Host, Mesh, Network, Storage};
 use crate::proto::MonoTime;
 
 use super::message::{Control, LaneMsg};
 use super::reads::ReadWaiter;
 use super::timers::Timer;
-use super::{wall_us, Core, CoreEnd};
+use super::EventLoop;
 
 /// Lane messages taken in one turn.
 const LANE_QUANTUM: usize = 1024;
-/// How often a core publishes its snapshot and checks slow deadlines.
-const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
-impl Core {
-    /// Runs until the control threads stop it.
-    pub async fn run(mut self) -> CoreEnd {
+impl<H: Host> EventLoop<H> {
+    /// Opens what the catalog assigns to this core. Call it once, before the first turn.
+    pub(crate) fn start(&mut self) {
         self.open_kept_streams();
-        let mut alarm = Alarm::new();
         self.tell_time();
         self.lead_assigned_shards();
-        loop {
-            let is_busy = self.turn();
-            if self.must_cut || (self.is_draining && self.is_idle()) {
-                break;
-            }
-            if is_busy {
-                // Lets the storage's tasks submit and the reactor look for completions.
-                rt::yield_now().await;
-                continue;
-            }
-            if self.finds_work_soon() {
-                rt::yield_if_needed().await;
-                continue;
-            }
-            self.wait(&mut alarm).await;
-        }
-        self.stop().await
     }
 
     /// One turn. True when there is work left that waits for nothing.
-    fn turn(&mut self) -> bool {
+    pub(crate) fn turn(&mut self) -> bool {
         self.tell_time();
         self.metrics.loop_turns.inc();
         let mut is_busy = self.pump.poll_io(self.now);
@@ -58,8 +35,11 @@ impl Core {
             self.on_readable(conn, stream);
         }
         is_busy |= self.take_lanes();
-        while let Some(control) = self.inbox.try_recv() {
+        while let Some(control) = self.host.poll_control() {
             self.on_control(control);
+        }
+        while let Some(outcome) = self.host.poll_report() {
+            self.handle_report(outcome);
         }
         self.take_completions();
         self.take_disk_reads();
@@ -83,7 +63,7 @@ impl Core {
         self.read_again.extend(waited);
         self.port.flush_wakes();
         if self.now >= self.report_at {
-            self.report_at = self.now + REPORT_PERIOD;
+            self.report_at = self.now + self.host.limits().housekeeping_period;
             self.greeting_timeouts();
             self.waiting_for_room.on_taken();
             self.tend_caches();
@@ -91,9 +71,11 @@ impl Core {
             self.tend_groups();
             self.tend_compaction();
             self.tend_led_shards();
-            self.report();
+            if H::PUBLISHES_STATUS {
+                self.report();
+            }
         }
-        let took = self.now.elapsed().as_micros() as u64;
+        let took = (self.host.now() - self.now).as_micros() as u64;
         if took > self.metrics.longest_turn_us.get() {
             self.metrics.longest_turn_us.set(took);
         }
@@ -107,47 +89,18 @@ impl Core {
     }
 
     pub(super) fn tell_time(&mut self) {
-        self.now = Instant::now();
+        self.now = self.host.now();
         let since = self.now.saturating_duration_since(self.started);
         self.mono = MonoTime::from_micros(since.as_micros() as u64);
-        self.wall_us = wall_us();
+        self.wall_us = self.host.wall_us();
     }
 
-    /// Looks for work for as long as the operator allows before the core sleeps: being woken costs
-    /// more than a short look, when there is something to come.
-    fn finds_work_soon(&mut self) -> bool {
-        let (storage, signal, port) = (&self.storage, &self.signal, &self.port);
-        let found = self.pump.spin(self.settings.spin, || {
-            storage.kick();
-            signal.is_set() || port.is_readable()
-        });
-        if found {
-            // The turn that follows looks at everything the signal may stand for.
-            self.signal.take();
-        }
-        found
-    }
-
-    async fn wait(&mut self, alarm: &mut Alarm) {
-        let timer = self
-            .timers
-            .next()
-            .map(|at| self.started + Duration::from_micros(at.as_micros()));
-        let deadline = [timer, Some(self.report_at)].into_iter().flatten().min();
-        alarm.set(deadline);
-        poll_fn(|cx| {
-            let mut ready = self.pump.poll_wait(cx, Instant::now()).is_ready();
-            ready |= self.port.poll_readable(cx).is_ready();
-            ready |= self.inbox.poll_readable(cx).is_ready();
-            ready |= self.signal.poll_wait(cx).is_ready();
-            ready |= alarm.poll_expired(cx).is_ready();
-            match ready {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
-            }
+    /// When the next turn is due if nothing arrives.
+    pub(crate) fn next_deadline(&self) -> Instant {
+        self.timers.next().map_or(self.report_at, |at| {
+            self.report_at
+                .min(self.started + Duration::from_micros(at.as_micros()))
         })
-        .await;
-        self.signal.take();
     }
 
     fn take_lanes(&mut self) -> bool {

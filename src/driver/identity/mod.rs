@@ -11,14 +11,15 @@ use std::path::Path;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
 use storage_uring::offline::Reader;
-use storage_uring::{LogKind, LogName};
+use storage_uring::LogName;
 
+use super::core::shard_of;
 use super::serve::start_error;
 use super::ServeError;
 use crate::catalog::guard::{fingerprint, Grace, Guard, Identity, Stored};
 use crate::catalog::{check_accepted, Catalog, CatalogErrors};
 use crate::config::Config;
-use crate::ids::{Generation, Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::ids::{Generation, ShardId};
 
 pub(super) use keeper::CatalogKeeper;
 
@@ -131,18 +132,4 @@ fn stored_shards(logs: impl Iterator<Item = (LogName, u64)>) -> Stored {
         *highest = Generation(accepted).max(*highest);
     }
     stored
-}
-
-/// A name that no catalog can declare belongs to no shard.
-pub(super) fn shard_of(log: &LogName) -> Option<ShardId> {
-    Some(ShardId {
-        kind: match log.kind {
-            LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,
-            LogKind::Cache | LogKind::Counters => ShardKind::Cache,
-        },
-        tenant: TenantId::new(&log.tenant).ok()?,
-        namespace: Namespace::new(&log.namespace).ok()?,
-        name: StreamName::new(&log.name).ok()?,
-        shard: log.shard,
-    })
 }

@@ -5,39 +5,14 @@
 //! then changes, so no stale id ever reaches a later connection; a connection has at most one entry in
 //! the deadline set.
 
-use std::collections::{BTreeSet, HashMap};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use bytes::Bytes;
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
-use super::event::{ConnId, EndpointId, StreamError};
+use super::event::{ConnId, EndpointId, StreamError, StreamMap};
 use super::send_queue::{self, Progress, SendQueue, QUANTUM_BYTES};
-
-/// Stream ids are small consecutive numbers bounded by the credit we grant, so one multiplication
-/// spreads them and no peer can make them collide.
-#[derive(Default, Clone, Copy)]
-pub struct StreamHasher(u64);
-
-impl Hasher for StreamHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for &b in bytes {
-            self.write_u64(u64::from(b));
-        }
-    }
-
-    fn write_u64(&mut self, n: u64) {
-        self.0 = (self.0.rotate_left(5) ^ n).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    }
-}
-
-/// A map by streams of one connection.
-pub type StreamMap<T> = HashMap<StreamId, T, BuildHasherDefault<StreamHasher>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {

@@ -1,5 +1,7 @@
 //! What the pump tells its caller, and the names it uses for connections and endpoints.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -13,13 +15,37 @@ pub use quinn_proto::{Side, StreamId};
 /// and every command on it is a harmless no-op.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId {
-    pub(super) index: u32,
-    pub(super) generation: u32,
+    pub(crate) index: u32,
+    pub(crate) generation: u32,
 }
+
+/// Stream ids are small consecutive numbers bounded by the credit we grant, so one multiplication
+/// spreads them and no peer can make them collide.
+#[derive(Default, Clone, Copy)]
+pub struct StreamHasher(u64);
+
+impl Hasher for StreamHasher {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        for &b in bytes {
+            self.write_u64(u64::from(b));
+        }
+    }
+
+    fn write_u64(&mut self, n: u64) {
+        self.0 = (self.0.rotate_left(5) ^ n).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    }
+}
+
+/// A map by streams of one connection.
+pub type StreamMap<T> = HashMap<StreamId, T, BuildHasherDefault<StreamHasher>>;
 
 /// One UDP socket of one pump, in the order in which `add_endpoint` was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct EndpointId(pub(super) u8);
+pub struct EndpointId(pub(crate) u8);
 
 impl EndpointId {
     /// Position in the pump's list of endpoints.

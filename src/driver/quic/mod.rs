@@ -7,36 +7,51 @@
 //! Invariants: a connection id names its core and a datagram of another core never reaches the state
 //! machine of this one; every send error is counted; work per turn, connections and handshakes are bounded.
 
+#[cfg(feature = "runtime")]
 mod buffers;
 mod close_gate;
+#[cfg(feature = "runtime")]
 mod commands;
+#[cfg(feature = "runtime")]
 mod conn;
 mod event;
+#[cfg(feature = "runtime")]
 mod handshakes;
 mod hello;
 mod keys;
+#[cfg(feature = "runtime")]
 mod outbox;
+#[cfg(feature = "runtime")]
 pub mod probe;
+#[cfg(feature = "runtime")]
 mod pump;
+#[cfg(feature = "runtime")]
 mod receive;
+#[cfg(feature = "runtime")]
 mod report;
+#[cfg(feature = "runtime")]
 mod send_queue;
 mod settings;
+#[cfg(feature = "runtime")]
 mod socket;
+#[cfg(feature = "runtime")]
 mod wait;
 
-pub use conn::StreamMap;
 pub use event::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, Read, ReadEnd, Refuser, Side,
-    StrayDatagram, StreamError, StreamId,
+    StrayDatagram, StreamError, StreamId, StreamMap,
 };
 pub use hello::MAX_HELLO_BYTES;
 pub use keys::{SharedKeys, CID_BYTES};
+#[cfg(feature = "runtime")]
 pub use outbox::SendCounters;
-pub use pump::{Pump, PumpCounters};
+#[cfg(feature = "runtime")]
+pub use pump::{EndpointSpec, Pump, PumpCounters};
 pub use settings::{
-    client_config, EndpointSpec, PumpConfig, ServerSetup, ServerTls, SetupError, TransportSettings,
+    client_config, PumpConfig, ServerSetup, ServerTls, SetupError, TransportSettings,
     ETHERNET_UDP_PAYLOAD_BYTES, LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_UDP_PAYLOAD_BYTES,
 };
+#[cfg(feature = "runtime")]
 pub use socket::{bind_reuseport, bind_udp, DatagramIo, UdpIo};
+#[cfg(feature = "runtime")]
 pub use wait::SPIN_BUDGET;

@@ -16,7 +16,8 @@ use super::conn::{Conn, ConnTable, Phase};
 use super::event::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
 use super::handshakes::Handshakes;
 use super::outbox::{Outbox, SendCounters};
-use super::settings::{EndpointSpec, PumpConfig, ServerSetup, SetupError, MAX_UDP_PAYLOAD_BYTES};
+use super::settings::{PumpConfig, ServerSetup, SetupError, MAX_UDP_PAYLOAD_BYTES};
+use super::socket::DatagramIo;
 use super::wait::SpinHistory;
 use crate::logging::Throttle;
 
@@ -58,6 +59,22 @@ pub struct PumpCounters {
     pub spin_misses: u64,
     /// Bytes queued on streams that this side had reset before.
     pub dropped_after_reset_bytes: u64,
+}
+
+/// One socket to be driven.
+pub struct EndpointSpec {
+    /// What the caller uses it for; handed back by [`Pump::role`](super::Pump::role).
+    pub role: u8,
+    /// The UDP seam; [`UdpIo`](super::UdpIo) over a real socket.
+    pub io: Box<dyn DatagramIo>,
+    /// Present if connections are accepted.
+    pub server: Option<ServerSetup>,
+    /// Whether the port is shared by all cores, so that datagrams of other cores may arrive here.
+    pub shared_port: bool,
+    /// Connections alive or closing; beyond it, newcomers are refused and counted.
+    pub max_connections: usize,
+    /// Accepted connections whose handshake is not complete; beyond it, newcomers are refused.
+    pub max_handshakes: usize,
 }
 
 pub(super) struct Endpoint {

@@ -12,7 +12,6 @@ use quinn_proto::{MtuDiscoveryConfig, TransportConfig};
 use super::close_gate::Gated;
 use super::hello::AlpnChoice;
 use super::keys::SharedKeys;
-use super::socket::DatagramIo;
 
 /// Largest UDP payload we offer to receive; what QUIC allows at most.
 pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
@@ -199,22 +198,6 @@ pub fn client_config(
     let mut config = quinn_proto::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
     config.transport_config(transport);
     Ok(config)
-}
-
-/// One socket to be driven.
-pub struct EndpointSpec {
-    /// What the caller uses it for; handed back by [`Pump::role`](super::Pump::role).
-    pub role: u8,
-    /// The UDP seam; [`UdpIo`](super::UdpIo) over a real socket.
-    pub io: Box<dyn DatagramIo>,
-    /// Present if connections are accepted.
-    pub server: Option<ServerSetup>,
-    /// Whether the port is shared by all cores, so that datagrams of other cores may arrive here.
-    pub shared_port: bool,
-    /// Connections alive or closing; beyond it, newcomers are refused and counted.
-    pub max_connections: usize,
-    /// Accepted connections whose handshake is not complete; beyond it, newcomers are refused.
-    pub max_handshakes: usize,
 }
 
 /// Settings of one pump.

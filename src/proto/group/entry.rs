@@ -164,6 +164,9 @@ pub fn restore<'a>(
             false => restored.stale.push(offset),
         }
     }
+    // The letters come in the order of a hash map.
+    restored.entries.sort_unstable_by_key(|(offset, _)| *offset);
+    restored.stale.sort_unstable();
     Ok(restored)
 }
 

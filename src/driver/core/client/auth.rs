@@ -4,10 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::auth::Grant;
+use crate::driver::core::host::Host;
 use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
 use crate::wire::internal::Credential;
 
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// Who a stream authenticated as.
@@ -58,7 +59,7 @@ pub(in crate::driver::core) fn server_offer() -> ServerOffer {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn authenticate(&mut self, conn: ConnId, stream: StreamId, request: &Request) {
         let Request::Auth(auth) = request else {
             return self.metrics.internal_faults.inc();

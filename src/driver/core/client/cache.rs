@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::auth::{Action, Resource};
 use crate::catalog::RouteTable;
+use crate::driver::core::host::Host;
 use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
 use crate::proto::cache::{CacheFailure, CacheReply, CacheRequest, Operation};
 use crate::proto::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
@@ -25,7 +26,7 @@ use super::super::forward_body::{ForwardBody, ForwardWork};
 use super::super::message::CacheResult;
 use super::auth::Identity;
 use super::publish::order_key;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
@@ -114,7 +115,7 @@ impl Asked {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_cache_request(
         &mut self,
         conn: ConnId,

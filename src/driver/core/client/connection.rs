@@ -1,15 +1,16 @@
 //! A client connection from its first packet to its last: when it is closed, and what it may hold.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Host, Network};
 use crate::metrics::{ClientCode, CloseReason as ClosedBy, ConnectionRole, SubscriberEnd};
 use crate::proto::client_session::{ConnectionClose, ConnectionSession};
 use crate::wire::client::messages::GroupRecords;
 use crate::wire::client::{ErrorCode, Refusal};
 
 use super::super::timers::Timer;
-use super::{ClientConn, Core};
+use super::{ClientConn, EventLoop};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
 
 /// Of unfinished frames a connection may hold so much whatever others hold: one of 64 KiB and a bit.
@@ -17,7 +18,7 @@ const ALWAYS_HELD_BYTES: usize = 128 << 10;
 /// Of unfinished frames a connection may hold so much before anything on it has authenticated.
 const STRANGER_HELD_BYTES: usize = 1 << 20;
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(in crate::driver::core) fn on_client_connected(
         &mut self,
         conn: ConnId,
@@ -39,10 +40,10 @@ impl Core {
             in_flight_bytes: 0,
             buffered_bytes: 0,
             paused: Vec::new(),
-            subscriptions: HashMap::new(),
+            subscriptions: NameMap::default(),
             next_subscription_id: 1,
             session_number: u64::from(self.index) << 48 | self.client_sessions,
-            polls: HashMap::new(),
+            polls: NameMap::default(),
         };
         self.client_sessions += 1;
         self.clients.insert(conn, client);

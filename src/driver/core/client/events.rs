@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use crate::driver::core::host::{Host, Network};
 use crate::ids::Offset;
 use crate::proto::subscription::{Delivery, EndReason, SubscriptionStep};
 use crate::wire::client::Flags;
@@ -19,9 +20,8 @@ use crate::wire::client::Flags;
 use super::super::event_run::EventRun;
 use super::super::message::{EventRead, ReadAsk};
 use super::subscribe::Phase;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
-use crate::proto::subscription::SubscriptionLimits;
 
 /// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
 /// rest of the broker's work is not to wait for all of them.
@@ -60,7 +60,7 @@ impl WaitingForRoom {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Hands the reads that were answered in this turn to their subscriptions.
     pub(in crate::driver::core) fn run_subscriptions(&mut self) {
         if self.waiting_for_room.is_due() {
@@ -110,7 +110,7 @@ impl Core {
         running.cursor.set_held_back(is_full);
         let untaken = pump.queued_bytes(conn, running.events);
         running.cursor.on_untaken(untaken);
-        let limits = SubscriptionLimits::default();
+        let limits = self.host.limits().subscriptions;
         let (from, max_bytes) = match running.cursor.poll_step() {
             SubscriptionStep::Fetch {
                 from, max_bytes, ..

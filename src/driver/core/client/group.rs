@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::{Action, Resource};
+use crate::driver::core::host::Host;
 use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES};
 use crate::proto::client_code::{invalid, of_route_refusal};
 use crate::proto::client_session::Requested;
@@ -22,7 +23,7 @@ use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
 use super::super::group::AskedBy;
 use super::super::message::{GroupResult, LaneMsg};
 use super::auth::Identity;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// A group request taken from a client and not answered yet.
@@ -146,7 +147,7 @@ fn member(principal: &str, consumer: &str, session: u64) -> Result<Member, Refus
     })
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_group_request(
         &mut self,
         conn: ConnId,

@@ -7,7 +7,7 @@
 //! one stream ([`StreamLimits`]); request bytes in work of one connection
 //! ([`Settings::client_in_flight_bytes`](super::Settings)). Past any of them the stream is not
 //! read, and the transport's window holds the client back. Frames that have not come whole are
-//! bounded by connection and by core ([`Core::bound_unfinished`]): what comes past that is refused.
+//! bounded by connection and by core ([`EventLoop::bound_unfinished`]): what comes past that is refused.
 
 mod auth;
 mod cache;
@@ -18,12 +18,13 @@ mod publish;
 mod requests;
 mod subscribe;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Host, Network};
 use crate::ids::NodeId;
 use crate::metrics::FrameFault;
 use crate::proto::client_session::{
@@ -37,7 +38,7 @@ use crate::wire::client::{
 };
 
 use super::timers::Timer;
-use super::{Core, MAX_UNTAKEN_ANSWER_BYTES};
+use super::{EventLoop, MAX_UNTAKEN_ANSWER_BYTES};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId, StreamMap};
 use auth::Identity;
 
@@ -66,12 +67,12 @@ pub(super) struct ClientConn {
     /// Streams not read because of a bound.
     paused: Vec<StreamId>,
     /// Subscriptions by the event stream that carries them.
-    subscriptions: HashMap<StreamId, u64>,
+    subscriptions: NameMap<StreamId, u64>,
     next_subscription_id: u64,
     /// Unlike any other connection's of this broker, on any core.
     session_number: u64,
     /// Polls that may be waiting, by the stream they came on.
-    polls: HashMap<StreamId, u64>,
+    polls: NameMap<StreamId, u64>,
 }
 
 struct ClientStream {
@@ -107,7 +108,7 @@ impl ClientConn {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_client_stream_opened(&mut self, conn: ConnId, stream: StreamId, bi: bool) {
         let limits = self.settings.stream_limits;
         let is_draining = self.is_draining;

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use crate::auth::{Action, Resource};
 use crate::catalog::{RouteTable, ShardRoute};
+use crate::driver::core::host::Host;
 use crate::ids::ShardId;
 use crate::limits::MAX_RECORD_BYTES;
 use crate::metrics::{AckOutcome, ClientCode, UnackedDrop};
@@ -28,7 +29,7 @@ use super::super::append::AppendWaiter;
 use super::super::forward_body::{ForwardBody, ForwardWork};
 use super::super::message::{AppendRefusal, AppendResult, UnknownWrite};
 use super::auth::Identity;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// A batch taken from a client and not settled yet.
@@ -92,7 +93,7 @@ fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
         .map_err(|error| Refusal::new(ErrorCode::LimitExceeded, error.to_string()))
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_publish(
         &mut self,
         conn: ConnId,

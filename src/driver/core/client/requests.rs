@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::catalog::{ShardRoute, StreamRoute};
+use crate::driver::core::host::Host;
 use crate::proto::client_code::of_route_refusal;
 use crate::proto::client_session::{Requested, Width};
 use crate::proto::outcome::Target;
@@ -16,10 +17,10 @@ use crate::wire::client::{ErrorCode, Refusal, Request};
 use crate::wire::routing::Routing;
 
 use super::auth::Identity;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_request(
         &mut self,
         conn: ConnId,

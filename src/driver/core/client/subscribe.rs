@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::auth::{Action, Resource};
+use crate::driver::core::host::{Host, Network};
 use crate::ids::{Offset, ShardId};
 use crate::metrics::SubscriberEnd;
 use crate::proto::client_code::{invalid, of_route_refusal};
@@ -14,9 +15,7 @@ use crate::proto::client_session::{
 };
 use crate::proto::outcome::Target;
 use crate::proto::ownership::{RouteRefusal, Serving};
-use crate::proto::subscription::{
-    EndReason, Ended, Readable, StartPosition, Subscription, SubscriptionLimits,
-};
+use crate::proto::subscription::{EndReason, Ended, Readable, StartPosition, Subscription};
 use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use crate::wire::client::{
     encode_message, ClientOffer, EncodeError, ErrorCode, Refusal, RetryClass,
@@ -25,7 +24,7 @@ use crate::wire::client::{
 use super::super::message::{EventRead, LaneMsg, ReadAsk};
 use super::super::reads::ReadWaiter;
 use super::auth::Identity;
-use super::Core;
+use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 /// An answer of a broken log that promises nothing was lost.
@@ -72,7 +71,7 @@ impl EventStream {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn on_subscribe(
         &mut self,
         conn: ConnId,
@@ -178,7 +177,7 @@ impl Core {
             StartAt::Earliest => StartPosition::Earliest,
             StartAt::Offset(at) => StartPosition::At(Offset(at)),
         };
-        let opened = Subscription::open(start, log, SubscriptionLimits::default());
+        let opened = Subscription::open(start, log, self.host.limits().subscriptions);
         let (cursor, opened) = match opened {
             Ok(opened) => opened,
             Err(refusal) => {

@@ -11,12 +11,13 @@
 
 mod report;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use storage_uring::{AppendError, CommitError, ControlEvent, LogError, LogKind, LogRef};
 
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::follower::{
     answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
@@ -32,13 +33,13 @@ use super::message::{LaneMsg, LaneReplicate, ReadResult};
 use super::reads::ReadWaiter;
 use super::retention::follower_bound;
 use super::slots::Slots;
-use super::Core;
+use super::EventLoop;
 
 /// The copies of one core.
 #[derive(Default)]
 pub(super) struct Followers {
     copies: Slots<Copy>,
-    by_key: HashMap<ReplicaLogKey, u64>,
+    by_key: NameMap<ReplicaLogKey, u64>,
     requests: Slots<Asker>,
 }
 
@@ -92,7 +93,7 @@ impl Followers {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// A replicate request for a shard of this core, from a peer of core `from`.
     pub(super) fn replicate_here(&mut self, from: usize, request: LaneReplicate) {
         let asker = Asker {
@@ -110,13 +111,19 @@ impl Core {
         let copy = self.follower_copy(&request.key);
         let number = self.followers.requests.insert(asker);
         if let Some(copy) = self.followers.copies.get_mut(copy) {
-            copy.machine.on_request(FollowerRequest {
+            let request = FollowerRequest {
                 request: number,
                 sender: request.sender,
                 connection: request.connection,
                 generation: request.generation,
                 body: request.body,
+            };
+            self.host.observe(Decision::ReplicaRequest {
+                key: &copy.key,
+                machine: &copy.machine,
+                request: &request,
             });
+            copy.machine.on_request(request);
         }
         self.run_follower(copy);
     }
@@ -187,6 +194,10 @@ impl Core {
                 }
                 break;
             };
+            self.host.observe(Decision::Replica {
+                key: &copy.key,
+                action: &action,
+            });
             match action {
                 FollowerAction::Answer { request, answer } => self.answer_asker(request, answer),
                 FollowerAction::Disk { ticket, work } => {

@@ -1,10 +1,11 @@
 //! What operators are told of copies: counted, logged, and listed in `/status`.
 
+use crate::driver::core::host::Host;
 use crate::ids::Generation;
 use crate::metrics::CoreMetrics;
 use crate::proto::replication::follower::FollowerNote;
 
-use super::super::Core;
+use super::super::EventLoop;
 
 /// A copy for `/status`.
 pub(in crate::driver::core) struct CopyStatus {
@@ -16,7 +17,7 @@ pub(in crate::driver::core) struct CopyStatus {
     pub match_mark: Option<u64>,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn note_follower(&mut self, number: u64, note: FollowerNote) {
         let Some(copy) = self.followers.copies.get_mut(number) else {
             return;

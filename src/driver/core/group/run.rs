@@ -10,14 +10,15 @@ use super::super::cache::{CacheAt, CacheWaiter};
 use super::super::message::{GroupResult, ReadResult};
 use super::super::reads::ReadWaiter;
 use super::super::timers::Timer;
-use super::super::Core;
+use super::super::EventLoop;
 use super::{GroupAt, GroupWrite};
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::{CacheFailure, CacheLog, CacheRequest, Operation};
 use crate::proto::group::entry::{dead_key, DeadEntry};
 use crate::proto::group::{Group, GroupAction, GroupReply};
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Gives the machine an input and does what it asks for.
     pub(super) fn with_group(&mut self, at: &GroupAt, input: impl FnOnce(&mut Group)) {
         let Some(running) = self.groups.get_mut(at) else {
@@ -36,6 +37,12 @@ impl Core {
                 break;
             };
             let (generation, log) = (running.generation, running.log);
+            self.host.observe(Decision::Group {
+                shard: &at.0,
+                group: &at.1,
+                generation,
+                action: &action,
+            });
             match action {
                 GroupAction::Answer { ticket, result } => self.answer_group(ticket, result),
                 GroupAction::Read { from, max_bytes } => {

@@ -1,19 +1,20 @@
 //! Which shards this broker leads, and the change from one assignment to the next.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use storage_uring::LogRef;
 
 use super::super::append::log_name;
 use super::super::follower::{log_kind, log_state};
-use super::super::Core;
+use super::super::EventLoop;
 use super::{LedIdx, LedShard};
 use crate::admin::ShardFailure;
+use crate::catalog::NameSet;
 use crate::catalog::{Consistency, RouteTable, ShardRoute};
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    LogStart, MajorityAlone, OpeningPhase, QuorumWaits, ShardLeader, ShardSpec, ShownMark,
+    LogStart, OpeningPhase, QuorumWaits, ShardLeader, ShardSpec, ShownMark,
 };
 use crate::proto::replication::types::{log_word, logs_of};
 use crate::wire::internal::{ShardRef, Text};
@@ -38,7 +39,7 @@ impl Assigned {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Takes up every replicated shard the catalog gives this core.
     pub(in crate::driver::core) fn lead_assigned_shards(&mut self) {
         let routes = Arc::clone(&self.routes);
@@ -252,9 +253,10 @@ impl Core {
             followers: led.followers.clone(),
             is_quorum: led.is_quorum,
             limits: self.settings.ship_limits,
-            seed: self.random_u64(),
+            seed: self.host.random_u64(),
         };
-        match ShardLeader::begin_unverified(spec, MajorityAlone, &starts) {
+        let gate = self.host.gate(&led.shard, led.generation, &led.followers);
+        match ShardLeader::begin_unverified(spec, gate, &starts) {
             Ok(machine) => {
                 self.shipping.last_epoch += 1;
                 let epoch = self.shipping.last_epoch;
@@ -311,7 +313,7 @@ impl Core {
             }
         }
         let led = self.shipping.led.iter().flatten();
-        let followers: HashSet<&NodeId> = led.flat_map(|led| &led.followers).collect();
+        let followers: NameSet<&NodeId> = led.flat_map(|led| &led.followers).collect();
         let followers: Vec<NodeId> = followers.into_iter().cloned().collect();
         for node in &followers {
             self.lane_link_is_up(node);

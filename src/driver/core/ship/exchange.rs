@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::super::link::LinkToken;
-use super::super::Core;
+use super::super::EventLoop;
 use super::lane::Place;
+use crate::driver::core::host::{Decision, Host};
 use crate::ids::{CorrelationId, NodeId};
 use crate::metrics::ShipOutcome;
 use crate::proto::convert::PeerReply;
@@ -28,7 +29,7 @@ pub(super) struct ShipAsk {
     body: ReplicateBody,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn send_ask(&mut self, place: Place, mut body: ReplicateBody) {
         if let Some(machine) = self.shipping.machine(place.at, place.epoch) {
             body = machine.with_commit(place.follower, place.log, body);
@@ -115,7 +116,22 @@ impl Core {
         let answer = Answered::of(&result);
         let now = self.mono;
         let rebuilds = Arc::clone(&self.settings.rebuilds);
-        if let Some(machine) = self.shipping.machine(place.at, place.epoch) {
+        let led = self
+            .shipping
+            .get_mut(place.at)
+            .filter(|led| led.epoch == place.epoch);
+        if let Some(super::LedShard {
+            shard,
+            generation,
+            machine: Some(machine),
+            ..
+        }) = led
+        {
+            self.host.observe(Decision::FollowerAnswered {
+                shard,
+                generation: *generation,
+                answer,
+            });
             machine.on_answer(place.follower, place.log, place.id, answer, now, &*rebuilds);
             self.run_led(place.at);
         }

@@ -17,10 +17,11 @@ use storage_uring::LogRef;
 use super::super::message::ReadResult;
 use super::super::reads::ReadWaiter;
 use super::super::timers::Timer;
-use super::super::Core;
+use super::super::EventLoop;
 use super::batch::Batch;
 use super::line::Line;
 use super::LedIdx;
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::{NodeId, Offset};
 use crate::proto::peer::LinkPhase;
 use crate::proto::replication::leader::{Ask, AskId, Asked, Fetched, FollowerIdx};
@@ -59,7 +60,7 @@ pub(super) struct ShipRead {
     max_records: usize,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// Puts a shard in line at every follower it has something for.
     pub(super) fn queue_wants(&mut self, at: LedIdx) {
         let now = self.mono;

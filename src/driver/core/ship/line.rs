@@ -4,16 +4,17 @@
 //! ([`SHIP_LANE_REQUESTS`], [`SHIP_LANE_BYTES`]); reads from the disk ([`SHIP_LANE_DISK_READS`]), none of
 //! which begins while there is no room for what it brings.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::hash::Hash;
 
+use crate::catalog::NameSet;
 use crate::limits::{SHIP_LANE_BYTES, SHIP_LANE_DISK_READS, SHIP_LANE_REQUESTS};
 
 /// The way to one broker; `P` names a shard and one of its followers.
 #[derive(Debug)]
 pub(super) struct Line<P> {
     ready: VecDeque<P>,
-    standing: HashSet<P>,
+    standing: NameSet<P>,
     requests: usize,
     bytes: u64,
     disk_reads: usize,
@@ -24,7 +25,7 @@ impl<P> Default for Line<P> {
     fn default() -> Self {
         Self {
             ready: VecDeque::new(),
-            standing: HashSet::new(),
+            standing: NameSet::default(),
             requests: 0,
             bytes: 0,
             disk_reads: 0,

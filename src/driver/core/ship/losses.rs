@@ -4,19 +4,19 @@
 //! durable here. How far a log is durable at that moment says nothing: the disk may be done with writes
 //! whose completions nobody has looked at.
 
-use std::collections::HashSet;
+use crate::catalog::NameSet;
 use std::hash::Hash;
 
 /// The lost logs of one core.
 #[derive(Debug)]
 pub(super) struct Losses<L> {
-    lost: HashSet<L>,
+    lost: NameSet<L>,
 }
 
 impl<L> Default for Losses<L> {
     fn default() -> Self {
         Self {
-            lost: HashSet::new(),
+            lost: NameSet::default(),
         }
     }
 }

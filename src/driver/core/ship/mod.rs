@@ -31,16 +31,17 @@ mod losses;
 mod show;
 mod wait;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 
 use storage_uring::{ControlEvent, LogRef};
 
 use crate::admin::ShardFailure;
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    Dispute, FollowerIdx, MajorityAlone, OpeningPhase, QuorumWaits, RebuildSlots, ShardEvent,
+    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, RebuildSlots, ReportGate, ShardEvent,
     ShardLeader, ShownMark,
 };
 use crate::proto::replication::types::log_word;
@@ -50,7 +51,7 @@ use crate::wire::internal::{ReplicaLog, ShardRef};
 use super::append::AppendWaiter;
 use super::slots::Slots;
 use super::timers::Timer;
-use super::Core;
+use super::EventLoop;
 use batch::RecentBatches;
 use exchange::ShipAsk;
 use lane::{Lane, ShipRead};
@@ -93,7 +94,7 @@ impl RebuildSlots for RebuildBudget {
 }
 
 /// One shard this broker leads.
-struct LedShard {
+struct LedShard<G> {
     shard: Arc<ShardId>,
     /// Grows with every machine; what was asked by an earlier one finds nothing.
     epoch: u64,
@@ -104,14 +105,14 @@ struct LedShard {
     shard_ref: ShardRef,
     logs: Vec<(ReplicaLog, LogRef)>,
     /// `None` while writes of an earlier role are still on their way to the disk.
-    machine: Option<ShardLeader<MajorityAlone>>,
+    machine: Option<ShardLeader<G>>,
     waits: QuorumWaits<QuorumWaiter>,
     /// What readers have been shown; outlives a generation under this leader.
     shown: ShownMark,
     timer_at: Option<MonoTime>,
 }
 
-impl LedShard {
+impl<G: ReportGate> LedShard<G> {
     fn dispute(&self) -> Option<&Dispute> {
         self.machine.as_ref()?.dispute()
     }
@@ -124,20 +125,19 @@ impl LedShard {
 }
 
 /// All of one core's led shards.
-#[derive(Default)]
-pub(super) struct Shipping {
-    led: Vec<Option<LedShard>>,
+pub(super) struct Shipping<G> {
+    led: Vec<Option<LedShard<G>>>,
     free: Vec<u32>,
-    by_shard: HashMap<Arc<ShardId>, LedIdx>,
-    logs: HashMap<LogRef, (LedIdx, ReplicaLog)>,
+    by_shard: NameMap<Arc<ShardId>, LedIdx>,
+    logs: NameMap<LogRef, (LedIdx, ReplicaLog)>,
     /// Shards whose machine waits for their logs to be quiet.
     settling: Vec<LedIdx>,
     /// Shards this broker may not lead at the generation the catalog names.
-    refused: HashMap<Arc<ShardId>, ShardFailure>,
+    refused: NameMap<Arc<ShardId>, ShardFailure>,
     lost: Losses<LogRef>,
     /// Whether the catalog gives this core any replicated `Quorum` shard, as leader or follower.
     holds_quorum_shards: bool,
-    lanes: HashMap<NodeId, Lane>,
+    lanes: NameMap<NodeId, Lane>,
     dirty_lanes: Vec<NodeId>,
     asks: Slots<ShipAsk>,
     reads: Slots<ShipRead>,
@@ -146,22 +146,44 @@ pub(super) struct Shipping {
     waiting_writes: usize,
 }
 
-impl Shipping {
-    fn get(&self, at: LedIdx) -> Option<&LedShard> {
+impl<G> Default for Shipping<G> {
+    fn default() -> Self {
+        Self {
+            led: Vec::default(),
+            free: Vec::default(),
+            by_shard: NameMap::default(),
+            logs: NameMap::default(),
+            settling: Vec::default(),
+            refused: NameMap::default(),
+            lost: Losses::default(),
+            holds_quorum_shards: false,
+            lanes: NameMap::default(),
+            dirty_lanes: Vec::default(),
+            asks: Slots::default(),
+            reads: Slots::default(),
+            batches: RecentBatches::default(),
+            last_epoch: 0,
+            waiting_writes: 0,
+        }
+    }
+}
+
+impl<G: ReportGate> Shipping<G> {
+    fn get(&self, at: LedIdx) -> Option<&LedShard<G>> {
         self.led.get(at.0 as usize)?.as_ref()
     }
 
-    fn get_mut(&mut self, at: LedIdx) -> Option<&mut LedShard> {
+    fn get_mut(&mut self, at: LedIdx) -> Option<&mut LedShard<G>> {
         self.led.get_mut(at.0 as usize)?.as_mut()
     }
 
     /// The led shard of a log, when its machine has that epoch.
-    fn machine(&mut self, at: LedIdx, epoch: u64) -> Option<&mut ShardLeader<MajorityAlone>> {
+    fn machine(&mut self, at: LedIdx, epoch: u64) -> Option<&mut ShardLeader<G>> {
         let led = self.get_mut(at).filter(|led| led.epoch == epoch)?;
         led.machine.as_mut()
     }
 
-    fn insert(&mut self, led: LedShard) -> LedIdx {
+    fn insert(&mut self, led: LedShard<G>) -> LedIdx {
         let shard = Arc::clone(&led.shard);
         let at = match self.free.pop() {
             Some(at) => {
@@ -177,7 +199,7 @@ impl Shipping {
         at
     }
 
-    fn remove(&mut self, at: LedIdx) -> Option<LedShard> {
+    fn remove(&mut self, at: LedIdx) -> Option<LedShard<G>> {
         let led = self.led.get_mut(at.0 as usize)?.take()?;
         for (_, log) in &led.logs {
             self.logs.remove(log);
@@ -214,7 +236,29 @@ impl Shipping {
     }
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
+    /// The machine of a replicated shard this core leads.
+    pub(crate) fn leader(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
+        self.shipping
+            .get(*self.shipping.by_shard.get(shard)?)?
+            .machine
+            .as_ref()
+    }
+
+    pub(super) fn handle_report(&mut self, outcome: ReportOutcome) {
+        let Some(&at) = self.shipping.by_shard.get(&outcome.shard) else {
+            return;
+        };
+        let led = self
+            .shipping
+            .get_mut(at)
+            .filter(|led| led.generation == outcome.generation);
+        if let Some(machine) = led.and_then(|led| led.machine.as_mut()) {
+            machine.on_report(outcome.id, outcome.is_stored);
+            self.run_led(at);
+        }
+    }
+
     /// The synced tail or the base of a log moved.
     pub(super) fn ship_log_moved(&mut self, log: LogRef) {
         let Some((at, kind)) = self.shipping.logs.get(&log).copied() else {
@@ -272,12 +316,20 @@ impl Core {
 
     /// Carries out what a machine decided, and queues what it wants to send.
     fn run_led(&mut self, at: LedIdx) {
-        while let Some(event) = self
-            .shipping
-            .get_mut(at)
-            .and_then(|led| led.machine.as_mut())
-            .and_then(ShardLeader::poll_event)
+        while let Some(LedShard {
+            shard,
+            machine: Some(machine),
+            ..
+        }) = self.shipping.get_mut(at)
         {
+            let Some(event) = machine.poll_event() else {
+                break;
+            };
+            self.host.observe(Decision::Leader {
+                shard,
+                machine,
+                event: &event,
+            });
             self.on_shard_event(at, event);
         }
         self.queue_wants(at);

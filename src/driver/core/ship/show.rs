@@ -1,8 +1,9 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
-use super::super::Core;
+use super::super::EventLoop;
 use super::LedIdx;
 use crate::admin::{HaltedSnapshot, ReplicationSnapshot, ShardFailure};
+use crate::driver::core::host::Host;
 use crate::metrics::HaltLabel;
 use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent};
 use crate::proto::replication::types::log_word;
@@ -10,7 +11,7 @@ use crate::proto::replication::types::log_word;
 /// Replicas listed as halted by one core; the rest is in the metrics.
 const MAX_LISTED_HALTS: usize = 1024;
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     pub(super) fn tell_opened(&self, at: LedIdx) {
         if let Some(led) = self.shipping.get(at) {
             tracing::info!(shard = %led.shard, generation = %led.generation, replicas = led.followers.len() + 1, "shard open for writes");

@@ -7,9 +7,10 @@ use storage_uring::LogRef;
 use super::super::append::AppendWaiter;
 use super::super::cache::CacheWaiter;
 use super::super::message::{AppendResult, CacheResult, UnknownWrite};
-use super::super::Core;
+use super::super::EventLoop;
 use super::LedIdx;
 use crate::catalog::Consistency;
+use crate::driver::core::host::{Host, Storage};
 use crate::proto::cache::{CacheFailure, CacheLog, Staged};
 use crate::proto::outcome::Appended;
 use crate::proto::replication::leader::{HeldBackBy, Readable, ShownMark};
@@ -27,7 +28,7 @@ pub(in crate::driver::core) struct QuorumCache {
     pub is_write: bool,
 }
 
-impl Core {
+impl<H: Host> EventLoop<H> {
     /// What readers of a log may see.
     pub(in crate::driver::core) fn readable(&self, log: LogRef) -> Readable {
         Readable::of(self.held_back_by(log), self.storage.durable_tail(log))

@@ -45,6 +45,5 @@ pub use mark::QuorumMark;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
 pub use shard::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardLeader, ShardSpec};
-#[cfg(feature = "runtime")]
 pub(crate) use verify::Dispute;
 pub use waits::QuorumWaits;

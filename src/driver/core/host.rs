@@ -1,0 +1,281 @@
+//! What the event loop needs of its surroundings. The broker and the simulator each provide it.
+//!
+//! The loop reaches time, randomness and I/O only through these traits, so the same inputs give the
+//! same run. No call blocks.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use storage_uring::{
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
+    ReadError, Retention, StorageStats,
+};
+
+use super::message::{Control, LaneMsg};
+use crate::driver::quic::{
+    ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
+};
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::metrics::CoreMetrics;
+use crate::proto::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
+use crate::proto::group::{GroupAction, GroupLimits, Restored};
+use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
+use crate::proto::replication::leader::{Answered, ReportGate, ReportId, ShardEvent, ShardLeader};
+use crate::proto::replication::ReplicaLogKey;
+use crate::proto::subscription::SubscriptionLimits;
+
+/// The endpoint clients connect to. Whoever is accepted on another one is a peer.
+pub(crate) const CLIENT_ENDPOINT: EndpointId = EndpointId(0);
+
+/// The surroundings of one core.
+pub(crate) trait Host {
+    type Network: Network;
+    type Storage: Storage;
+    type Mesh: Mesh;
+    /// Where a leader stores its report before the commit offset may advance.
+    type Gate: ReportGate;
+    /// Whether housekeeping publishes the status snapshot and copies totals into the metrics.
+    const PUBLISHES_STATUS: bool;
+
+    /// Monotonic time. Only differences are used.
+    fn now(&self) -> Instant;
+    /// Microseconds since the epoch.
+    fn wall_us(&self) -> u64;
+    fn random_u64(&mut self) -> u64;
+    /// Numbers accepted peer connections, rising from 1 over all cores of the process.
+    fn next_connection_serial(&mut self) -> u64;
+    fn poll_control(&mut self) -> Option<Control>;
+    /// The gate of a leader that starts at this generation.
+    fn gate(
+        &mut self,
+        shard: &Arc<ShardId>,
+        generation: Generation,
+        followers: &[NodeId],
+    ) -> Self::Gate;
+    /// The next outcome of a report that a gate left pending.
+    fn poll_report(&mut self) -> Option<ReportOutcome>;
+    /// Constant for the life of the core.
+    fn limits(&self) -> Limits;
+    /// Sees a decision before it is carried out.
+    #[inline]
+    fn observe(&mut self, _decision: Decision<'_, Self::Gate>) {}
+}
+
+/// What a state machine decided or was told, for the simulator's checkers.
+pub(crate) enum Decision<'a, G> {
+    Leader {
+        shard: &'a ShardId,
+        machine: &'a ShardLeader<G>,
+        event: &'a ShardEvent,
+    },
+    FollowerAnswered {
+        shard: &'a ShardId,
+        generation: Generation,
+        answer: Answered,
+    },
+    ReplicaRequest {
+        key: &'a ReplicaLogKey,
+        machine: &'a FollowerLog,
+        request: &'a FollowerRequest,
+    },
+    Replica {
+        key: &'a ReplicaLogKey,
+        action: &'a FollowerAction,
+    },
+    CacheServed {
+        shard: &'a ShardId,
+        log: CacheLog,
+        key: &'a str,
+        served: &'a Served,
+        now_ms: u64,
+    },
+    CacheExpiry {
+        shard: &'a ShardId,
+        record: &'a Bytes,
+        now_ms: u64,
+    },
+    Compaction {
+        shard: &'a ShardId,
+        log: CacheLog,
+        step: &'a CompactionStep<Staged>,
+    },
+    GroupRestored {
+        shard: &'a ShardId,
+        group: &'a str,
+        restored: &'a Restored,
+    },
+    Group {
+        shard: &'a ShardId,
+        group: &'a str,
+        generation: Generation,
+        action: &'a GroupAction,
+    },
+}
+
+/// Whether a leader's report was stored.
+pub(crate) struct ReportOutcome {
+    pub shard: Arc<ShardId>,
+    pub generation: Generation,
+    pub id: ReportId,
+    pub is_stored: bool,
+}
+
+/// Limits that operators cannot set. The simulator lowers them so that short runs reach them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    /// How often slow deadlines are checked.
+    pub housekeeping_period: Duration,
+    pub subscriptions: SubscriptionLimits,
+    /// Bytes of cache values that one core keeps in memory.
+    pub cache_value_bytes: usize,
+    pub groups: GroupLimits,
+    pub value_compaction: CompactionLimits,
+    /// Also for cursors and dead letters.
+    pub counter_compaction: CompactionLimits,
+    /// Expired keys deleted from one cache in one sweep.
+    pub expire_quantum: usize,
+    /// A larger batch is appended in pieces of this size.
+    pub bulk_piece_bytes: usize,
+    /// Unanswered replication bytes of one leader's connection.
+    pub peer_replication_bytes: usize,
+}
+
+impl Limits {
+    pub fn compaction(&self, log: CacheLog) -> CompactionLimits {
+        match log {
+            CacheLog::Values => self.value_compaction,
+            CacheLog::Counters | CacheLog::Cursors | CacheLog::DeadLetters => {
+                self.counter_compaction
+            }
+        }
+    }
+}
+
+impl Default for Limits {
+    #[inline]
+    fn default() -> Self {
+        Self {
+            housekeeping_period: Duration::from_secs(1),
+            subscriptions: SubscriptionLimits::default(),
+            cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
+            groups: GroupLimits::default(),
+            value_compaction: CompactionLimits::VALUES,
+            counter_compaction: CompactionLimits::COUNTERS,
+            expire_quantum: 1024,
+            bulk_piece_bytes: 1 << 20,
+            peer_replication_bytes: crate::limits::PEER_REPLICATION_BYTES,
+        }
+    }
+}
+
+/// Connections and streams. Undocumented calls behave like those of `quic::Pump`.
+pub(crate) trait Network {
+    fn poll_io(&mut self, now: Instant) -> bool;
+    fn next_event(&mut self) -> Option<PumpEvent>;
+    fn flush(&mut self, now: Instant) -> bool;
+    fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant);
+    /// `Connected` or `HandshakeFailed` follows. The error is a reason for the operator.
+    fn dial(&mut self, addr: SocketAddr, node: &NodeId, now: Instant) -> Result<ConnId, String>;
+    /// The names an accepted peer has proven; `None` when peers are not authenticated.
+    fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>>;
+    fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant);
+
+    fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+    fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+    fn read_each(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        max_bytes: usize,
+        each: impl FnMut(Bytes),
+    ) -> ReadEnd;
+    fn send_parts(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), StreamError>;
+    fn send(&mut self, conn: ConnId, stream: StreamId, bytes: Bytes) -> Result<(), StreamError> {
+        self.send_parts(conn, stream, [bytes])
+    }
+    fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError>;
+    fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError>;
+    fn stop_sending(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        code: u32,
+    ) -> Result<(), StreamError>;
+
+    fn queued_bytes(&self, conn: ConnId, stream: StreamId) -> usize;
+    fn conn_queued_bytes(&self, conn: ConnId) -> usize;
+    fn all_queued_bytes(&self) -> usize;
+    fn open_connections(&self) -> usize;
+    fn conn_stats(&self, conn: ConnId) -> Option<ConnStats>;
+    /// Copies the transport's own counters into the metrics.
+    fn copy_totals(&self, metrics: &CoreMetrics);
+}
+
+/// The logs of one core. Undocumented calls behave like those of `storage_uring::Storage`.
+pub(crate) trait Storage {
+    fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
+    fn holds(&self, name: &LogName) -> bool;
+    fn recovered_logs(&self) -> Vec<LogName>;
+
+    fn append<'a>(
+        &self,
+        log: LogRef,
+        generation: u64,
+        now_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>;
+    fn control(
+        &self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        now_us: u64,
+        token: u64,
+    ) -> Result<(), AppendError>;
+    fn note_commit(&self, log: LogRef, offset: u64);
+    fn kick(&self);
+    fn poll_completions(&self, out: &mut Vec<Completion>);
+
+    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+    /// Starts a read from disk; [`poll_read`](Self::poll_read) returns its ticket exactly once.
+    fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64);
+    fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)>;
+
+    fn set_retention(&self, log: LogRef, retention: Retention);
+    fn set_retention_bound(&self, log: LogRef, below: u64);
+    fn poll_raised(&self, out: &mut Vec<LogRef>);
+
+    fn base(&self, log: LogRef) -> u64;
+    fn tail(&self, log: LogRef) -> u64;
+    fn durable_tail(&self, log: LogRef) -> u64;
+    fn is_settled(&self, log: LogRef) -> bool;
+    fn state(&self, log: LogRef) -> LogView;
+    fn queue_depth(&self) -> usize;
+    fn queued_bytes(&self) -> usize;
+    fn stats(&self) -> StorageStats;
+
+    fn damage(&self, log: LogRef) -> Option<String>;
+    fn damaged_logs(&self) -> Vec<(LogName, String)>;
+    fn unattributed_loss(&self) -> Option<String>;
+    fn failure(&self) -> Option<String>;
+    fn fail(&self, reason: String);
+}
+
+/// The bounded, ordered queues to and from the other cores.
+pub(crate) trait Mesh {
+    /// Returns the message when the queue to that core is full.
+    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg>;
+    /// Passes on at most `max` messages, each with its sender, and counts them.
+    fn drain(&mut self, max: usize, each: impl FnMut(usize, LaneMsg)) -> usize;
+    /// Wakes the cores that were sent something.
+    fn flush_wakes(&mut self);
+}
