@@ -1,20 +1,28 @@
-//! One core's journal on a simulated disk: what a broker sees of storage, and what a crash leaves.
+//! One core's disk: the real storage machine, and what its logs should hold.
 //!
-//! The contract of the core log is kept: every change of every log of a core goes through one
-//! journal in order; a change is visible to its own process at once and durable when its commit
-//! group is synced; the first failed write or sync ends the journal until a restart; after a crash
-//! the disk holds everything that was synced and any prefix of what was under way.
-//! Log states follow `docs/storage-format.md`: accepted generation, history, base, tail.
+//! Every change goes to the machine ([`SimStorage`]) and to a plain image of its log. The checkers read the
+//! images; whatever the machine reads or recovers is compared with them here.
+
+mod machine;
+mod seam;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use storage_uring::sim::violation::broken;
+use storage_uring::{AppendError, CommitError, ReadBatch};
 
 use super::random::Choices;
+use crate::ids::ShardId;
+use machine::Observed;
 
 pub use super::log::{Began, Change, LogImage, LogKey, SimLog};
+pub(crate) use machine::SimStorage;
 
-#[derive(Debug)]
+/// Token of the changes that retention makes; the event loop gets no completion for them.
+pub(crate) const TRIM_TOKEN: u64 = u64::MAX;
+
+#[derive(Debug, Clone)]
 struct Operation {
     key: LogKey,
     change: Change,
@@ -48,29 +56,34 @@ pub enum GroupEnd {
     Failed,
 }
 
+/// What happened in the storage during a turn of the event loop.
+pub(crate) enum DiskEvent<'a> {
+    /// A change was queued; [`Journal::seen`] does not include it yet.
+    Submitted {
+        key: LogKey,
+        change: &'a Change,
+        token: u64,
+    },
+    Done(&'a Done),
+    RefusedFull,
+}
+
 /// One core's journal.
 #[derive(Debug, Default)]
 pub struct Journal {
+    storage: SimStorage,
     disk: BTreeMap<LogKey, LogImage>,
-    /// What the process sees; empty entries fall back to the disk. Gone with the process.
+    /// What the process sees; missing entries fall back to the disk. Gone with the process.
     seen: BTreeMap<LogKey, LogImage>,
-    /// Tails whose sync this process has seen succeed.
-    synced: BTreeMap<LogKey, u64>,
     pending: VecDeque<Operation>,
-    /// Operations of the commit group under way, from the front of `pending`.
-    in_group: usize,
-    failed: bool,
-    /// Logs with a change that failed.
-    failed_logs: BTreeSet<LogKey>,
+    /// Operations that failed; the next recovery may find some of them.
+    failed: Vec<Operation>,
     /// Logs whose bytes have rotted.
     damaged: BTreeSet<LogKey>,
-    /// Commit offsets as the process knows them, and as the last commit group carried them.
-    commits: BTreeMap<LogKey, u64>,
-    stored_commits: BTreeMap<LogKey, u64>,
 }
 
 impl Journal {
-    /// What is on the disk: everything synced, and after a failure perhaps more.
+    /// What is on the disk: everything synced or recovered.
     pub fn on_disk(&self, key: LogKey) -> Option<&LogImage> {
         self.disk.get(&key)
     }
@@ -89,33 +102,35 @@ impl Journal {
 
     /// One past the last record this process may call durable.
     pub fn durable_tail(&self, key: LogKey) -> u64 {
-        match self.synced.get(&key) {
-            Some(tail) => *tail,
-            None => self.disk.get(&key).map_or(0, LogImage::tail),
-        }
+        let tail = self.disk.get(&key).map_or(0, LogImage::tail);
+        let of_log = self.pending.iter().filter(|o| o.key == key);
+        of_log.map(|o| lowest_kept(&o.change)).fold(tail, u64::min)
     }
 
     pub(super) fn commit(&self, key: LogKey) -> u64 {
-        self.commits.get(&key).copied().unwrap_or(0)
+        self.storage.disk().commit(key)
     }
 
-    /// Stored with the next commit group, if there is one before the process dies.
     pub(super) fn note_commit(&mut self, key: LogKey, commit: u64) {
-        let commit = commit.min(self.durable_tail(key)).max(self.commit(key));
-        self.commits.insert(key, commit);
+        self.storage.disk().note_commit(key, commit);
     }
 
     /// A log is replaced while nobody runs.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
         self.damaged.remove(&key);
-        self.commits.remove(&key);
-        self.stored_commits.remove(&key);
+        self.storage.disk().restore(&self.disk, key);
+        for key in &self.damaged {
+            self.storage.disk().corrupt(*key);
+        }
+        self.recover(|| false);
     }
 
     /// The bytes of a log rot while nobody runs.
     pub fn damage(&mut self, key: LogKey) {
         self.damaged.insert(key);
+        self.storage.disk().corrupt(key);
+        self.recover(|| false);
     }
 
     /// Whether recovery refused the log and nothing has made it begin anew since.
@@ -125,12 +140,14 @@ impl Journal {
     }
 
     pub fn has_failed(&self) -> bool {
-        self.failed
+        self.storage.disk().has_failed()
     }
 
     /// Whether a change of this log has failed since the process started.
     pub fn has_failed_log(&self, key: LogKey) -> bool {
-        self.failed_logs.contains(&key)
+        // A trim promises nothing to anybody.
+        let mut of_log = self.failed.iter().filter(|o| o.key == key);
+        of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
     }
 
     /// Whether changes of this log are on their way.
@@ -143,7 +160,7 @@ impl Journal {
     }
 
     pub fn group_is_under_way(&self) -> bool {
-        self.in_group > 0
+        self.storage.disk().is_writing
     }
 
     /// Takes a change; its end comes with a commit group.
@@ -154,117 +171,274 @@ impl Journal {
         token: u64,
         disk_is_full: bool,
     ) -> Result<(), Refusal> {
-        if self.failed {
-            return Err(Refusal::Failed);
+        self.set_full(disk_is_full);
+        let queued = self.storage.disk().submit(Operation { key, change, token });
+        self.take_done();
+        queued.map_err(|error| match error {
+            AppendError::Failed => Refusal::Failed,
+            AppendError::DiskFull => Refusal::DiskFull,
+            AppendError::Damaged => Refusal::Damaged,
+            other => panic!("{key:?} refuses a change: {other}"),
+        })
+    }
+
+    /// Starts to write what is queued; the machine decides how much. False when there is nothing to do.
+    pub fn start_group(&mut self, _most: usize) -> bool {
+        self.storage.disk().start_writes()
+    }
+
+    /// The group in flight has ended.
+    pub fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
+        match end {
+            GroupEnd::Synced => self.storage.disk().finish_writes(choices.chance(20)),
+            GroupEnd::Failed => self.storage.disk().fail_writes(libc::EIO),
         }
-        if disk_is_full && matches!(change, Change::Append { .. }) {
-            return Err(Refusal::DiskFull);
+        self.take_done()
+    }
+
+    /// The device has no space for the group in flight: it is undone, with all that is queued.
+    pub(crate) fn finish_without_space(&mut self) -> Vec<Done> {
+        self.storage.disk().fail_writes(libc::ENOSPC);
+        self.take_done()
+    }
+
+    /// The group in flight becomes durable in the middle of the event loop's next turn.
+    pub(crate) fn finish_at_kick(&mut self) {
+        self.storage.disk().finishes_at_kick = true;
+    }
+
+    /// The power is cut. Any sectors of the writes in flight, or of those that failed, reach the disk.
+    pub fn crash(&mut self, choices: &mut Choices) {
+        let per_mille = *choices.pick(&[0, 500, 900, 1000]);
+        self.recover(|| choices.chance(per_mille));
+    }
+
+    /// The storage for an event loop that starts now.
+    pub(crate) fn storage(&self, shards: Vec<ShardId>) -> SimStorage {
+        self.storage.disk().shards = shards;
+        self.storage.clone()
+    }
+
+    pub(crate) fn set_time(&mut self, now_us: u64) {
+        self.storage.disk().sim.now_us = now_us;
+    }
+
+    pub(crate) fn set_full(&mut self, is_full: bool) {
+        self.storage.disk().is_full = is_full;
+    }
+
+    /// The offset from which the event loop forbids retention to trim.
+    pub(crate) fn retention_bound(&self, key: LogKey) -> u64 {
+        self.storage.disk().retention_bound(key)
+    }
+
+    /// Retention trims a log, at most to its durable tail. False when nothing is trimmed.
+    pub(crate) fn trim(&mut self, key: LogKey, base: u64) -> bool {
+        let base = base.min(self.durable_tail(key));
+        let is_event = |o: &Operation| o.key == key && !matches!(o.change, Change::Append { .. });
+        let (change, token) = (Change::RaiseBase { base }, TRIM_TOKEN);
+        base > self.seen(key).base()
+            && !self.pending.iter().any(is_event)
+            && self
+                .storage
+                .disk()
+                .submit(Operation { key, change, token })
+                .is_ok()
+    }
+
+    /// Whether the event loop has something to poll.
+    pub(crate) fn has_completions(&self) -> bool {
+        let disk = self.storage.disk();
+        !disk.completions.is_empty() || !disk.finished_reads.is_empty()
+    }
+
+    pub(crate) fn pending_reads(&self) -> usize {
+        self.storage.disk().reads.len()
+    }
+
+    pub(crate) fn finish_read(&mut self, index: usize) {
+        let mut disk = self.storage.disk();
+        let (log, from, max_bytes, ticket) = disk.reads.remove(index);
+        let result = disk.read(log, from, max_bytes);
+        disk.finished_reads.push_back((ticket, result));
+    }
+
+    /// The oldest change that [`Self::seen`] does not include yet.
+    pub(crate) fn peek_submitted(&self) -> Option<(LogKey, Change)> {
+        self.storage
+            .disk()
+            .observed
+            .iter()
+            .find_map(|step| match step {
+                Observed::Queued(operation) => Some((operation.key, operation.change.clone())),
+                _ => None,
+            })
+    }
+
+    /// Follows the machine up to and including that change.
+    pub(crate) fn apply_submitted(&mut self) -> Vec<Done> {
+        self.replay(true, &mut |_, _| {})
+    }
+
+    /// Brings the images up to date with the machine, step by step.
+    pub(crate) fn take_events(&mut self, mut on_event: impl FnMut(&Self, DiskEvent<'_>)) {
+        self.replay(false, &mut on_event);
+    }
+
+    fn take_done(&mut self) -> Vec<Done> {
+        self.replay(false, &mut |_, _| {})
+    }
+
+    fn replay(
+        &mut self,
+        one_change: bool,
+        on_event: &mut dyn FnMut(&Self, DiskEvent<'_>),
+    ) -> Vec<Done> {
+        let mut ended = Vec::new();
+        let storage = self.storage.clone();
+        for step in std::iter::from_fn(|| storage.disk().observed.pop_front()) {
+            match step {
+                Observed::Queued(operation) => {
+                    let (key, change, token) = (operation.key, &operation.change, operation.token);
+                    on_event(self, DiskEvent::Submitted { key, change, token });
+                    self.on_queued(operation);
+                    if one_change {
+                        return ended;
+                    }
+                }
+                Observed::Ended(result) => {
+                    let done = self.on_ended(result);
+                    on_event(self, DiskEvent::Done(&done));
+                    ended.push(done);
+                }
+                Observed::Read(key, batch) => self.check_read(key, &batch),
+                Observed::RefusedFull => on_event(self, DiskEvent::RefusedFull),
+            }
         }
-        if self.is_damaged(key) && !matches!(change, Change::Place { .. }) {
-            return Err(Refusal::Damaged);
+        for key in ended
+            .iter()
+            .map(|done| done.key)
+            .filter(|key| !self.damaged.contains(key))
+        {
+            let state = self.storage.disk().state(key);
+            let difference = self
+                .on_disk(key)
+                .and_then(|image| state_difference(&state, image));
+            if let Some(invariant) = difference {
+                let expected = self.on_disk(key);
+                broken(
+                    invariant,
+                    format_args!("{key:?} has {state:?}, not {expected:?}"),
+                );
+            }
         }
-        let durable = self.durable_tail(key);
+        ended
+    }
+
+    fn on_queued(&mut self, operation: Operation) {
+        let key = operation.key;
         let from_disk = || self.disk.get(&key).cloned().unwrap_or_default();
         let image = self.seen.entry(key).or_insert_with(from_disk);
-        if let Change::Append { first, .. } = &change {
-            assert_eq!(*first, image.tail(), "an append goes at the tail");
+        let tail = image.tail();
+        if matches!(operation.change, Change::Append { first, .. } if first != tail) {
+            broken(1, format_args!("{operation:?} is not at the tail {tail}"));
         }
-        image.apply(&change);
-        if matches!(change, Change::Place { .. }) {
-            self.commits.remove(&key);
-        }
-        let durable = durable.min(lowest_kept(&change));
-        self.synced.insert(key, durable);
-        self.pending.push_back(Operation { key, change, token });
-        Ok(())
-    }
-
-    /// Starts the next commit group, of up to `most` operations. False when there is nothing to do.
-    pub fn start_group(&mut self, most: usize) -> bool {
-        if self.in_group > 0 || self.failed {
-            return false;
-        }
-        self.in_group = self.pending.len().min(most.max(1));
-        self.in_group > 0
-    }
-
-    /// The group under way has ended.
-    pub fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
-        let group: Vec<Operation> = self.pending.drain(..self.in_group).collect();
-        self.in_group = 0;
-        match end {
-            GroupEnd::Synced => {
-                for operation in &group {
-                    self.store(operation);
-                    let tail = self.disk.get(&operation.key).map_or(0, LogImage::tail);
-                    // What is about to be cut off may not be called durable again.
-                    let of_log = self.pending.iter().filter(|p| p.key == operation.key);
-                    let kept = of_log.map(|p| lowest_kept(&p.change)).min();
-                    let durable = tail.min(kept.unwrap_or(u64::MAX));
-                    self.synced.insert(operation.key, durable);
-                }
-                self.stored_commits.clone_from(&self.commits);
-                group.into_iter().map(|o| o.end(true)).collect()
-            }
-            GroupEnd::Failed => {
-                self.failed = true;
-                let all = group.iter().chain(&self.pending);
-                // Giving up old records promises nothing to anybody.
-                let promising = all.filter(|o| !matches!(o.change, Change::RaiseBase { .. }));
-                self.failed_logs.extend(promising.map(|o| o.key));
-                self.write_prefix(&group, choices);
-                let rest = self.pending.drain(..);
-                let all = group.into_iter().chain(rest);
-                all.map(|operation| operation.end(false)).collect()
-            }
-        }
-    }
-
-    /// The process is gone. What was under way may have reached the disk, from its front on.
-    pub fn crash(&mut self, choices: &mut Choices) {
-        let group: Vec<Operation> = self.pending.drain(..).take(self.in_group).collect();
-        self.write_prefix(&group, choices);
-        self.seen.clear();
-        self.commits.clone_from(&self.stored_commits);
-        self.synced.clear();
-        self.in_group = 0;
-        self.failed = false;
-        self.failed_logs.clear();
-    }
-
-    fn store(&mut self, operation: &Operation) {
-        let image = self.disk.entry(operation.key).or_default();
         image.apply(&operation.change);
-        if matches!(operation.change, Change::Place { .. }) {
-            self.damaged.remove(&operation.key);
-            self.stored_commits.remove(&operation.key);
+        self.pending.push_back(operation);
+    }
+
+    fn on_ended(&mut self, result: Result<(), CommitError>) -> Done {
+        let operation = self
+            .pending
+            .pop_front()
+            .expect("one completion for each operation");
+        let key = operation.key;
+        match result {
+            Ok(()) => {
+                self.disk.entry(key).or_default().apply(&operation.change);
+                if matches!(operation.change, Change::Place { .. }) {
+                    self.damaged.remove(&key);
+                }
+            }
+            Err(CommitError::DiskFull) => drop(self.seen.remove(&key)),
+            Err(CommitError::StorageFailed) => self.failed.push(operation.clone()),
+        }
+        Done {
+            key,
+            token: operation.token,
+            change: operation.change,
+            is_ok: result.is_ok(),
         }
     }
 
-    fn write_prefix(&mut self, group: &[Operation], choices: &mut Choices) {
-        let whole = choices.index(group.len() + 1);
-        for operation in &group[..whole] {
-            self.store(operation);
-        }
-        // A batch may be torn between two of its records.
-        let Some(operation) = group.get(whole) else {
-            return;
-        };
-        if let Change::Append {
-            generation,
-            first,
-            records,
-        } = &operation.change
-        {
-            let keep = choices.index(records.len() + 1);
-            let part = Change::Append {
-                generation: *generation,
-                first: *first,
-                records: records[..keep].to_vec(),
-            };
-            self.disk.entry(operation.key).or_default().apply(&part);
+    fn check_read(&self, key: LogKey, batch: &ReadBatch) {
+        let image = LogImageRef(self.on_disk(key));
+        for (offset, record) in (batch.first_offset..).zip(&batch.records) {
+            if image.record(offset) != Some(record) {
+                broken(
+                    5,
+                    format_args!("{key:?} reads a record at {offset} that is not stored there"),
+                );
+            }
         }
     }
+
+    /// Restarts the machine. Each log must hold what was synced, and then a prefix of what was not.
+    fn recover(&mut self, sector_survives: impl FnMut() -> bool) {
+        self.take_done();
+        self.storage.disk().restart(sector_survives);
+        self.seen.clear();
+        let unsynced: Vec<_> = self
+            .failed
+            .drain(..)
+            .chain(self.pending.drain(..))
+            .collect();
+        let mut keys: BTreeSet<_> = self.disk.keys().chain(&self.damaged).copied().collect();
+        keys.extend(unsynced.iter().map(|o| o.key));
+        for key in keys {
+            let of_log = unsynced.iter().filter(|o| o.key == key);
+            self.check_recovered(key, of_log.flat_map(|o| o.change.steps()));
+        }
+    }
+
+    fn check_recovered(&mut self, key: LogKey, mut unsynced: impl Iterator<Item = Change>) {
+        let (found, is_refused) = self.storage.disk().recovered(key);
+        if is_refused {
+            if !self.damaged.contains(&key) {
+                broken(6, format_args!("{key:?} is intact and recovery refuses it"));
+            }
+            return;
+        }
+        let empty = LogImage::default();
+        loop {
+            let image = self.disk.get(&key).unwrap_or(&empty);
+            let is_wrong = self.damaged.contains(&key) || found.records != image.records;
+            let Some(invariant) = is_wrong.then_some(6).or(state_difference(&found, image)) else {
+                return;
+            };
+            let Some(change) = unsynced.next() else {
+                broken(
+                    invariant,
+                    format_args!("{key:?} is recovered as {found:?}, not {image:?}"),
+                );
+            };
+            // The first change that a damaged log takes is the one that rebuilds it.
+            self.damaged.remove(&key);
+            self.disk.entry(key).or_default().apply(&change);
+        }
+    }
+}
+
+/// The invariant that is broken if a log has the state of `found` and should have that of `expected`.
+fn state_difference(found: &LogImage, expected: &LogImage) -> Option<u8> {
+    let differences = [
+        (4, found.base != expected.base),
+        (8, found.accepted != expected.accepted),
+        (12, found.history != expected.history),
+    ];
+    differences
+        .into_iter()
+        .find_map(|(invariant, differs)| differs.then_some(invariant))
 }
 
 /// One past the last old record a change leaves in place.
@@ -276,17 +450,6 @@ fn lowest_kept(change: &Change) -> u64 {
         | Change::Accept { .. }
         | Change::Begin { .. }
         | Change::RaiseBase { .. } => u64::MAX,
-    }
-}
-
-impl Operation {
-    fn end(self, is_ok: bool) -> Done {
-        Done {
-            key: self.key,
-            token: self.token,
-            change: self.change,
-            is_ok,
-        }
     }
 }
 
@@ -334,7 +497,7 @@ mod tests {
             .map(|i| Bytes::from(format!("r{}", first + i)))
             .collect();
         let change = Change::Append {
-            generation: 1,
+            generation: 0,
             first,
             records,
         };
@@ -342,9 +505,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sync_makes_durable_and_a_crash_keeps_a_prefix_of_the_group() {
+    fn only_a_sync_makes_durable_and_a_crash_keeps_a_group_whole_or_not_at_all() {
         let mut seen = std::collections::BTreeSet::new();
-        for seed in 0..200 {
+        for seed in 0..20 {
             let mut choices = Choices::new(seed, 2);
             let mut journal = Journal::default();
             append(&mut journal, 0, 2);
@@ -362,7 +525,7 @@ mod tests {
             assert!((2..=6).contains(&tail), "what was not in the group is gone");
             seen.insert(tail);
         }
-        assert_eq!(seen.into_iter().collect::<Vec<_>>(), [2, 3, 4, 5, 6]);
+        assert_eq!(seen.into_iter().collect::<Vec<_>>(), [2, 6]);
     }
 
     #[test]

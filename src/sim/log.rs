@@ -90,6 +90,36 @@ impl LogImage {
         (generation, self.tail())
     }
 
+    /// The changes that make this image out of nothing.
+    pub(super) fn changes(&self) -> Vec<Change> {
+        let oldest = self
+            .history
+            .first()
+            .map_or(self.base, |entry| entry.start.min(self.base));
+        let mut changes = vec![Change::Place { base: oldest }];
+        for first in oldest..=self.tail() {
+            let begun = self.history.iter().filter(|entry| entry.start == first);
+            changes.extend(begun.map(
+                |&Began {
+                     generation, leader, ..
+                 }| Change::Begin { generation, leader },
+            ));
+            if first < self.tail() {
+                let records = vec![self.record(first).cloned().unwrap_or_default()];
+                changes.push(Change::Append {
+                    generation: 0,
+                    first,
+                    records,
+                });
+            }
+        }
+        changes.push(Change::RaiseBase { base: self.base });
+        changes.push(Change::Accept {
+            generation: self.accepted,
+        });
+        changes
+    }
+
     /// Makes the change.
     pub fn apply(&mut self, change: &Change) {
         self.exists = true;
@@ -171,4 +201,24 @@ pub enum Change {
     RaiseBase {
         base: u64,
     },
+}
+
+impl Change {
+    /// The parts of a change that reach the disk whole or not at all: a batch may be torn between two records.
+    pub(super) fn steps(&self) -> Vec<Self> {
+        let Self::Append {
+            generation,
+            first,
+            records,
+        } = self
+        else {
+            return vec![self.clone()];
+        };
+        let single = |(first, record): (u64, &Bytes)| Self::Append {
+            generation: *generation,
+            first,
+            records: vec![record.clone()],
+        };
+        (*first..).zip(records).map(single).collect()
+    }
 }

@@ -134,7 +134,7 @@ impl Rig {
             let mut records = Vec::new();
             let mut from = base;
             while from < durable {
-                let Some(batch) = self.read_device(*shard, from, 10_000) else {
+                let Some(batch) = self.sim.read_device(*shard, from, 10_000) else {
                     holds!(
                         5,
                         false,

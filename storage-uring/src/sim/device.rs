@@ -7,14 +7,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::recovered::{Images, Recovered, FREED};
-use super::violation::holds;
+use super::losses::since;
+use super::recovered::{read_images, recover_since, Images, Recovered, FREED};
+use super::violation::{broken, holds};
 use super::{name, SEGMENT_BYTES, UUID};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SegmentHeader;
 use crate::format::SECTOR;
 use crate::machine::{
-    Action, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadySegment,
+    Action, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadBatch,
+    ReadySegment,
 };
 use crate::recovery::images::rewrite_image;
 use crate::rewrite::{RewriteFault, RewritePlan};
@@ -64,7 +66,7 @@ pub struct Sim {
     /// The end marker, advanced with each segment as the segment thread does.
     pub(crate) marker: EndMarker,
     epoch: u64,
-    flush: bool,
+    options: SimOptions,
     /// Time; it goes on by a little with each operation that finishes.
     pub now_us: u64,
 }
@@ -128,7 +130,7 @@ impl Sim {
             leaving: VecDeque::new(),
             rewriting: VecDeque::new(),
             epoch,
-            flush: options.flush,
+            options,
             now_us: 0,
         };
         // Few, so that what happens between two steps is met.
@@ -217,7 +219,7 @@ impl Sim {
     pub fn finish(&mut self, at: usize) {
         self.now_us += 10;
         if let Action::Write { .. } = &self.pending[at].action {
-            if self.flush {
+            if self.options.flush {
                 self.pending[at].written = true;
                 let Action::Write { id, data, .. } = &self.pending[at].action else {
                     return;
@@ -370,8 +372,38 @@ impl Sim {
     }
 
     /// What a power cut leaves when `survives` decides for every sector of every unfinished write.
-    pub fn cut_power(&self, mut survives: impl FnMut(usize, usize) -> bool) -> Images {
-        let mut images = self.durable.clone();
+    pub fn cut_power(&self, survives: impl FnMut(usize, usize) -> bool) -> Images {
+        self.with_sectors(self.durable.clone(), survives)
+    }
+
+    /// Cuts the power as [`Self::cut_power`] does, recovers, and starts a new machine.
+    pub fn restart(&mut self, survives: impl FnMut(usize, usize) -> bool) {
+        let images = std::mem::take(&mut self.durable);
+        let images = self.with_sectors(images, survives);
+        let recovered = recover_since(images, since(self.epoch, self.marker));
+        *self = Self::start(self.options, recovered, self.epoch + 1);
+    }
+
+    /// Reads durable records from the device through the index; `None` when there are none.
+    pub fn read_device(&self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
+        let log = *self.logs.get(&shard)?;
+        let durable = self.machine.durable_tail(log);
+        if from >= durable {
+            return None;
+        }
+        let state = self.machine.log_state(log);
+        let interval = state.index.interval(from, durable)?;
+        match read_images(&self.durable, &state.name, interval, from, max_bytes) {
+            Ok(batch) => Some(batch),
+            Err(error) => broken(5, format_args!("shard {shard} at {from}: {error}")),
+        }
+    }
+
+    fn with_sectors(
+        &self,
+        mut images: Images,
+        mut survives: impl FnMut(usize, usize) -> bool,
+    ) -> Images {
         for (at, pending) in self.pending.iter().enumerate() {
             let Action::Write {
                 segment,

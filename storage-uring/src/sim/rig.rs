@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use super::device::{segment_of, Sim, SimOptions};
-use super::name;
 use super::plain::{Op, PlainLog, Tracked};
-use super::recovered::{read_images, Recovered};
-use super::violation::{broken, holds};
+use super::recovered::Recovered;
+use super::violation::holds;
 use super::Rng;
 use crate::error::{AppendError, CommitError};
 use crate::format::ALIGN;
@@ -228,23 +227,7 @@ impl Rig {
     pub fn read(&mut self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let log = self.sim.log(shard);
         let recent = self.sim.machine.read_recent(log, from, max_bytes);
-        recent.or_else(|| self.read_device(shard, from, max_bytes))
-    }
-
-    /// Reads through the machine's index, past what it has in memory.
-    pub(super) fn read_device(&self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
-        let log = *self.sim.logs.get(&shard)?;
-        let durable = self.sim.machine.durable_tail(log);
-        if from >= durable {
-            return None;
-        }
-        let state = self.sim.machine.log_state(log);
-        let interval = state.index.interval(from, durable)?;
-        let images = &self.sim.durable;
-        match read_images(images, &name(shard), interval, from, max_bytes) {
-            Ok(batch) => Some(batch),
-            Err(error) => broken(5, format_args!("shard {shard} at {from}: {error}")),
-        }
+        recent.or_else(|| self.sim.read_device(shard, from, max_bytes))
     }
 
     /// The power is cut; a new start goes on with what is left.

@@ -1,0 +1,333 @@
+//! The real commit machine and recovery over the device in memory.
+
+use std::cell::{RefCell, RefMut};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use storage_uring::sim::device::{write_id, Sim, SimOptions};
+use storage_uring::{
+    AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, ReadBatch, ReadError,
+};
+
+use super::seam::KINDS;
+use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
+use crate::ids::ShardId;
+
+/// Payload of the record in which a bit is flipped.
+const ROTTING: &[u8] = b"this record rots";
+
+/// What the machine did, for the journal to follow.
+pub(super) enum Observed {
+    Queued(Operation),
+    /// The oldest queued operation has ended.
+    Ended(Result<(), CommitError>),
+    Read(LogKey, ReadBatch),
+    RefusedFull,
+}
+
+/// One core's storage. Clones are the same storage.
+#[derive(Clone)]
+pub(crate) struct SimStorage(Rc<RefCell<Disk>>);
+
+impl SimStorage {
+    pub fn key(&self, log: LogRef) -> LogKey {
+        self.disk().key(log)
+    }
+
+    /// Changes that were queued and that the journal has not followed yet.
+    pub fn submitted_len(&self) -> usize {
+        self.disk()
+            .observed
+            .iter()
+            .filter(|step| matches!(step, Observed::Queued(_)))
+            .count()
+    }
+
+    pub(super) fn disk(&self) -> RefMut<'_, Disk> {
+        self.0.borrow_mut()
+    }
+}
+
+impl Default for SimStorage {
+    fn default() -> Self {
+        Self(Rc::new(RefCell::new(Disk::new())))
+    }
+}
+
+impl fmt::Debug for SimStorage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SimStorage")
+    }
+}
+
+pub(super) struct Disk {
+    pub sim: Sim,
+    pub shards: Vec<ShardId>,
+    pub observed: VecDeque<Observed>,
+    /// Reads in flight: log, offset, most bytes, ticket.
+    pub reads: Vec<(LogRef, u64, usize, u64)>,
+    pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
+    pub is_full: bool,
+    pub is_writing: bool,
+    pub finishes_at_kick: bool,
+    /// Completions that the event loop has not polled.
+    pub completions: Vec<Completion>,
+    /// Records of the operations that were completed as durable.
+    completed_records: u64,
+}
+
+/// The number under which the device knows a log.
+pub(super) fn number(key: LogKey) -> u32 {
+    (key.shard * KINDS.len() + key.log as usize) as u32
+}
+
+pub(super) fn key_of(number: u32) -> LogKey {
+    let number = number as usize;
+    LogKey {
+        shard: number / KINDS.len(),
+        log: KINDS[number % KINDS.len()].0,
+    }
+}
+
+/// The place in the simulated catalog of the broker with this node id.
+pub(super) fn node_index(id: &str) -> usize {
+    id[1..]
+        .parse()
+        .expect("simulated brokers are named n0, n1, ...")
+}
+
+impl Disk {
+    fn new() -> Self {
+        let mut sim = Sim::new(SimOptions::default());
+        sim.keeps_shadows = false;
+        Self {
+            sim,
+            shards: Vec::new(),
+            observed: VecDeque::new(),
+            reads: Vec::new(),
+            finished_reads: VecDeque::new(),
+            is_full: false,
+            is_writing: false,
+            finishes_at_kick: false,
+            completions: Vec::new(),
+            completed_records: 0,
+        }
+    }
+
+    fn find(&self, key: LogKey) -> Option<LogRef> {
+        self.sim.logs.get(&number(key)).copied()
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.sim.machine.failure().is_some()
+    }
+
+    pub fn commit(&self, key: LogKey) -> u64 {
+        self.find(key)
+            .map_or(0, |log| self.sim.machine.commit_offset(log))
+    }
+
+    pub fn note_commit(&mut self, key: LogKey, commit: u64) {
+        let log = self.sim.log(number(key));
+        self.sim.machine.note_commit(log, commit);
+    }
+
+    pub fn retention_bound(&self, key: LogKey) -> u64 {
+        self.find(key)
+            .map_or(0, |log| self.sim.machine.retention(log).below)
+    }
+
+    /// The durable state of a log, without its records.
+    pub fn state(&self, key: LogKey) -> LogImage {
+        let view = self
+            .find(key)
+            .map(|log| self.sim.machine.view(log))
+            .unwrap_or_default();
+        let began = |entry: &HistoryEntry| Began {
+            generation: entry.generation,
+            start: entry.start,
+            leader: node_index(&entry.leader),
+        };
+        LogImage {
+            base: view.base,
+            accepted: view.accepted,
+            history: view.history.iter().map(began).collect(),
+            ..LogImage::default()
+        }
+    }
+
+    /// Takes what the last recovery read of a log, and says whether it refused the log.
+    pub fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
+        let read = self.sim.shadows.remove(&number(key)).unwrap_or_default();
+        let mut image = self.state(key);
+        image.records = read.submitted.into_iter().map(Bytes::from).collect();
+        (
+            image,
+            self.find(key)
+                .is_some_and(|log| self.sim.machine.damage(log).is_some()),
+        )
+    }
+
+    pub fn submit(&mut self, operation: Operation) -> Result<(), AppendError> {
+        if self.is_full && !self.has_failed() && matches!(operation.change, Change::Append { .. }) {
+            self.observed.push_back(Observed::RefusedFull);
+            return Err(AppendError::DiskFull);
+        }
+        self.queue(operation.key, &operation.change, operation.token)?;
+        self.observed.push_back(Observed::Queued(operation));
+        Ok(())
+    }
+
+    fn queue(&mut self, key: LogKey, change: &Change, token: u64) -> Result<(), AppendError> {
+        let log = self.sim.log(number(key));
+        let (machine, now_us) = (&mut self.sim.machine, self.sim.now_us);
+        let name;
+        let event = match *change {
+            Change::Append {
+                generation,
+                ref records,
+                ..
+            } => {
+                let payloads = records.iter().map(Bytes::as_ref);
+                return machine
+                    .append(log, generation, now_us, now_us, payloads, token)
+                    .map(drop);
+            }
+            Change::Truncate { to } => ControlEvent::Truncate(to),
+            Change::Accept { generation } => ControlEvent::Accept(generation),
+            Change::Place { base } => ControlEvent::Place(base),
+            Change::RaiseBase { base } => ControlEvent::Base(base),
+            Change::Begin { generation, leader } => {
+                name = format!("n{leader}");
+                ControlEvent::Begin {
+                    generation,
+                    leader: &name,
+                }
+            }
+        };
+        machine.push_control(log, event, now_us, now_us, token)
+    }
+
+    pub fn start_writes(&mut self) -> bool {
+        let machine = &self.sim.machine;
+        if self.is_writing || (machine.is_idle() && !machine.has_completions()) {
+            return false;
+        }
+        self.sim.pump();
+        self.is_writing = true;
+        true
+    }
+
+    /// Ends the writes in flight, newest first. After a short write the machine writes again.
+    pub fn finish_writes(&mut self, is_short: bool) {
+        self.is_writing = false;
+        if self.has_failed() {
+            return self.collect();
+        }
+        if let Some(write) = is_short.then(|| self.sim.pending.pop()).flatten() {
+            let (id, now_us) = (write_id(&write.action), self.sim.now_us);
+            self.sim
+                .machine
+                .on_write_done(id, &write.action, Ok(0), now_us);
+            self.sim.pump();
+        }
+        loop {
+            while let Some(newest) = self.sim.pending.len().checked_sub(1) {
+                self.sim.finish(newest);
+            }
+            self.collect();
+            // The images take a batch as a whole, so one that spans groups is written to its end.
+            if self.sim.machine.stats().records == self.completed_records
+                || self.sim.machine.is_idle()
+            {
+                return;
+            }
+            self.sim.pump();
+        }
+    }
+
+    /// Fails the writes in flight. Unless space was lacking, their sectors may yet reach the disk.
+    pub fn fail_writes(&mut self, errno: i32) {
+        self.is_writing = false;
+        let sim = &mut self.sim;
+        for write in &sim.pending {
+            sim.machine.on_write_done(
+                write_id(&write.action),
+                &write.action,
+                Err(errno),
+                sim.now_us,
+            );
+        }
+        if errno == libc::ENOSPC {
+            sim.pending.clear();
+        }
+        self.collect();
+    }
+
+    pub fn collect(&mut self) {
+        self.sim.collect();
+        for done in self.sim.completions.drain(..) {
+            self.observed.push_back(Observed::Ended(done.result));
+            if done.result.is_ok() {
+                self.completed_records += done.range.end - done.range.start;
+            }
+            if done.token != TRIM_TOKEN {
+                self.completions.push(done);
+            }
+        }
+    }
+
+    pub fn restart(&mut self, mut sector_survives: impl FnMut() -> bool) {
+        self.sim.restart(|_, _| sector_survives());
+        self.sim.keeps_shadows = false;
+        (self.is_writing, self.finishes_at_kick) = (false, false);
+        self.completions.clear();
+        self.reads.clear();
+        self.finished_reads.clear();
+        self.completed_records = 0;
+    }
+
+    /// Flips a bit in a record of a log. The record is written for that, since the log may have none.
+    pub fn corrupt(&mut self, key: LogKey) {
+        let record = Change::Append {
+            generation: 0,
+            first: 0,
+            records: vec![ROTTING.into()],
+        };
+        if self.queue(key, &record, 0) == Err(AppendError::Damaged) {
+            return;
+        }
+        self.sim.settle();
+        for image in self.sim.durable.values_mut().rev() {
+            if let Some(at) = image
+                .windows(ROTTING.len())
+                .position(|bytes| bytes == ROTTING)
+            {
+                image[at] ^= 1;
+                return;
+            }
+        }
+    }
+
+    /// Writes `logs` to an empty device. All but `replaced` keep their commit offsets.
+    pub fn restore(&mut self, logs: &BTreeMap<LogKey, LogImage>, replaced: LogKey) {
+        let old = std::mem::replace(self, Self::new());
+        let mut logs: Vec<_> = logs.iter().filter(|(_, image)| image.exists).collect();
+        for (key, image) in &logs {
+            for change in image.changes() {
+                self.queue(**key, &change, 0)
+                    .expect("an image is a valid log");
+            }
+            self.sim.settle();
+        }
+        logs.retain(|(key, _)| **key != replaced);
+        for (key, _) in logs {
+            self.note_commit(*key, old.commit(*key));
+        }
+        self.sim.machine.request_close();
+        self.sim.settle();
+        self.restart(|| false);
+    }
+}

@@ -1,0 +1,246 @@
+//! The simulated disk as the event loop sees it.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use storage_uring::{
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, ReadBatch,
+    ReadError, Retention, StorageStats,
+};
+
+use super::machine::{key_of, node_index, number, Disk, Observed, SimStorage};
+use super::{Change, LogKey, Operation, SimLog};
+use crate::driver::core::host::Storage;
+use crate::ids::{ShardId, ShardKind};
+
+/// Every log of a shard, in the order of [`SimLog`].
+pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
+    (SimLog::Stream, LogKind::Stream, ShardKind::Stream),
+    (SimLog::Cache, LogKind::Cache, ShardKind::Cache),
+    (SimLog::GroupCursors, LogKind::Cursors, ShardKind::Stream),
+    (
+        SimLog::GroupDeadLetters,
+        LogKind::DeadLetters,
+        ShardKind::Stream,
+    ),
+    (SimLog::Counters, LogKind::Counters, ShardKind::Cache),
+];
+
+impl Disk {
+    pub fn key(&self, log: LogRef) -> LogKey {
+        key_of(self.sim.machine.log_name(log).shard)
+    }
+
+    fn number_of(&self, name: &LogName) -> Option<u32> {
+        let (log, _, kind) = KINDS.into_iter().find(|row| row.1 == name.kind)?;
+        let is_named =
+            |id: &ShardId| (id.kind, id.shard, id.name.as_str()) == (kind, name.shard, &name.name);
+        let shard = self.shards.iter().position(is_named)?;
+        Some(number(LogKey { shard, log }))
+    }
+
+    fn name(&self, log: LogRef) -> LogName {
+        let key = self.key(log);
+        let id = &self.shards[key.shard];
+        LogName {
+            kind: KINDS[key.log as usize].1,
+            tenant: id.tenant.as_str().into(),
+            namespace: id.namespace.as_str().into(),
+            name: id.name.as_str().into(),
+            shard: id.shard,
+        }
+    }
+
+    pub fn read(
+        &mut self,
+        log: LogRef,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<ReadBatch, ReadError> {
+        let (key, base) = (self.key(log), self.sim.machine.base(log));
+        if self.sim.machine.damage(log).is_some() {
+            return Err(ReadError::LogDamaged);
+        }
+        if offset < base {
+            return Err(ReadError::Trimmed { offset, base });
+        }
+        let batch = self.sim.read_device(number(key), offset, max_bytes);
+        let batch = batch.unwrap_or(ReadBatch {
+            first_offset: offset,
+            records: Vec::new(),
+            next_offset: offset,
+        });
+        self.observed.push_back(Observed::Read(key, batch.clone()));
+        Ok(batch)
+    }
+}
+
+impl Storage for SimStorage {
+    fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
+        let mut disk = self.disk();
+        let number = disk.number_of(name).expect("a shard of the catalog");
+        Ok(disk.sim.log(number))
+    }
+
+    fn holds(&self, name: &LogName) -> bool {
+        let disk = self.disk();
+        disk.number_of(name)
+            .is_some_and(|number| disk.sim.logs.contains_key(&number))
+    }
+
+    fn recovered_logs(&self) -> Vec<LogName> {
+        let disk = self.disk();
+        disk.sim.logs.values().map(|log| disk.name(*log)).collect()
+    }
+
+    fn append<'a>(
+        &self,
+        log: LogRef,
+        generation: u64,
+        _now_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        token: u64,
+    ) -> Result<Range<u64>, AppendError> {
+        let (key, first) = (self.key(log), self.tail(log));
+        let records = payloads.map(Bytes::copy_from_slice).collect();
+        let change = Change::Append {
+            generation,
+            first,
+            records,
+        };
+        self.disk().submit(Operation { key, change, token })?;
+        Ok(first..self.tail(log))
+    }
+
+    fn control(
+        &self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        _now_us: u64,
+        token: u64,
+    ) -> Result<(), AppendError> {
+        let change = match event {
+            ControlEvent::Truncate(to) => Change::Truncate { to },
+            ControlEvent::Place(base) => Change::Place { base },
+            ControlEvent::Base(base) => Change::RaiseBase { base },
+            ControlEvent::Accept(generation) => Change::Accept { generation },
+            ControlEvent::Begin { generation, leader } => Change::Begin {
+                generation,
+                leader: node_index(leader),
+            },
+        };
+        let key = self.key(log);
+        self.disk().submit(Operation { key, change, token })
+    }
+
+    fn note_commit(&self, log: LogRef, offset: u64) {
+        self.disk().sim.machine.note_commit(log, offset);
+    }
+
+    fn kick(&self) {
+        let mut disk = self.disk();
+        if std::mem::take(&mut disk.finishes_at_kick) {
+            disk.finish_writes(false);
+        }
+    }
+
+    fn poll_completions(&self, out: &mut Vec<Completion>) {
+        let mut disk = self.disk();
+        disk.collect();
+        out.append(&mut disk.completions);
+    }
+
+    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
+        let batch = self.disk().sim.machine.read_recent(log, from, max_bytes)?;
+        let read = Observed::Read(self.key(log), batch.clone());
+        self.disk().observed.push_back(read);
+        Some(batch)
+    }
+
+    fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64) {
+        self.disk().reads.push((log, from, max_bytes, ticket));
+    }
+
+    fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)> {
+        self.disk().finished_reads.pop_front()
+    }
+
+    fn set_retention(&self, log: LogRef, retention: Retention) {
+        self.disk().sim.machine.set_retention(log, retention);
+    }
+
+    fn set_retention_bound(&self, log: LogRef, below: u64) {
+        let retention = self.disk().sim.machine.retention(log);
+        self.set_retention(log, Retention { below, ..retention });
+    }
+
+    fn poll_raised(&self, out: &mut Vec<LogRef>) {
+        out.extend(std::iter::from_fn(|| self.disk().sim.machine.poll_raised()));
+    }
+
+    fn base(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.base(log)
+    }
+
+    fn tail(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.tail(log)
+    }
+
+    fn durable_tail(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.durable_tail(log)
+    }
+
+    fn is_settled(&self, log: LogRef) -> bool {
+        self.disk().sim.machine.is_settled(log)
+    }
+
+    fn state(&self, log: LogRef) -> LogView {
+        self.disk().sim.machine.view(log)
+    }
+
+    /// Small, so that reads have to queue.
+    fn queue_depth(&self) -> usize {
+        8
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.disk().sim.machine.queued_bytes()
+    }
+
+    fn stats(&self) -> StorageStats {
+        let machine = self.disk().sim.machine.stats().clone();
+        StorageStats {
+            machine,
+            failure: self.failure(),
+            ..StorageStats::default()
+        }
+    }
+
+    fn damage(&self, log: LogRef) -> Option<String> {
+        self.disk().sim.machine.damage(log).map(str::to_owned)
+    }
+
+    fn damaged_logs(&self) -> Vec<(LogName, String)> {
+        let disk = self.disk();
+        let damage = |log: &LogRef| {
+            disk.sim
+                .machine
+                .damage(*log)
+                .map(|why| (disk.name(*log), why.to_owned()))
+        };
+        disk.sim.logs.values().filter_map(damage).collect()
+    }
+
+    /// Only records rot here, and their logs are known.
+    fn unattributed_loss(&self) -> Option<String> {
+        None
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.disk().sim.machine.failure().map(str::to_owned)
+    }
+
+    fn fail(&self, reason: String) {
+        self.disk().sim.machine.fail(reason);
+    }
+}
