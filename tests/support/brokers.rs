@@ -229,3 +229,28 @@ pub fn sum_of(text: &str, name: &str) -> f64 {
     assert!(found, "no metric {name}");
     sum
 }
+
+/// Whether strace works here. A test that needs it is skipped otherwise, except in CI.
+pub fn has_strace() -> bool {
+    let traced = std::process::Command::new("strace").arg("true").output();
+    let works = traced.is_ok_and(|output| output.status.success());
+    if !works {
+        assert!(std::env::var_os("CI").is_none(), "CI needs strace");
+        eprintln!("SKIPPED: strace is missing or may not trace");
+    }
+    works
+}
+
+/// Runs the brokers under strace, which writes to `trace`.
+pub fn under_strace<'a>(
+    spec: &mut ClusterSpec,
+    flags: impl Iterator<Item = &'a str>,
+    trace: &std::path::Path,
+) {
+    let broker = std::mem::replace(&mut spec.program.path, "strace".into());
+    // With -D the broker stays this process's child.
+    let args = flags.chain(["-D", "-f", "-o"]).map(Into::into);
+    spec.program
+        .args
+        .splice(0..0, args.chain([trace.into(), broker.into()]));
+}

@@ -8,13 +8,16 @@ use felix_uring::driver::quic::client_config;
 use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
 
 use super::eventually;
-use crate::support::brokers::{Brokers, SECOND};
+use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::SOON;
 
-/// Sends from a new socket, which is closed after the first answer.
-fn exchange(addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
-    let socket = UdpSocket::bind("127.0.0.2:0").unwrap();
+/// A socket at another address than that of the test's clients.
+fn other_host() -> UdpSocket {
+    UdpSocket::bind("127.0.0.2:0").unwrap()
+}
+
+fn exchange(socket: &UdpSocket, addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
     socket.set_read_timeout(Some(SOON / 10)).unwrap();
     let mut answer = vec![0; 2048];
     eventually("an answer", || {
@@ -27,8 +30,8 @@ fn exchange(addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Clients that go away after their first packet.
-fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize) {
+/// Clients that go away after their first packet, or after repeating it in answer to a Retry.
+fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize, answers_retry: bool) {
     let mut tls = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -43,7 +46,19 @@ fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize) {
             .connect(now, config.clone(), addr, "localhost")
             .unwrap();
         let first = conn.poll_transmit(now, 1, &mut packet).unwrap();
-        exchange(addr, &packet[..first.size]);
+        let socket = other_host();
+        let answer = exchange(&socket, addr, &packet[..first.size]);
+        let is_retry = answer[0] & 0xb0 == 0xb0;
+        if answers_retry && is_retry {
+            packet.clear();
+            let event = endpoint.handle(now, addr, None, None, answer[..].into(), &mut packet);
+            let Some(quinn_proto::DatagramEvent::ConnectionEvent(_, event)) = event else {
+                panic!("the Retry is for no connection");
+            };
+            conn.handle_event(event);
+            let second = conn.poll_transmit(now, 1, &mut packet).unwrap();
+            socket.send_to(&packet[..second.size], addr).unwrap();
+        }
     }
 }
 
@@ -59,10 +74,20 @@ async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
     });
     let started = Instant::now();
     // A few more than each port has slots.
-    abandon_handshakes(brokers.cluster.node(0).client_addr(), CLIENT_ALPN, 80);
+    abandon_handshakes(
+        brokers.cluster.node(0).client_addr(),
+        CLIENT_ALPN,
+        80,
+        false,
+    );
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
-    abandon_handshakes(brokers.cluster.node(1).internal_addr(), INTERNAL_ALPN, 80);
+    abandon_handshakes(
+        brokers.cluster.node(1).internal_addr(),
+        INTERNAL_ALPN,
+        80,
+        false,
+    );
     stream.must_publish(SECOND, b"forwarded").await;
     for node in 0..2 {
         brokers.wait_metric(node, "felix_handshake_retries_total", 1.0);
@@ -71,13 +96,29 @@ async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_proven_address_cannot_take_every_handshake_slot() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.extra_args.push("--max-connections=64".into())
+    });
+    abandon_handshakes(brokers.cluster.node(0).client_addr(), CLIENT_ALPN, 80, true);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    stream.must_publish(FIRST, b"from another address").await;
+    brokers.wait_metric(0, "felix_handshakes_deferred_total", 1.0);
+}
+
 #[test]
 fn each_port_has_its_own_reset_key_and_keeps_it_over_a_restart() {
     let mut brokers = Brokers::start(1);
     let node = brokers.cluster.node_mut(0);
     let ports = [node.client_addr(), node.internal_addr()];
     // A short header with a connection id that the broker does not know.
-    let token = |addr| *exchange(addr, &[0x40; 100]).last_chunk::<16>().unwrap();
+    let token = |addr| {
+        *exchange(&other_host(), addr, &[0x40; 100])
+            .last_chunk::<16>()
+            .unwrap()
+    };
     let tokens = ports.map(token);
     assert_ne!(tokens[0], tokens[1]);
     node.restart().unwrap();

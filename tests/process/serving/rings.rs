@@ -1,30 +1,20 @@
 //! The kernel refuses submissions now and then, to the executor's rings and the storage ring alike.
 
-use std::ffi::OsString;
-use std::process::Command;
 use std::time::Duration;
 
-use crate::support::brokers::{scratch, Brokers, FIRST};
+use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
 use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
-    let traced = Command::new("strace").arg("true").output();
-    if !traced.is_ok_and(|output| output.status.success()) {
-        assert!(std::env::var_os("CI").is_none(), "CI needs strace");
-        return eprintln!("SKIPPED: strace is missing or may not trace");
+    if !has_strace() {
+        return;
     }
     let dir = scratch();
     let trace = dir.path().join("trace");
     let mut brokers = Brokers::start_with(1, |spec| {
-        let broker = std::mem::replace(&mut spec.program.path, "strace".into());
-        // With -D the broker stays this process's child.
-        let flags =
-            "-D -f -e trace=io_uring_enter -e inject=io_uring_enter:error=EAGAIN:when=50+7 -o";
-        let args = flags.split(' ').map(OsString::from);
-        spec.program
-            .args
-            .splice(0..0, args.chain([trace.clone().into(), broker.into()]));
+        let flags = "-e trace=io_uring_enter -e inject=io_uring_enter:error=EAGAIN:when=50+7";
+        under_strace(spec, flags.split(' '), &trace);
     });
     let (_client, mut stream) = client(&brokers, 0).await;
     for offset in 0..100 {
