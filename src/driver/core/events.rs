@@ -8,7 +8,7 @@ use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
 use crate::tls::TlsRefusal;
 
-use super::message::LaneMsg;
+use super::context::CoreMessage;
 use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
 
@@ -57,7 +57,7 @@ impl<H: Host> EventLoop<H> {
             PumpEvent::Readable { conn, stream } => self.on_readable(conn, stream),
             PumpEvent::Drained { conn, stream } => {
                 self.on_events_drained(conn, stream);
-                self.read_again.push((conn, stream));
+                self.cx.read_again.push((conn, stream));
             }
             PumpEvent::StreamStopped { conn, stream, .. } => {
                 if self.clients.contains_key(&conn) {
@@ -73,11 +73,11 @@ impl<H: Host> EventLoop<H> {
                 endpoint,
                 datagram,
             } => {
-                let message = LaneMsg::Stray { endpoint, datagram };
-                match self.port.try_send(usize::from(core), message) {
-                    Ok(()) => self.metrics.strays_handed_over.inc(),
+                let message = CoreMessage::Stray { endpoint, datagram };
+                match self.cx.port.try_send(usize::from(core), message) {
+                    Ok(()) => self.cx.metrics.strays_handed_over.inc(),
                     // The transport repairs a lost datagram; a queue here would only delay it.
-                    Err(_) => self.metrics.strays_dropped.inc(),
+                    Err(_) => self.cx.metrics.strays_dropped.inc(),
                 }
             }
         }
@@ -96,11 +96,11 @@ impl<H: Host> EventLoop<H> {
     fn on_closed(&mut self, conn: ConnId, reason: &CloseReason) {
         if self.clients.contains_key(&conn) {
             tracing::debug!(%reason, "client connection closed");
-            self.metrics.connections_closed.inc(client_end(reason));
+            self.cx.metrics.connections_closed.inc(client_end(reason));
             self.forget_client(conn);
         } else if let Some(peer) = self.forget_peer(conn) {
             tracing::info!(remote = %peer.remote, %reason, "peer connection closed");
-            self.metrics.connections_closed.inc(peer_end(reason));
+            self.cx.metrics.connections_closed.inc(peer_end(reason));
         } else {
             self.on_link_closed(conn, reason);
         }
@@ -130,8 +130,8 @@ impl<H: Host> EventLoop<H> {
             (false, CloseReason::Refused) => HandshakeFault::PeerLimit,
             (false, _) => HandshakeFault::PeerTimeout,
         };
-        self.metrics.handshakes_failed.inc(fault);
-        if !self.handshake_lines.is_due(fault, self.now) {
+        self.cx.metrics.handshakes_failed.inc(fault);
+        if !self.handshake_lines.is_due(fault, self.cx.now) {
             return;
         }
         match (is_client, reason) {

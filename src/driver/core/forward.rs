@@ -10,10 +10,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::driver::core::context::{Failure, Reply, Request, Response, Timer, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::ids::{NodeId, ShardId};
 use crate::metrics;
-use crate::proto::cache::CacheFailure;
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::{Forward, Step};
 use crate::proto::forward_order::Turn;
@@ -23,12 +23,8 @@ use crate::proto::outcome::{
 };
 use crate::proto::peer::StreamSlot;
 
-use super::append::AppendWaiter;
-use super::cache::CacheWaiter;
 use super::forward_body::{appended, cached, ForwardBody, ForwardWork};
 use super::forward_orders::ChainId;
-use super::message::{AppendRefusal, AppendResult, CacheResult, UnknownWrite};
-use super::timers::Timer;
 use super::{peer_code, EventLoop};
 
 /// A forward until its outcome.
@@ -47,8 +43,8 @@ pub(super) struct PendingForward {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn start_forward(&mut self, target: Target, body: ForwardBody) -> u64 {
-        let limits = self.settings.forward_limits;
-        let (machine, step) = Forward::start(body.work.op(), target.clone(), self.mono, limits);
+        let limits = self.cx.settings.forward_limits;
+        let (machine, step) = Forward::start(body.work.op(), target.clone(), self.cx.mono, limits);
         let node = target.node.clone();
         let chain = body.order().map(|key| self.forward_orders.chain(key));
         let pending = PendingForward {
@@ -56,12 +52,13 @@ impl<H: Host> EventLoop<H> {
             body,
             target,
             slot: None,
-            sent_at: self.now,
+            sent_at: self.cx.now,
             held: None,
             chain,
         };
         let token = self.forwards.insert(pending);
-        self.metrics
+        self.cx
+            .metrics
             .forwards_in_flight
             .set(self.forwards.len() as u64);
         let turn = match chain {
@@ -76,7 +73,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn hold_forward(&mut self, token: u64, target: Target, kind: ForwardKind) {
-        self.metrics.forwards_held.inc();
+        self.cx.metrics.forwards_held.inc();
         if let Some(pending) = self.forwards.get_mut(token) {
             pending.held = Some((target, kind));
         }
@@ -124,7 +121,7 @@ impl<H: Host> EventLoop<H> {
         loop {
             match step {
                 Step::Nothing => return,
-                Step::WaitUntil(at) => return self.timers.push(at, Timer::Forward { token }),
+                Step::WaitUntil(at) => return self.cx.timers.push(at, Timer::Forward { token }),
                 Step::Finish(outcome) => return self.finish_forward(token, outcome),
                 Step::Send { target, kind } => {
                     let tried = match self.turn_of_retry(token, &target.node) {
@@ -147,7 +144,7 @@ impl<H: Host> EventLoop<H> {
                         return;
                     };
                     let result = SendResult::NotSent(cause);
-                    step = pending.machine.on_result(self.mono, sent_as, result);
+                    step = pending.machine.on_result(self.cx.mono, sent_as, result);
                 }
             }
         }
@@ -166,19 +163,19 @@ impl<H: Host> EventLoop<H> {
         target: &Target,
         kind: ForwardKind,
     ) -> Result<(), (ForwardKind, NotSentCause)> {
-        if target.node == self.me {
+        if target.node == self.cx.me {
             self.apply_forward_here(token, target);
             return Ok(());
         }
-        let Some(node) = self.routes.node_by_id(target.node.as_str()) else {
+        let Some(node) = self.cx.routes.node_by_id(target.node.as_str()) else {
             return Err((kind, NotSentCause::UnknownPeer));
         };
         let Some(pending) = self.forwards.get_mut(token) else {
             return Ok(());
         };
-        pending.sent_at = self.now;
+        pending.sent_at = self.cx.now;
         if pending.machine.attempts() > 1 {
-            self.metrics.forwards_retried.inc();
+            self.cx.metrics.forwards_retried.inc();
         }
         self.send_on_link(node, token, target, kind)
     }
@@ -189,58 +186,32 @@ impl<H: Host> EventLoop<H> {
             return;
         };
         let shard = Arc::clone(&pending.body.shard_id);
-        let core = match self.routes.shard(&shard) {
+        let core = match self.cx.routes.shard(&shard) {
             Some(route) => route.core.0,
-            None => self.index,
+            None => self.cx.index,
         };
-        match &pending.body.work {
-            ForwardWork::Publish { payloads, .. } => {
-                let payloads = payloads.clone();
-                let waiter = AppendWaiter::Forward { token };
-                self.append(&shard, core, target.generation, payloads, waiter);
-            }
-            ForwardWork::Cache { request, .. } => {
-                let request = request.clone();
-                let waiter = CacheWaiter::Forward { token };
-                self.cache(&shard, core, target.generation, request, waiter);
-            }
-        }
+        let work = match &pending.body.work {
+            ForwardWork::Publish { payloads, .. } => Work::Append(payloads.clone()),
+            ForwardWork::Cache { request, .. } => Work::Cache(request.clone()),
+        };
+        let request = Request {
+            shard,
+            generation: target.generation,
+            work,
+        };
+        self.cx.request(core, request, Waiter::Forward { token });
     }
 
-    pub(super) fn forward_cache_applied_here(&mut self, token: u64, result: CacheResult) {
-        let result = match result {
-            Ok(reply) => SendResult::Ok(PeerReply::Cached(reply.to_wire())),
+    pub(super) fn forward_applied_here(&mut self, token: u64, reply: Reply) {
+        let result = match reply {
+            Ok(Response::Appended(at)) => SendResult::Ok(PeerReply::Appended(at)),
+            Ok(Response::Cache(reply)) => SendResult::Ok(PeerReply::Cached(reply.to_wire())),
+            Ok(_) => SendResult::Unknown(UnknownCause::ProtocolViolation),
+            Err(Failure::QuorumTimeout) => SendResult::Unknown(UnknownCause::Timeout),
+            Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // Our own view moved on: as from a peer whose view lags, the route is looked up again.
-            Err(CacheFailure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
+            Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
             Err(failure) => SendResult::Error(PeerError::bare(failure.to_peer().0)),
-        };
-        self.on_forward_result(token, ForwardKind::Authorized, result);
-    }
-
-    pub(super) fn forward_applied_here(&mut self, token: u64, result: AppendResult) {
-        let result = match result {
-            AppendResult::Stored(at) => SendResult::Ok(PeerReply::Appended(at)),
-            AppendResult::StorageFailed | AppendResult::Refused(AppendRefusal::LogFailed) => {
-                SendResult::Error(PeerError::bare(PeerCode::StorageFailed))
-            }
-            AppendResult::Unknown(UnknownWrite::QuorumTimeout) => {
-                SendResult::Unknown(UnknownCause::Timeout)
-            }
-            AppendResult::Unknown(UnknownWrite::LeadershipLost) => {
-                SendResult::Unknown(UnknownCause::Disconnect)
-            }
-            AppendResult::Refused(AppendRefusal::Moved) => {
-                SendResult::Error(PeerError::bare(PeerCode::StaleRoute))
-            }
-            AppendResult::Refused(AppendRefusal::Opening) => {
-                SendResult::Error(PeerError::bare(PeerCode::Unavailable))
-            }
-            AppendResult::Refused(AppendRefusal::Overloaded | AppendRefusal::DiskFull) => {
-                SendResult::Error(PeerError::bare(PeerCode::Overload))
-            }
-            AppendResult::Refused(AppendRefusal::TooLarge) => {
-                SendResult::Error(PeerError::bare(PeerCode::Malformed))
-            }
         };
         self.on_forward_result(token, ForwardKind::Authorized, result);
     }
@@ -255,7 +226,7 @@ impl<H: Host> EventLoop<H> {
         let Some(pending) = self.forwards.get_mut(token) else {
             return;
         };
-        let waited = self.now.saturating_duration_since(pending.sent_at);
+        let waited = self.cx.now.saturating_duration_since(pending.sent_at);
         match &result {
             SendResult::NotSent(_) | SendResult::NotLeader(_) | SendResult::Error(_) => {
                 self.note_refused(token);
@@ -263,10 +234,10 @@ impl<H: Host> EventLoop<H> {
             SendResult::Ok(_) | SendResult::Unknown(_) => {}
         }
         match &result {
-            SendResult::Ok(_) => self.metrics.forward_round_trip_us.record(waited),
-            SendResult::NotLeader(_) => self.metrics.forwards_redirected.inc(),
+            SendResult::Ok(_) => self.cx.metrics.forward_round_trip_us.record(waited),
+            SendResult::NotLeader(_) => self.cx.metrics.forwards_redirected.inc(),
             SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
-                self.metrics.forwards_fell_back.inc();
+                self.cx.metrics.forwards_fell_back.inc();
             }
             SendResult::NotSent(cause) => {
                 let cause = *cause;
@@ -277,7 +248,7 @@ impl<H: Host> EventLoop<H> {
         let Some(pending) = self.forwards.get_mut(token) else {
             return;
         };
-        let step = pending.machine.on_result(self.mono, sent_as, result);
+        let step = pending.machine.on_result(self.cx.mono, sent_as, result);
         self.run_forward(token, step);
     }
 
@@ -285,8 +256,8 @@ impl<H: Host> EventLoop<H> {
         let Some(pending) = self.forwards.get_mut(token) else {
             return;
         };
-        let current = current_target(&self.routes, &pending.body.shard_id);
-        let step = pending.machine.on_time(self.mono, current.as_ref());
+        let current = current_target(&self.cx.routes, &pending.body.shard_id);
+        let step = pending.machine.on_time(self.cx.mono, current.as_ref());
         self.run_forward(token, step);
     }
 
@@ -296,10 +267,10 @@ impl<H: Host> EventLoop<H> {
             let Some(pending) = self.forwards.get_mut(token) else {
                 continue;
             };
-            let Some(current) = current_target(&self.routes, &pending.body.shard_id) else {
+            let Some(current) = current_target(&self.cx.routes, &pending.body.shard_id) else {
                 continue;
             };
-            let step = pending.machine.on_route_changed(self.mono, &current);
+            let step = pending.machine.on_route_changed(self.cx.mono, &current);
             self.run_forward(token, step);
         }
     }
@@ -308,7 +279,8 @@ impl<H: Host> EventLoop<H> {
         let Some(pending) = self.forwards.remove(token) else {
             return;
         };
-        self.metrics
+        self.cx
+            .metrics
             .forwards_in_flight
             .set(self.forwards.len() as u64);
         if let Some(chain) = pending.chain {
@@ -317,23 +289,24 @@ impl<H: Host> EventLoop<H> {
                 .on_finished(chain, token, may_be_applied);
         }
         match &outcome {
-            Outcome::Done { .. } => self.metrics.forwards_acked.inc(),
+            Outcome::Done { .. } => self.cx.metrics.forwards_acked.inc(),
             Outcome::Refused(Refused::Peer(error)) => {
-                self.metrics.forwards_refused.inc(peer_code(error.code));
+                self.cx.metrics.forwards_refused.inc(peer_code(error.code));
             }
             Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
-                self.metrics
+                self.cx
+                    .metrics
                     .forwards_refused
                     .inc(metrics::PeerCode::NotLeader);
             }
             Outcome::Refused(Refused::NotSent(_)) => {}
             Outcome::Indeterminate(cause) => {
-                self.metrics.forwards_unknown.inc(unknown_label(*cause));
+                self.cx.metrics.forwards_unknown.inc(unknown_label(*cause));
             }
         }
         match pending.body.work {
             ForwardWork::Publish { client, .. } => {
-                self.answer_forwarded_publish(*client, appended(outcome));
+                self.answer_forwarded_publish(client, appended(outcome));
             }
             ForwardWork::Cache { request, client } => {
                 let op = request.forward_op();
@@ -344,12 +317,12 @@ impl<H: Host> EventLoop<H> {
 
     fn count_not_sent(&self, cause: NotSentCause) {
         match cause {
-            NotSentCause::InFlightFull => self.metrics.forwards_shed.inc(),
+            NotSentCause::InFlightFull => self.cx.metrics.forwards_shed.inc(),
             NotSentCause::Backoff { .. }
             | NotSentCause::Unreachable
             | NotSentCause::Draining
             | NotSentCause::UnknownPeer
-            | NotSentCause::Unencodable => self.metrics.forwards_unreachable.inc(),
+            | NotSentCause::Unencodable => self.cx.metrics.forwards_unreachable.inc(),
         }
     }
 }

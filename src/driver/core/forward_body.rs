@@ -18,7 +18,7 @@ use crate::wire::internal::{
     Payloads, ShardRef, Text,
 };
 
-use super::client::{ClientCache, ClientPublish};
+use super::context::{ClientCache, ClientPublish};
 use super::forward_orders::OrderKey;
 
 /// What is sent, whoever the owner turns out to be.
@@ -37,7 +37,7 @@ pub(super) enum ForwardWork {
     Publish {
         ack: AckMode,
         payloads: Payloads,
-        client: Box<ClientPublish>,
+        client: ClientPublish,
     },
     Cache {
         request: CacheRequest,

@@ -15,7 +15,7 @@ use storage_uring::{
     ReadError, Retention, StorageStats,
 };
 
-use super::message::{Control, LaneMsg};
+use super::context::{Control, CoreMessage};
 use crate::driver::quic::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
 };
@@ -273,9 +273,9 @@ pub(crate) trait Storage {
 /// The bounded, ordered queues to and from the other cores.
 pub(crate) trait Mesh {
     /// Returns the message when the queue to that core is full.
-    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg>;
+    fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage>;
     /// Passes on at most `max` messages, each with its sender, and counts them.
-    fn drain(&mut self, max: usize, each: impl FnMut(usize, LaneMsg)) -> usize;
+    fn drain(&mut self, max: usize, each: impl FnMut(usize, CoreMessage)) -> usize;
     /// Wakes the cores that were sent something.
     fn flush_wakes(&mut self);
 }

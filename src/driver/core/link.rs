@@ -4,7 +4,7 @@
 //! asked, so nothing here crosses a lane.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::catalog::NodeIdx;
 use crate::driver::core::host::{Host, Network};
@@ -12,27 +12,31 @@ use crate::ids::NodeId;
 use crate::metrics::ConnectionRole;
 use crate::proto::convert::PeerReply;
 use crate::proto::handshake::CloseCause;
-use crate::proto::outcome::{ForwardKind, NotSentCause, Target};
+use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult, Target};
 use crate::proto::peer::{
     ConnectionEpoch, LinkAction, LinkPhase, PeerLink, Request, StreamSlot, ALL_STREAMS,
+    REPLICATION_SLOT,
 };
 use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
+use super::context::Timer;
 use super::events::peer_end;
 use super::link_report::{close_cause, closed_by_us, LinkErrors};
-use super::ship::ShipToken;
-use super::timers::Timer;
+use super::replication::{LinkState, Outgoing};
 use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnId, StreamId};
 
 /// The fixed part of a forward's frame, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;
 
+/// How long replication leaves a link alone that is being closed.
+const DRAINING_RETRY: Duration = Duration::from_millis(200);
+
 /// Whose request it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LinkToken {
     Forward(u64),
-    Ship(ShipToken),
+    Ship(u64),
 }
 
 /// The link to one broker and its connection.
@@ -97,7 +101,7 @@ impl<H: Host> EventLoop<H> {
             LinkPhase::Up => pin,
             // Its stream is chosen when the link comes up; the order key keeps what waits in order.
             _ => pin.or(Some(StreamSlot(
-                (order_key % u64::from(self.settings.link_limits.streams)) as u8,
+                (order_key % u64::from(self.cx.settings.link_limits.streams)) as u8,
             ))),
         };
         // What comes before the connection does must wait for the same stream, and what comes behind the
@@ -109,7 +113,7 @@ impl<H: Host> EventLoop<H> {
             pending.slot = pin;
         }
         link.machine.request(
-            self.mono,
+            self.cx.mono,
             Request {
                 token: LinkToken::Forward(token),
                 family,
@@ -124,19 +128,52 @@ impl<H: Host> EventLoop<H> {
         Ok(())
     }
 
-    pub(super) fn link_machine(
-        &mut self,
-        node: &NodeId,
-    ) -> Option<&mut PeerLink<LinkToken, PeerReply>> {
-        self.links.get_mut(node).map(|link| &mut link.machine)
+    /// Whether the link to a follower takes requests; dials when it may.
+    pub(super) fn connect_link(&mut self, node: &NodeId) -> LinkState {
+        let Some(index) = self.cx.routes.node_by_id(node.as_str()) else {
+            return LinkState::Pending;
+        };
+        self.ensure_link(index);
+        let Some(Link { machine, .. }) = self.links.get_mut(node) else {
+            return LinkState::Pending;
+        };
+        let now = self.cx.mono;
+        match (machine.phase(), machine.retry_at()) {
+            (LinkPhase::Up, _) => LinkState::Up,
+            (LinkPhase::Draining, _) => LinkState::RetryAt(now + DRAINING_RETRY),
+            (LinkPhase::Backoff, Some(at)) if at > now => LinkState::RetryAt(at),
+            (LinkPhase::Idle | LinkPhase::Backoff, _) => {
+                machine.connect(now);
+                self.pending_links.push(node.clone());
+                LinkState::Pending
+            }
+            (LinkPhase::Connecting | LinkPhase::Greeting | LinkPhase::Retired, _) => {
+                LinkState::Pending
+            }
+        }
     }
 
-    pub(super) fn pending_link(&mut self, node: &NodeId) {
-        self.pending_links.push(node.clone());
+    /// Replication has a stream of its own, so that forwarded writes do not delay it.
+    pub(super) fn send_to_follower(&mut self, node: &NodeId, request: Outgoing) {
+        let Some(link) = self.links.get_mut(node) else {
+            // The broker left the catalog during a read.
+            let never = SendResult::NotSent(NotSentCause::UnknownPeer);
+            return self.leader.handle_response(&mut self.cx, request.id, never);
+        };
+        let request = Request {
+            token: LinkToken::Ship(request.id),
+            family: request.family,
+            kind: ForwardKind::Authorized,
+            bytes: request.bytes,
+            pin: Some(REPLICATION_SLOT),
+        };
+        link.machine.request(self.cx.mono, request);
+        // At once: the next request must be written after it.
+        self.run_link(node);
     }
 
     pub(super) fn ensure_link(&mut self, node: NodeIdx) {
-        let info = self.routes.node(node);
+        let info = self.cx.routes.node(node);
         let id = &info.node_id;
         let literal = info.internal_addr.as_socket_addr();
         let addrs = match literal {
@@ -151,9 +188,9 @@ impl<H: Host> EventLoop<H> {
             }
             return;
         }
-        let seed = self.host.random_u64();
-        let info = self.routes.node(node);
-        let machine = PeerLink::new(info.node_id.clone(), self.settings.link_limits, seed);
+        let seed = self.cx.host.random_u64();
+        let info = self.cx.routes.node(node);
+        let machine = PeerLink::new(info.node_id.clone(), self.cx.settings.link_limits, seed);
         let link = Link {
             machine,
             conn: None,
@@ -167,9 +204,10 @@ impl<H: Host> EventLoop<H> {
 
     /// After a failed dial of a peer given by name: its next address, and a new lookup.
     pub(super) fn try_next_address(&mut self, node: &NodeId) {
-        let index = self.routes.node_by_id(node.as_str());
+        let index = self.cx.routes.node_by_id(node.as_str());
         if index.is_none_or(|index| {
-            self.routes
+            self.cx
+                .routes
                 .node(index)
                 .internal_addr
                 .as_socket_addr()
@@ -177,7 +215,7 @@ impl<H: Host> EventLoop<H> {
         }) {
             return;
         }
-        self.state.request_lookup();
+        self.cx.state.request_lookup();
         if let (Some(link), Some(addrs)) = (self.links.get_mut(node), self.resolved.get(node)) {
             if let Some(at) = addrs.iter().position(|addr| Some(*addr) == link.addr) {
                 link.addr = Some(addrs[(at + 1) % addrs.len()]);
@@ -213,8 +251,8 @@ impl<H: Host> EventLoop<H> {
     /// waited for, then the connection closes.
     pub(super) fn retire_links_after_catalog(&mut self) {
         for (node, link) in &mut self.links {
-            if self.routes.node_by_id(node.as_str()).is_none() {
-                link.machine.shut_down(self.mono);
+            if self.cx.routes.node_by_id(node.as_str()).is_none() {
+                link.machine.shut_down(self.cx.mono);
                 self.pending_links.push(node.clone());
             }
         }
@@ -231,13 +269,13 @@ impl<H: Host> EventLoop<H> {
             return;
         }
         link.timer_at = Some(at);
-        self.timers.push(at, Timer::Link { node: node.clone() });
+        self.cx.timers.push(at, Timer::Link { node: node.clone() });
     }
 
     pub(super) fn on_link_time(&mut self, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.timer_at = None;
-            link.machine.on_time(self.mono);
+            link.machine.on_time(self.cx.mono);
             self.pending_links.push(node);
         }
     }
@@ -248,11 +286,11 @@ impl<H: Host> EventLoop<H> {
             LinkAction::SendHello { correlation } => {
                 let hello = Hello {
                     correlation,
-                    node_id: Text::shortened(self.me.as_str()),
+                    node_id: Text::shortened(self.cx.me.as_str()),
                 };
                 match encode(&Message::Hello(hello)) {
                     Ok(frame) => self.write_to_link(node, StreamSlot(0), [frame]),
-                    Err(_) => self.metrics.internal_faults.inc(),
+                    Err(_) => self.cx.metrics.internal_faults.inc(),
                 }
             }
             LinkAction::Transmit {
@@ -264,7 +302,10 @@ impl<H: Host> EventLoop<H> {
                 LinkToken::Forward(token) => {
                     self.transmit_forward(node, token, stream, correlation, kind);
                 }
-                LinkToken::Ship(token) => self.transmit_ship(node, token, stream, correlation),
+                LinkToken::Ship(token) => match self.leader.encode(&self.cx, token, correlation) {
+                    Some(parts) => self.write_to_link(node, stream, parts),
+                    None => self.unwritten(node, correlation),
+                },
             },
             LinkAction::Done {
                 token,
@@ -272,7 +313,7 @@ impl<H: Host> EventLoop<H> {
                 result,
             } => match token {
                 LinkToken::Forward(token) => self.on_forward_result(token, sent_as, result),
-                LinkToken::Ship(token) => self.on_ship_result(token, result),
+                LinkToken::Ship(token) => self.leader.handle_response(&mut self.cx, token, result),
             },
             LinkAction::Close { epoch, reason } => {
                 let Some(link) = self.links.get_mut(node) else {
@@ -283,10 +324,11 @@ impl<H: Host> EventLoop<H> {
                     for stream in dialled.streams.iter().flatten() {
                         self.link_streams.remove(&(dialled.id, stream.id));
                     }
-                    self.pump
-                        .close(dialled.id, 0, reason.name().as_bytes(), self.now);
+                    self.cx
+                        .pump
+                        .close(dialled.id, 0, reason.name().as_bytes(), self.cx.now);
                     if dialled.is_open {
-                        self.metrics.connections_closed.inc(closed_by_us(reason));
+                        self.cx.metrics.connections_closed.inc(closed_by_us(reason));
                     }
                 }
             }
@@ -300,7 +342,7 @@ impl<H: Host> EventLoop<H> {
         };
         link.errors.of_transport = None;
         let dialled = match link.addr {
-            Some(addr) => self.pump.dial(addr, node, self.now),
+            Some(addr) => self.cx.pump.dial(addr, node, self.cx.now),
             None => Err("its address has not been resolved yet".to_owned()),
         };
         match dialled {
@@ -316,7 +358,7 @@ impl<H: Host> EventLoop<H> {
             Err(error) => {
                 link.errors.of_transport = Some(error);
                 link.machine
-                    .on_closed(epoch, self.mono, CloseCause::Transport);
+                    .on_closed(epoch, self.cx.mono, CloseCause::Transport);
             }
         }
     }
@@ -325,7 +367,8 @@ impl<H: Host> EventLoop<H> {
         let Some(node) = self.link_conns.get(&conn).cloned() else {
             return;
         };
-        self.metrics
+        self.cx
+            .metrics
             .connections_opened
             .inc(ConnectionRole::PeerDialler);
         let Some(link) = self.links.get_mut(&node) else {
@@ -333,7 +376,7 @@ impl<H: Host> EventLoop<H> {
         };
         if let Some(dialled) = link.conn.as_mut().filter(|dialled| dialled.id == conn) {
             dialled.is_open = true;
-            link.machine.on_connected(dialled.epoch, self.mono);
+            link.machine.on_connected(dialled.epoch, self.cx.mono);
             self.pending_links.push(node);
         }
     }
@@ -348,7 +391,7 @@ impl<H: Host> EventLoop<H> {
         };
         link.errors.of_transport = Some(reason.to_string());
         let was_up = matches!(link.machine.phase(), LinkPhase::Up | LinkPhase::Draining);
-        link.lost_at = was_up.then(|| self.host.now());
+        link.lost_at = was_up.then(|| self.cx.host.now());
         let Some(dialled) = link.conn.take_if(|dialled| dialled.id == conn) else {
             return;
         };
@@ -357,9 +400,9 @@ impl<H: Host> EventLoop<H> {
         }
         let cause = close_cause(reason);
         if dialled.is_open {
-            self.metrics.connections_closed.inc(peer_end(reason));
+            self.cx.metrics.connections_closed.inc(peer_end(reason));
         }
-        link.machine.on_closed(dialled.epoch, self.mono, cause);
+        link.machine.on_closed(dialled.epoch, self.cx.mono, cause);
         self.pending_links.push(node);
     }
 }

@@ -38,7 +38,7 @@ impl<H: Host> EventLoop<H> {
             .frame(&mut self.scratch, correlation, &pending.target, kind);
         match parts {
             Ok(parts) => {
-                self.metrics.forwards_sent.inc();
+                self.cx.metrics.forwards_sent.inc();
                 self.write_to_link(node, slot, parts);
             }
             Err(error) => {
@@ -55,7 +55,7 @@ impl<H: Host> EventLoop<H> {
         };
         if let Some(dialled) = &link.conn {
             link.machine
-                .on_unwritten(dialled.epoch, self.mono, correlation);
+                .on_unwritten(dialled.epoch, self.cx.mono, correlation);
         }
     }
 
@@ -71,7 +71,7 @@ impl<H: Host> EventLoop<H> {
         let at = usize::from(slot.0);
         let stream = match &dialled.streams[at] {
             Some(stream) => stream.id,
-            None => match self.pump.open_bi(dialled.id) {
+            None => match self.cx.pump.open_bi(dialled.id) {
                 Ok(id) => {
                     dialled.streams[at] = Some(PeerStream {
                         id,
@@ -89,8 +89,8 @@ impl<H: Host> EventLoop<H> {
         };
         let mut bytes = 0;
         let parts = parts.into_iter().inspect(|part| bytes += part.len() as u64);
-        let _ = self.pump.send_parts(dialled.id, stream, parts);
-        self.metrics.peer_bytes_out.add(bytes);
+        let _ = self.cx.pump.send_parts(dialled.id, stream, parts);
+        self.cx.metrics.peer_bytes_out.add(bytes);
     }
 
     pub(super) fn on_link_readable(&mut self, conn: ConnId, stream: StreamId) {
@@ -111,18 +111,19 @@ impl<H: Host> EventLoop<H> {
         };
         let mut read_bytes = 0;
         let end = self
+            .cx
             .pump
             .read_each(conn, stream, READ_QUANTUM_BYTES, |chunk| {
                 read_bytes += chunk.len() as u64;
                 state.reader.push(chunk);
             });
-        self.metrics.peer_bytes_in.add(read_bytes);
+        self.cx.metrics.peer_bytes_in.add(read_bytes);
         let epoch = dialled.epoch;
         let late_before = link.machine.late_answers();
         // A peer never ends a request stream while the link is in use; what it answered before that counts.
         let is_over = match end {
             ReadEnd::Limit => {
-                self.read_again.push((conn, stream));
+                self.cx.read_again.push((conn, stream));
                 false
             }
             ReadEnd::Blocked => false,
@@ -133,11 +134,11 @@ impl<H: Host> EventLoop<H> {
             match answer {
                 Ok((correlation, answer)) => {
                     link.machine
-                        .on_answer(epoch, self.mono, correlation, answer);
+                        .on_answer(epoch, self.cx.mono, correlation, answer);
                 }
                 Err(fault) => {
                     tracing::warn!(peer = %node, %fault, "unreadable answer");
-                    self.metrics.frames_refused.inc(FrameFault::PeerBody);
+                    self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
                     broken = true;
                 }
             }
@@ -147,12 +148,13 @@ impl<H: Host> EventLoop<H> {
         }
         let late = link.machine.late_answers() - late_before;
         if late > 0 {
-            self.metrics
+            self.cx
+                .metrics
                 .frames_refused
                 .add(FrameFault::PeerLateAnswer, late);
         }
         if broken || is_over {
-            link.machine.on_unreadable(epoch, self.mono);
+            link.machine.on_unreadable(epoch, self.cx.mono);
         }
         self.pending_links.push(node);
     }
@@ -166,7 +168,7 @@ impl<H: Host> EventLoop<H> {
             return;
         };
         if let Some(dialled) = link.conn.as_ref().filter(|dialled| dialled.id == conn) {
-            link.machine.on_unreadable(dialled.epoch, self.mono);
+            link.machine.on_unreadable(dialled.epoch, self.cx.mono);
             self.pending_links.push(node);
         }
     }

@@ -49,19 +49,20 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn report_link(&mut self, node: &NodeId, report: LinkReport) {
         match report {
             LinkReport::Up => {
-                tracing::info!(peer = %node, core = self.index, "peer link up");
+                tracing::info!(peer = %node, core = self.cx.index, "peer link up");
                 if let Some(link) = self.links.get_mut(node) {
                     link.errors = LinkErrors::default();
                 }
-                self.ship_peer_up(node);
+                self.leader.handle_link_up(&mut self.cx, node);
             }
             LinkReport::NeverUp(failure) => {
-                self.dirty_lane(node);
-                self.metrics
+                self.leader.wake_queue(node);
+                self.cx
+                    .metrics
                     .handshakes_failed
                     .inc(handshake_fault(&failure));
                 if failure.doubts_address() {
-                    self.state.ask_for_catalog();
+                    self.cx.state.ask_for_catalog();
                 }
                 self.note_failed_dial(node, &failure);
                 self.try_next_address(node);
@@ -70,16 +71,17 @@ impl<H: Host> EventLoop<H> {
                 cause,
                 unknown_requests,
             } => {
-                self.dirty_lane(node);
+                self.leader.wake_queue(node);
                 if let Some(link) = self.links.get_mut(node) {
                     link.errors.last = link.errors.of_transport.take();
                     link.errors.is_refused = cause.severity() == Severity::Refused;
                 }
                 // The machine reports the loss behind the last result of what waited.
                 if let Some(at) = self.links.get_mut(node).and_then(|l| l.lost_at.take()) {
-                    self.metrics
+                    self.cx
+                        .metrics
                         .link_loss_release_us
-                        .record(self.host.now() - at);
+                        .record(self.cx.host.now() - at);
                 }
                 tracing::warn!(peer = %node, cause = cause.name(), unknown_requests, "peer link lost");
             }
@@ -95,9 +97,9 @@ impl<H: Host> EventLoop<H> {
         let addr = link.addr.map(tracing::field::display);
         errors.last = Some(format!("{why}: {error}"));
         errors.is_refused = failure.severity() == Severity::Refused;
-        if errors.is_refused && errors.refused_line.is_due(self.now, REPEAT_PERIOD) {
+        if errors.is_refused && errors.refused_line.is_due(self.cx.now, REPEAT_PERIOD) {
             tracing::error!(peer = %node, addr, why, error, failures, "peer link refused; check certificates, node ids and the peer's address in the catalog; dialled again when the catalog names another address, or after a long wait");
-        } else if !errors.is_refused && errors.unreachable_line.is_due(self.now, REPEAT_PERIOD) {
+        } else if !errors.is_refused && errors.unreachable_line.is_due(self.cx.now, REPEAT_PERIOD) {
             tracing::warn!(peer = %node, addr, why, error, failures, "peer link did not come up");
         }
     }
@@ -111,8 +113,11 @@ impl<H: Host> EventLoop<H> {
                 phase: link.machine.phase(),
                 in_flight: link.machine.in_flight(),
                 failures: u64::from(link.machine.failures()),
-                retry_in: link.machine.retry_at().map(|at| at.since(self.mono)),
-                path: link.conn.as_ref().and_then(|c| self.pump.conn_stats(c.id)),
+                retry_in: link.machine.retry_at().map(|at| at.since(self.cx.mono)),
+                path: link
+                    .conn
+                    .as_ref()
+                    .and_then(|c| self.cx.pump.conn_stats(c.id)),
                 last_error: link.errors.last.clone(),
                 is_refused: link.errors.is_refused,
             })

@@ -8,18 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::append::AppendWaiter;
-use super::cache::CacheWaiter;
-use super::message::{AppendRefusal, AppendResult, CacheResult, UnknownWrite};
 use super::EventLoop;
 use crate::auth::{Action, Resource};
+use crate::driver::core::context::{Failure, Request, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::CorrelationId;
 use crate::metrics;
-use crate::proto::cache::CacheRequest;
+use crate::proto::cache::{CacheReply, CacheRequest};
 use crate::proto::convert::forward_op_of;
-use crate::proto::outcome::{PeerCode, Target};
+use crate::proto::outcome::{Appended, PeerCode, Target};
 use crate::proto::ownership::{
     admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load, Owner, ShardView,
 };
@@ -53,7 +51,7 @@ impl<H: Host> EventLoop<H> {
         if let Err(detail) = names_are_complete(names.0, names.1, names.2) {
             return self.refuse_peer(conn, stream, kind, correlation, PeerCode::Malformed, detail);
         }
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let route = routes
             .stream(names.0, names.1, names.2)
             .and_then(|stream| stream.shards.get(shard.shard as usize));
@@ -68,19 +66,18 @@ impl<H: Host> EventLoop<H> {
         });
         match (admission, route) {
             (ForwardAdmission::Serve, Some(route)) => {
-                let waiter = AppendWaiter::Peer {
+                let waiter = Waiter::PeerPublish {
                     conn,
                     stream,
                     correlation,
-                    read_at: self.now,
+                    read_at: self.cx.now,
                 };
-                self.append(
-                    &route.shard_id,
-                    route.core.0,
-                    shard.generation,
-                    payloads,
-                    waiter,
-                );
+                let request = Request {
+                    shard: Arc::clone(&route.shard_id),
+                    generation: shard.generation,
+                    work: Work::Append(payloads),
+                };
+                self.cx.request(route.core.0, request, waiter);
             }
             (ForwardAdmission::NotLeader(owner), _) => {
                 self.answer_not_leader(conn, stream, correlation, &owner);
@@ -88,7 +85,7 @@ impl<H: Host> EventLoop<H> {
             (ForwardAdmission::Refuse { code, detail }, _) => {
                 self.refuse_peer(conn, stream, kind, correlation, code, detail);
             }
-            (ForwardAdmission::Serve, None) => self.metrics.internal_faults.inc(),
+            (ForwardAdmission::Serve, None) => self.cx.metrics.internal_faults.inc(),
         }
     }
 
@@ -113,7 +110,7 @@ impl<H: Host> EventLoop<H> {
                 detail,
             );
         }
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let route = routes
             .cache(names.0, names.1, names.2)
             .and_then(|cache| cache.shards.get(shard.shard as usize));
@@ -131,17 +128,21 @@ impl<H: Host> EventLoop<H> {
         let correlation = op.correlation;
         match (admission, route) {
             (ForwardAdmission::Serve, Some(route)) => {
-                let waiter = CacheWaiter::Peer {
+                let waiter = Waiter::PeerCache {
                     conn,
                     stream,
                     correlation,
                 };
                 match CacheRequest::of_forward(&op) {
                     Ok(request) => {
-                        let (shard, generation) = (&route.shard_id, op.shard.generation);
-                        self.cache(shard, route.core.0, generation, request, waiter);
+                        let request = Request {
+                            shard: Arc::clone(&route.shard_id),
+                            generation: shard.generation,
+                            work: Work::Cache(request),
+                        };
+                        self.cx.request(route.core.0, request, waiter);
                     }
-                    Err(failure) => self.finish_cache(waiter, Err(failure)),
+                    Err(failure) => self.answer_peer_cache(conn, stream, correlation, Err(failure)),
                 }
             }
             (ForwardAdmission::NotLeader(owner), _) => {
@@ -150,7 +151,7 @@ impl<H: Host> EventLoop<H> {
             (ForwardAdmission::Refuse { code, detail }, _) => {
                 self.refuse_peer(conn, stream, kind, correlation, code, detail);
             }
-            (ForwardAdmission::Serve, None) => self.metrics.internal_faults.inc(),
+            (ForwardAdmission::Serve, None) => self.cx.metrics.internal_faults.inc(),
         }
     }
 
@@ -159,7 +160,7 @@ impl<H: Host> EventLoop<H> {
         conn: ConnId,
         stream: StreamId,
         correlation: CorrelationId,
-        result: CacheResult,
+        result: Result<CacheReply, Failure>,
     ) {
         match result {
             Ok(reply) => {
@@ -182,7 +183,7 @@ impl<H: Host> EventLoop<H> {
         requested: crate::ids::Generation,
         ask: impl FnOnce() -> (Option<&'a str>, Action, Resource<'a>),
     ) -> ForwardAdmission {
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let view = route.map(|route| ShardView {
             owner: match route.is_local {
                 true => Owner::Me,
@@ -191,12 +192,12 @@ impl<H: Host> EventLoop<H> {
                 },
             },
             generation: route.generation,
-            serving: self.serving(route),
+            serving: self.leader.serving(&self.cx, route),
         });
-        let me = self.me.clone();
+        let me = self.cx.me.clone();
         let load = self.load();
-        let now_s = self.wall_us / 1_000_000;
-        let verifier = &mut self.verifier;
+        let now_s = self.cx.wall_us / 1_000_000;
+        let verifier = &mut self.cx.verifier;
         admit_forward(&me, view, requested, load, || {
             let (token, action, resource) = ask();
             let Some(token) = token else {
@@ -217,7 +218,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn load(&self) -> Load {
-        match self.is_draining {
+        match self.cx.is_draining {
             true => Load::Shedding,
             false => Load::Normal,
         }
@@ -228,45 +229,16 @@ impl<H: Host> EventLoop<H> {
         conn: ConnId,
         stream: StreamId,
         correlation: CorrelationId,
-        result: AppendResult,
+        result: Result<Appended, Failure>,
     ) {
         let kind = Kind::AuthorizedForwardPublish;
         let (code, detail) = match result {
-            AppendResult::Stored(at) => {
+            Ok(at) => {
                 let frame = publish_ok_frame(correlation, at.first, at.last);
                 return self.send_to_peer(conn, stream, Bytes::copy_from_slice(&frame));
             }
-            AppendResult::StorageFailed => {
-                (PeerCode::StorageFailed, "the write or its flush failed")
-            }
-            // The one code that is neither retried nor read as "nothing was written".
-            AppendResult::Unknown(UnknownWrite::QuorumTimeout) => (
-                PeerCode::StorageFailed,
-                "stored here, and on no majority in time: the outcome is unknown",
-            ),
-            AppendResult::Unknown(UnknownWrite::LeadershipLost) => (
-                PeerCode::StorageFailed,
-                "stored here, and leadership was lost: the outcome is unknown",
-            ),
-            AppendResult::Refused(AppendRefusal::LogFailed) => {
-                (PeerCode::StorageFailed, "the log is closed after a failure")
-            }
-            AppendResult::Refused(AppendRefusal::Opening) => {
-                (PeerCode::Unavailable, "shard is opening")
-            }
-            AppendResult::Refused(AppendRefusal::Moved) => {
-                (PeerCode::Unavailable, "ownership changed meanwhile")
-            }
-            AppendResult::Refused(AppendRefusal::Overloaded) => {
-                (PeerCode::Overload, "the storage queue is full")
-            }
-            AppendResult::Refused(AppendRefusal::DiskFull) => {
-                (PeerCode::Overload, "the disk is full")
-            }
-            AppendResult::Refused(AppendRefusal::TooLarge) => (
-                PeerCode::Malformed,
-                "the batch is larger than a commit can be",
-            ),
+            Err(Failure::NotReady) => (PeerCode::Unavailable, "shard is opening"),
+            Err(failure) => failure.to_peer(),
         };
         self.refuse_peer(conn, stream, kind, correlation, code, detail);
     }
@@ -278,11 +250,12 @@ impl<H: Host> EventLoop<H> {
         correlation: CorrelationId,
         owner: &Target,
     ) {
-        let addr = match self.routes.node_by_id(owner.node.as_str()) {
-            Some(index) => self.routes.node(index).internal_addr.to_string(),
+        let addr = match self.cx.routes.node_by_id(owner.node.as_str()) {
+            Some(index) => self.cx.routes.node(index).internal_addr.to_string(),
             None => String::new(),
         };
-        self.metrics
+        self.cx
+            .metrics
             .peer_requests_refused
             .inc(metrics::PeerCode::NotLeader);
         let answer = Message::NotLeader(NotLeader {

@@ -2,7 +2,7 @@
 //! back on the stream the request came on.
 //!
 //! Only names are looked at here; generation, membership and everything else are judged by the follower's
-//! log ([`follower`](super::follower)), on its core, in the order of arrival.
+//! log ([`replication`](super::replication)), on its core, in the order of arrival.
 //!
 //! A broker that is stopping takes no more of them: a leader that ships without end would keep it forever.
 //!
@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use crate::driver::core::context::{Failure, ReplicateWaiter, Request, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::metrics::{FrameFault, InternalKind};
@@ -21,18 +22,8 @@ use crate::proto::replication::types::kind_of;
 use crate::proto::replication::{ReplicaLogKey, ReplicateAnswer};
 use crate::wire::internal::{BodyError, Extension, Kind, ReplicaLog, ShardRef};
 
-use super::message::{LaneMsg, LaneReplicate};
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
-
-/// Where the answer to a replicate request goes.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ReplicateWaiter {
-    conn: ConnId,
-    stream: StreamId,
-    correlation: CorrelationId,
-    bytes: usize,
-}
 
 impl<H: Host> EventLoop<H> {
     /// A request of a kind beyond 24.
@@ -45,7 +36,8 @@ impl<H: Host> EventLoop<H> {
         let detail = match extension.map(RequestFrame::of_extension) {
             Ok(Some(asked)) => {
                 let kind = Kind::records(asked.log).code();
-                self.metrics
+                self.cx
+                    .metrics
                     .peer_requests
                     .inc(InternalKind::from_number(kind));
                 return self.on_replication(conn, stream, asked);
@@ -53,7 +45,7 @@ impl<H: Host> EventLoop<H> {
             Ok(None) => "an answer where requests belong".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.metrics.frames_refused.inc(FrameFault::PeerBody);
+        self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
         let (kind, code) = (Kind::ReplicateRecords, PeerCode::Malformed);
         self.refuse_peer(conn, stream, kind, correlation, code, &detail);
     }
@@ -66,7 +58,7 @@ impl<H: Host> EventLoop<H> {
             correlation: asked.correlation,
             bytes,
         };
-        if self.is_draining {
+        if self.cx.is_draining {
             let answer = ReplicateAnswer::refused(PeerCode::Unavailable, "this broker is stopping");
             let waiter = ReplicateWaiter { bytes: 0, ..waiter };
             return self.answer_replicate(waiter, answer);
@@ -83,23 +75,18 @@ impl<H: Host> EventLoop<H> {
                 return self.answer_replicate(waiter, ReplicateAnswer::refused(code, detail));
             }
         };
-        let request = LaneReplicate {
-            ticket: self.replicate_waiters.insert(waiter),
-            key,
+        let work = Work::Replicate {
+            log: key.log,
             sender,
             connection: self.peer_serial(conn),
-            generation: shard.generation,
             body: asked.body,
         };
-        if core == self.index {
-            return self.replicate_here(usize::from(self.index), request);
-        }
-        let ticket = request.ticket;
-        let message = LaneMsg::Replicate(Box::new(request));
-        if self.send_request(usize::from(core), message).is_err() {
-            let answer = ReplicateAnswer::refused(PeerCode::Overload, "queue full");
-            self.finish_replicate(ticket, answer);
-        }
+        let request = Request {
+            shard: key.shard,
+            generation: shard.generation,
+            work,
+        };
+        self.cx.request(core, request, Waiter::Replicate(waiter));
     }
 
     /// The log a request names, and the core that owns its shard.
@@ -116,8 +103,8 @@ impl<H: Host> EventLoop<H> {
         names_are_complete(names.0, names.1, names.2)
             .map_err(|detail| (PeerCode::Malformed, detail))?;
         let sharded = match kind_of(log) {
-            ShardKind::Stream => self.routes.stream(names.0, names.1, names.2),
-            ShardKind::Cache => self.routes.cache(names.0, names.1, names.2),
+            ShardKind::Stream => self.cx.routes.stream(names.0, names.1, names.2),
+            ShardKind::Cache => self.cx.routes.cache(names.0, names.1, names.2),
         };
         let route = sharded.and_then(|sharded| sharded.shards.get(shard.shard as usize));
         let Some(route) = route else {
@@ -139,7 +126,7 @@ impl<H: Host> EventLoop<H> {
                 shard: shard.shard,
             })
         };
-        match named().and_then(|shard| self.state.accepted(&shard)) {
+        match named().and_then(|shard| self.cx.state.accepted(&shard)) {
             Some(accepted) if shard.generation < accepted => {
                 (PeerCode::FencedEpoch, "a newer generation is known here")
             }
@@ -147,11 +134,14 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
-    /// The answer to a request of this core's peers.
-    pub(super) fn finish_replicate(&mut self, ticket: u64, answer: ReplicateAnswer) {
-        if let Some(waiter) = self.replicate_waiters.remove(ticket) {
-            self.answer_replicate(waiter, answer);
-        }
+    /// A replica answers everything itself; only the queue to its core can fail a request.
+    pub(super) fn finish_replicate(
+        &mut self,
+        waiter: ReplicateWaiter,
+        reply: Result<ReplicateAnswer, Failure>,
+    ) {
+        let full = |_| ReplicateAnswer::refused(PeerCode::Overload, "queue full");
+        self.answer_replicate(waiter, reply.unwrap_or_else(full));
     }
 
     fn answer_replicate(&mut self, waiter: ReplicateWaiter, answer: ReplicateAnswer) {

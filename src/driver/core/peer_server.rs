@@ -27,8 +27,8 @@ use crate::wire::internal::{
     Text,
 };
 
+use super::context::Timer;
 use super::peer_admission::Holder;
-use super::timers::Timer;
 use super::{peer_code, EventLoop};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId, StreamMap};
 
@@ -81,7 +81,7 @@ impl<H: Host> EventLoop<H> {
         remote: SocketAddr,
         certificates: &[CertificateDer<'static>],
     ) {
-        let (identity, holder) = if let Some(names) = self.pump.peer_names(certificates) {
+        let (identity, holder) = if let Some(names) = self.cx.pump.peer_names(certificates) {
             let Some(holder) = self.peer_admission.admit(&names) else {
                 return self.turn_peer_away(conn, remote, &names);
             };
@@ -90,15 +90,16 @@ impl<H: Host> EventLoop<H> {
             (PeerIdentity::Unauthenticated, None)
         };
         let handshake = ListenerHandshake::new(
-            self.me.clone(),
+            self.cx.me.clone(),
             identity,
-            self.mono,
-            self.settings.peer_greeting_timeout,
+            self.cx.mono,
+            self.cx.settings.peer_greeting_timeout,
         );
-        self.metrics
+        self.cx
+            .metrics
             .connections_opened
             .inc(ConnectionRole::PeerListener);
-        let serial = self.host.next_connection_serial();
+        let serial = self.cx.host.next_connection_serial();
         self.accepted_peers.insert(
             conn,
             PeerConn {
@@ -117,15 +118,16 @@ impl<H: Host> EventLoop<H> {
     fn turn_peer_away(&mut self, conn: ConnId, remote: SocketAddr, names: &[String]) {
         if self
             .handshake_lines
-            .is_due(metrics::HandshakeFault::PeerLimit, self.now)
+            .is_due(metrics::HandshakeFault::PeerLimit, self.cx.now)
         {
             tracing::warn!(%remote, ?names, "refused a peer's connection: peer-connections-per-node are open");
         }
-        self.metrics
+        self.cx
+            .metrics
             .handshakes_failed
             .inc(metrics::HandshakeFault::PeerLimit);
         let reason = b"too many connections of this node";
-        self.pump.close(conn, CLOSE_REFUSED, reason, self.now);
+        self.cx.pump.close(conn, CLOSE_REFUSED, reason, self.cx.now);
     }
 
     /// The number of a peer's connection; no two have the same.
@@ -142,7 +144,7 @@ impl<H: Host> EventLoop<H> {
         let peer = self.accepted_peers.get_mut(&conn)?;
         let after = peer.replication_bytes + bytes;
         // One batch is taken whatever its size.
-        if peer.replication_bytes > 0 && after > self.host.limits().peer_replication_bytes {
+        if peer.replication_bytes > 0 && after > self.cx.limits.peer_replication_bytes {
             return None;
         }
         peer.replication_bytes = after;
@@ -161,7 +163,10 @@ impl<H: Host> EventLoop<H> {
         };
         if !bi {
             // Nothing in this protocol travels on a stream that cannot be answered.
-            let _ = self.pump.stop_sending(conn, stream, CLOSE_PROTOCOL_FAULT);
+            let _ = self
+                .cx
+                .pump
+                .stop_sending(conn, stream, CLOSE_PROTOCOL_FAULT);
             return;
         }
         peer.first_stream.get_or_insert(stream);
@@ -194,20 +199,21 @@ impl<H: Host> EventLoop<H> {
         if state.held.is_some() {
             return;
         }
-        if self.peer_bounds.must_wait(&self.pump, conn, stream) {
+        if self.peer_bounds.must_wait(&self.cx.pump, conn, stream) {
             return;
         }
         state.has_unread = true;
         let mut read_bytes = 0;
         let end = self
+            .cx
             .pump
             .read_each(conn, stream, READ_QUANTUM_BYTES, |chunk: Bytes| {
                 read_bytes += chunk.len() as u64;
                 state.reader.push(chunk);
             });
-        self.metrics.peer_bytes_in.add(read_bytes);
+        self.cx.metrics.peer_bytes_in.add(read_bytes);
         match end {
-            ReadEnd::Limit => self.read_again.push((conn, stream)),
+            ReadEnd::Limit => self.cx.read_again.push((conn, stream)),
             ReadEnd::Blocked => {}
             ReadEnd::Finished => state.peer_finished = true,
             ReadEnd::Reset(_) | ReadEnd::Closed => {
@@ -233,7 +239,7 @@ impl<H: Host> EventLoop<H> {
             let Some(state) = peer.streams.get_mut(&stream) else {
                 return;
             };
-            if self.peer_bounds.must_wait(&self.pump, conn, stream) {
+            if self.peer_bounds.must_wait(&self.cx.pump, conn, stream) {
                 return;
             }
             let inbound = match state.held.take() {
@@ -257,7 +263,7 @@ impl<H: Host> EventLoop<H> {
     fn on_peer_frame(&mut self, conn: ConnId, stream: StreamId, inbound: Inbound) -> bool {
         let Some(incoming) = greeting_of(&inbound) else {
             if let Inbound::Close(reason) = inbound {
-                self.metrics.frames_refused.inc(fatal_fault(reason));
+                self.cx.metrics.frames_refused.inc(fatal_fault(reason));
                 self.close_peer(conn, CLOSE_PROTOCOL_FAULT, reason.name());
             }
             return false;
@@ -289,7 +295,7 @@ impl<H: Host> EventLoop<H> {
                 correlation,
                 node_id,
             } => {
-                self.metrics.peer_requests.inc(InternalKind::Hello);
+                self.cx.metrics.peer_requests.inc(InternalKind::Hello);
                 let node_id = Text::shortened(node_id.as_str());
                 self.answer_peer(
                     conn,
@@ -313,7 +319,7 @@ impl<H: Host> EventLoop<H> {
                     return true;
                 }
                 self.count_peer_refusal(code);
-                self.metrics.frames_refused.inc(match code {
+                self.cx.metrics.frames_refused.inc(match code {
                     PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
                     _ => FrameFault::PeerBody,
                 });
@@ -330,7 +336,8 @@ impl<H: Host> EventLoop<H> {
                     let proven = peer.holder.as_deref().unwrap_or_default();
                     tracing::warn!(remote = %peer.remote, claimed, proven, "refused a peer's name: {}", reason.name());
                 }
-                self.metrics
+                self.cx
+                    .metrics
                     .handshakes_failed
                     .inc(metrics::HandshakeFault::HelloNameNotInCertificate);
                 let answer = refusal(Kind::Hello, correlation, code, Offset(0), reason.name());
@@ -341,7 +348,7 @@ impl<H: Host> EventLoop<H> {
             ListenerAction::Deliver => match inbound {
                 Inbound::Request(message) => self.on_peer_request(conn, stream, message),
                 Inbound::Refuse { answer, .. } => {
-                    self.metrics.frames_refused.inc(FrameFault::PeerBody);
+                    self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
                     self.count_peer_refusal(PeerCode::Malformed);
                     self.answer_peer(conn, stream, &answer);
                 }
@@ -354,12 +361,16 @@ impl<H: Host> EventLoop<H> {
                 return false;
             }
             ListenerAction::Drop => {
-                self.metrics
+                self.cx
+                    .metrics
                     .frames_refused
                     .inc(FrameFault::PeerUnexpectedAnswer);
             }
             ListenerAction::Close { reason } => {
-                self.metrics.frames_refused.inc(FrameFault::PeerBeforeHello);
+                self.cx
+                    .metrics
+                    .frames_refused
+                    .inc(FrameFault::PeerBeforeHello);
                 self.close_peer(conn, CLOSE_PROTOCOL_FAULT, reason.name());
                 return false;
             }
@@ -380,12 +391,13 @@ impl<H: Host> EventLoop<H> {
             .collect();
         for stream in held {
             self.take_peer_frames(conn, stream);
-            self.read_again.push((conn, stream));
+            self.cx.read_again.push((conn, stream));
         }
     }
 
     fn on_peer_request(&mut self, conn: ConnId, stream: StreamId, message: Message) {
-        self.metrics
+        self.cx
+            .metrics
             .peer_requests
             .inc(InternalKind::from_number(message.kind() as u16));
         match message {
@@ -407,7 +419,7 @@ impl<H: Host> EventLoop<H> {
             | Message::ReplicateOk { .. }
             | Message::ReplicateError(_)
             | Message::CacheOk(_)
-            | Message::CacheError(_) => self.metrics.internal_faults.inc(),
+            | Message::CacheError(_) => self.cx.metrics.internal_faults.inc(),
         }
     }
 
@@ -426,14 +438,14 @@ impl<H: Host> EventLoop<H> {
     }
 
     pub(super) fn count_peer_refusal(&self, code: PeerCode) {
-        self.metrics.peer_requests_refused.inc(peer_code(code));
+        self.cx.metrics.peer_requests_refused.inc(peer_code(code));
     }
 
     pub(super) fn answer_peer(&mut self, conn: ConnId, stream: StreamId, answer: &Message) {
         match encode(answer) {
             Ok(frame) => self.send_to_peer(conn, stream, frame),
             Err(error) => {
-                self.metrics.internal_faults.inc();
+                self.cx.metrics.internal_faults.inc();
                 tracing::error!(%error, "an answer to a peer cannot be encoded");
                 self.close_peer(conn, CLOSE_PROTOCOL_FAULT, "answer cannot be encoded");
             }
@@ -441,11 +453,11 @@ impl<H: Host> EventLoop<H> {
     }
 
     pub(super) fn send_to_peer(&mut self, conn: ConnId, stream: StreamId, frame: Bytes) {
-        self.metrics.peer_bytes_out.add(frame.len() as u64);
+        self.cx.metrics.peer_bytes_out.add(frame.len() as u64);
         // A connection that is gone has failed its requests on the other side already; a stream whose answers
         // the peer wants no more takes none.
-        if self.pump.send(conn, stream, frame).is_err() {
-            self.metrics.peer_answers_dropped.inc();
+        if self.cx.pump.send(conn, stream, frame).is_err() {
+            self.cx.metrics.peer_answers_dropped.inc();
         }
         if let Some(peer) = self.accepted_peers.get_mut(&conn) {
             if let Some(state) = peer.streams.get_mut(&stream).filter(|s| s.owed > 0) {
@@ -468,10 +480,13 @@ impl<H: Host> EventLoop<H> {
             return;
         }
         if state.reader.finish().is_err() {
-            self.metrics.frames_refused.inc(FrameFault::PeerTruncated);
+            self.cx
+                .metrics
+                .frames_refused
+                .inc(FrameFault::PeerTruncated);
         }
         peer.streams.remove(&stream);
-        let _ = self.pump.finish(conn, stream);
+        let _ = self.cx.pump.finish(conn, stream);
     }
 
     /// Forgets a connection and what was owed on it.
@@ -488,17 +503,20 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn close_peer(&mut self, conn: ConnId, code: u32, reason: &str) {
         if let Some(peer) = self.forget_peer(conn) {
             tracing::warn!(remote = %peer.remote, node = peer.handshake.peer().unwrap_or("?"), reason, "closing a peer connection");
-            self.metrics
+            self.cx
+                .metrics
                 .connections_closed
                 .inc(ClosedBy::PeerProtocolFault);
-            self.pump.close(conn, code, reason.as_bytes(), self.now);
+            self.cx
+                .pump
+                .close(conn, code, reason.as_bytes(), self.cx.now);
         }
     }
 
     /// Closes a connection once the refusal queued on it had time to leave.
     fn close_peer_soon(&mut self, conn: ConnId, reason: &'static str) {
-        let at = self.mono + REFUSAL_LINGER;
-        self.timers.push(at, Timer::ClosePeer { conn, reason });
+        let at = self.cx.mono + REFUSAL_LINGER;
+        self.cx.timers.push(at, Timer::ClosePeer { conn, reason });
     }
 
     pub(super) fn close_refused_peer(&mut self, conn: ConnId, reason: &'static str) {
@@ -506,7 +524,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     pub(super) fn greeting_timeouts(&mut self) {
-        let mono = self.mono;
+        let mono = self.cx.mono;
         let late: Vec<(ConnId, &'static str)> = self
             .accepted_peers
             .iter_mut()
@@ -516,7 +534,8 @@ impl<H: Host> EventLoop<H> {
             })
             .collect();
         for (conn, reason) in late {
-            self.metrics
+            self.cx
+                .metrics
                 .handshakes_failed
                 .inc(metrics::HandshakeFault::HelloTimeout);
             self.close_peer(conn, CLOSE_PROTOCOL_FAULT, reason);

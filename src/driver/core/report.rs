@@ -7,8 +7,8 @@ use crate::admin::{
 use crate::driver::core::host::{Host, Network, Storage};
 use crate::proto::peer::LinkPhase;
 
+use super::context::shard_of;
 use super::peer_server::PeerConn;
-use super::retention::shard_of;
 use super::EventLoop;
 
 /// Shards listed in a status report; the rest is in the metrics.
@@ -27,7 +27,7 @@ impl<H: Host> EventLoop<H> {
         self.copy_totals();
         let snapshot = CoreSnapshot {
             cpu: None,
-            phase: if self.is_draining {
+            phase: if self.cx.is_draining {
                 "draining"
             } else {
                 "serving"
@@ -37,20 +37,22 @@ impl<H: Host> EventLoop<H> {
             peer_connections: (self.accepted_peers.len() + self.link_conns.len()) as u64,
             accepted_peers: self.accepted_peers_snapshot(),
             subscriptions: self.subscriptions.len() as u64,
-            publishes_in_flight: self.metrics.publishes_in_flight.get(),
+            publishes_in_flight: self.cx.metrics.publishes_in_flight.get(),
             forwards_in_flight: self.forwards.len() as u64,
             shards: self.shard_snapshots(),
-            replication: self.replication_snapshot(),
+            replication: self.leader.snapshot(&self.cx.metrics),
             storage: self.storage_snapshot(),
             held: self.held(),
             peers: self.peer_snapshots(),
             failures: self.failures(),
         };
-        self.state.publish_core(usize::from(self.index), snapshot);
+        self.cx
+            .state
+            .publish_core(usize::from(self.cx.index), snapshot);
     }
 
     fn copy_totals(&self) {
-        let m = &self.metrics;
+        let m = &self.cx.metrics;
         m.client_connections.set(self.clients.len() as u64);
         m.peer_connections_accepted
             .set(self.accepted_peers.len() as u64);
@@ -59,11 +61,11 @@ impl<H: Host> EventLoop<H> {
         m.subscriptions_waiting
             .set(self.waiting_for_room.len() as u64);
         m.client_queued_bytes
-            .set(self.pump.all_queued_bytes() as u64);
+            .set(self.cx.pump.all_queued_bytes() as u64);
         m.client_buffered_bytes
             .set(self.client_buffered_bytes as u64);
-        self.pump.copy_totals(m);
-        let stats = self.storage.stats();
+        self.cx.pump.copy_totals(m);
+        let stats = self.cx.storage.stats();
         let commits = &stats.machine;
         m.storage_commits.set_total(commits.commits);
         m.storage_records.set_total(commits.records);
@@ -105,45 +107,33 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn shard_snapshots(&self) -> Vec<ShardSnapshot> {
-        let copies = self.follower_status(MAX_LISTED_SHARDS);
-        let copies = copies.into_iter().map(|copy| ShardSnapshot {
-            shard: copy.name,
-            role: "follower".to_owned(),
-            generation: copy.generation.0,
-            base_offset: copy.base,
-            next_offset: copy.tail,
-            durable_offset: copy.durable_tail,
-            matched_offset: copy.match_mark,
-            mark: None,
-            opening: None,
-        });
-        self.logs
-            .iter()
+        self.cx
+            .main_logs()
             .take(MAX_LISTED_SHARDS)
-            .map(|(shard, open)| {
-                let route = self.routes.shard(shard);
+            .map(|(shard, log)| {
+                let route = self.cx.routes.shard(shard);
                 let leads = route.is_some_and(|route| route.is_local);
-                let led = self.led_status(shard);
+                let led = self.leader.status(shard);
                 let mark = led.and_then(|(mark, _)| mark);
                 let opening = led.map(|(_, opening)| opening.to_owned());
                 ShardSnapshot {
                     shard: shard.to_string(),
                     role: if leads { "leader" } else { "none" }.to_owned(),
                     generation: route.map_or(0, |route| route.generation.0),
-                    base_offset: self.storage.base(open.log),
-                    next_offset: self.storage.tail(open.log),
-                    durable_offset: self.storage.durable_tail(open.log),
+                    base_offset: self.cx.storage.base(log),
+                    next_offset: self.cx.storage.tail(log),
+                    durable_offset: self.cx.storage.durable_tail(log),
                     matched_offset: None,
                     mark,
                     opening,
                 }
             })
-            .chain(copies)
+            .chain(self.follower.snapshots().take(MAX_LISTED_SHARDS))
             .collect()
     }
 
     fn storage_snapshot(&self) -> StorageSnapshot {
-        let stats = self.storage.stats();
+        let stats = self.cx.storage.stats();
         StorageSnapshot {
             commits: stats.machine.commits,
             records: stats.machine.records,
@@ -154,7 +144,7 @@ impl<H: Host> EventLoop<H> {
             free_bytes: stats.free_bytes,
             segments: stats.segments_made,
             unflushed_bytes: 0,
-            queue_depth: self.storage.queue_depth() as u64,
+            queue_depth: self.cx.storage.queue_depth() as u64,
             failure: stats.failure,
         }
     }
@@ -190,8 +180,8 @@ impl<H: Host> EventLoop<H> {
         let largest = self.peer_admission.largest(MAX_LISTED_CERTIFICATES);
         AcceptedPeersSnapshot {
             connections: self.accepted_peers.len() as u64,
-            limit: self.settings.max_peer_connections as u64,
-            limit_per_certificate: self.settings.max_peer_connections_per_node as u64,
+            limit: self.cx.settings.max_peer_connections as u64,
+            limit_per_certificate: self.cx.settings.max_peer_connections_per_node as u64,
             by_certificate: largest
                 .into_iter()
                 .map(|(names, connections)| CertificateConnections {
@@ -206,17 +196,18 @@ impl<H: Host> EventLoop<H> {
         let accepted = self.accepted_peers.values();
         let accepted_streams: usize = accepted.map(PeerConn::stream_count).sum();
         HeldSnapshot {
-            connections: self.pump.open_connections() as u64,
+            connections: self.cx.pump.open_connections() as u64,
             peer_streams: (self.link_streams.len() + accepted_streams) as u64,
             peer_requests: self.peer_bounds.requests as u64,
-            timers: self.timers.len() as u64,
+            timers: self.cx.timers.len() as u64,
             forwards: self.forwards.len() as u64,
-            appends: self.appends.len() as u64,
+            appends: self.cx.pending_writes() as u64,
         }
     }
 
     fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> {
         let known = self
+            .cx
             .storage
             .damaged_logs()
             .into_iter()
@@ -228,9 +219,9 @@ impl<H: Host> EventLoop<H> {
                     format!("its {} log is damaged: {detail}", log.kind.word()),
                 )
             });
-        let unknown = self.storage.unattributed_loss().map(|detail| {
+        let unknown = self.cx.storage.unattributed_loss().map(|detail| {
             (
-                format!("any shard of core {} with no log on disk", self.index),
+                format!("any shard of core {} with no log on disk", self.cx.index),
                 detail,
             )
         });
@@ -242,12 +233,12 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn failures(&self) -> Vec<ShardFailure> {
-        let mut failures: Vec<ShardFailure> = self.shard_failures.values().cloned().collect();
-        failures.extend(self.refused_leads());
+        let mut failures: Vec<ShardFailure> = self.cx.shard_failures().cloned().collect();
+        failures.extend(self.leader.failures());
         failures.extend(self.damage_failures());
-        if let Some(why) = self.storage.failure() {
+        if let Some(why) = self.cx.storage.failure() {
             failures.push(ShardFailure {
-                shard: format!("all shards of core {}", self.index),
+                shard: format!("all shards of core {}", self.cx.index),
                 error: format!("storage failed: {why}"),
                 remedy:
                     "check the device, then restart the broker: it recovers what is whole on disk"

@@ -62,14 +62,15 @@ pub(in crate::driver::core) fn server_offer() -> ServerOffer {
 impl<H: Host> EventLoop<H> {
     pub(super) fn authenticate(&mut self, conn: ConnId, stream: StreamId, request: &Request) {
         let Request::Auth(auth) = request else {
-            return self.metrics.internal_faults.inc();
+            return self.cx.metrics.internal_faults.inc();
         };
-        let now_s = self.wall_us / 1_000_000;
+        let now_s = self.cx.wall_us / 1_000_000;
         let last = self
             .clients
             .get(&conn)
             .and_then(|c| c.last_identity.clone());
         let verdict = self
+            .cx
             .verifier
             .verify(&auth.token, &auth.tenant_id, now_s)
             .map_err(|error| {
@@ -78,8 +79,8 @@ impl<H: Host> EventLoop<H> {
             })
             .and_then(|grant| identity_of(grant, &auth.token, last));
         match &verdict {
-            Ok(_) => self.metrics.auth_accepted.inc(),
-            Err(_) => self.metrics.auth_refused.inc(),
+            Ok(_) => self.cx.metrics.auth_accepted.inc(),
+            Err(_) => self.cx.metrics.auth_refused.inc(),
         }
         let Some(client) = self.clients.get_mut(&conn) else {
             return;

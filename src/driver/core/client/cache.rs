@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::auth::{Action, Resource};
 use crate::catalog::RouteTable;
+use crate::driver::core::context::{self, ClientCache, Failure, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
 use crate::proto::cache::{CacheFailure, CacheReply, CacheRequest, Operation};
@@ -21,29 +22,13 @@ use crate::wire::client::messages::{CacheOk, CacheValue, CounterValue, PlainOk};
 use crate::wire::client::{Answer, Blob, ErrorCode, Refusal, Request};
 use crate::wire::routing::{shard_for_key, Routing};
 
-use super::super::cache::CacheWaiter;
 use super::super::forward_body::{ForwardBody, ForwardWork};
-use super::super::message::CacheResult;
 use super::auth::Identity;
 use super::publish::order_key;
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
 
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
-
-/// A cache or counter request taken from a client and not answered yet.
-pub(in crate::driver::core) struct ClientCache {
-    conn: ConnId,
-    stream: StreamId,
-    class: Requested,
-    op: ForwardOp,
-    tenant_id: String,
-    namespace: String,
-    cache: String,
-    key: Arc<str>,
-    request_id: Option<u64>,
-    bytes: usize,
-}
 
 /// A request whichever message it came in.
 struct Asked {
@@ -124,7 +109,7 @@ impl<H: Host> EventLoop<H> {
         class: Requested,
         request: Request,
     ) {
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let checked = Asked::of(request).and_then(|asked| {
             let shard = self.check_cache(&routes, identity, &asked)?;
             Ok((asked, shard))
@@ -151,14 +136,12 @@ impl<H: Host> EventLoop<H> {
         });
         match shard {
             (shard, LocalRoute::Serve { generation }) => {
-                let waiter = CacheWaiter::Client(taken);
-                self.cache(
-                    &shard.shard_id,
-                    shard.core.0,
+                let request = context::Request {
+                    shard: Arc::clone(&shard.shard_id),
                     generation,
-                    asked.request,
-                    waiter,
-                );
+                    work: Work::Cache(asked.request),
+                };
+                self.cx.request(shard.core.0, request, Waiter::Cache(taken));
             }
             (shard, LocalRoute::Remote(target)) => {
                 let body = ForwardBody {
@@ -216,7 +199,7 @@ impl<H: Host> EventLoop<H> {
                 },
             },
             generation: shard.generation,
-            serving: self.serving(shard),
+            serving: self.leader.serving(&self.cx, shard),
         };
         Ok((shard, route_local(Some(view), Load::Normal, true)))
     }
@@ -225,7 +208,7 @@ impl<H: Host> EventLoop<H> {
     pub(in crate::driver::core) fn answer_local_cache(
         &mut self,
         client: ClientCache,
-        result: CacheResult,
+        result: Result<CacheReply, Failure>,
     ) {
         let is_write = client.op.is_write();
         self.settle_cache(client, result.map_err(|why| why.to_client(is_write)));
@@ -255,7 +238,7 @@ impl<H: Host> EventLoop<H> {
         let (conn, stream, bytes) = (client.conn, client.stream, client.bytes);
         match result {
             Ok(reply) => {
-                self.metrics.cache_requests.inc();
+                self.cx.metrics.cache_requests.inc();
                 self.answer(conn, stream, answer_of(client, reply));
             }
             Err(refusal) => self.refuse(conn, stream, client.class, refusal),

@@ -9,7 +9,7 @@ use crate::proto::client_session::{ConnectionClose, ConnectionSession};
 use crate::wire::client::messages::GroupRecords;
 use crate::wire::client::{ErrorCode, Refusal};
 
-use super::super::timers::Timer;
+use super::super::context::Timer;
 use super::{ClientConn, EventLoop};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
 
@@ -24,13 +24,16 @@ impl<H: Host> EventLoop<H> {
         conn: ConnId,
         remote: SocketAddr,
     ) {
-        self.metrics.connections_opened.inc(ConnectionRole::Client);
-        let mut session = ConnectionSession::new(self.mono, self.settings.auth_timeout);
-        if self.is_draining {
-            session.begin_drain(self.mono, self.settings.drain_patience);
+        self.cx
+            .metrics
+            .connections_opened
+            .inc(ConnectionRole::Client);
+        let mut session = ConnectionSession::new(self.cx.mono, self.cx.settings.auth_timeout);
+        if self.cx.is_draining {
+            session.begin_drain(self.cx.mono, self.cx.settings.drain_patience);
         }
         if let Some(at) = session.deadline() {
-            self.timers.push(at, Timer::ClientConn { conn });
+            self.cx.timers.push(at, Timer::ClientConn { conn });
         }
         let client = ClientConn {
             remote,
@@ -42,7 +45,7 @@ impl<H: Host> EventLoop<H> {
             paused: Vec::new(),
             subscriptions: NameMap::default(),
             next_subscription_id: 1,
-            session_number: u64::from(self.index) << 48 | self.client_sessions,
+            session_number: u64::from(self.cx.index) << 48 | self.client_sessions,
             polls: NameMap::default(),
         };
         self.client_sessions += 1;
@@ -58,25 +61,26 @@ impl<H: Host> EventLoop<H> {
             .values()
             .map(|stream| stream.session.owed())
             .sum();
-        let Some(close) = client.session.poll_close(self.mono, owed) else {
+        let Some(close) = client.session.poll_close(self.cx.mono, owed) else {
             return;
         };
         tracing::debug!(remote = %client.remote, why = close.reason(), "closing a client connection");
-        self.metrics.connections_closed.inc(match close {
+        self.cx.metrics.connections_closed.inc(match close {
             ConnectionClose::AuthenticationTimeout => ClosedBy::ClientAuthTimeout,
             ConnectionClose::ShuttingDown => ClosedBy::ClientDraining,
         });
         self.forget_client(conn);
-        self.pump
-            .close(conn, close.code(), close.reason().as_bytes(), self.now);
+        self.cx
+            .pump
+            .close(conn, close.code(), close.reason().as_bytes(), self.cx.now);
     }
 
     /// Counts what a stream holds of a frame that has not come whole. One that makes its connection or
     /// the core hold more than it may is told so and ended: to wait for room would not make any, as the
     /// others may be waiting for theirs.
     pub(super) fn bound_unfinished(&mut self, conn: ConnId, stream: StreamId) {
-        let of_client = self.settings.client_in_flight_bytes;
-        let of_core = self.settings.client_buffered_bytes;
+        let of_client = self.cx.settings.client_in_flight_bytes;
+        let of_core = self.cx.settings.client_buffered_bytes;
         let Some(client) = self.clients.get_mut(&conn) else {
             return;
         };
@@ -94,7 +98,7 @@ impl<H: Host> EventLoop<H> {
         let is_over = client.buffered_bytes > of_connection
             || self.client_buffered_bytes > of_core && client.buffered_bytes > ALWAYS_HELD_BYTES;
         if is_over && held > held_before {
-            self.metrics.requests_refused.inc(ClientCode::Overloaded);
+            self.cx.metrics.requests_refused.inc(ClientCode::Overloaded);
             let why = "too many bytes of unfinished frames are held already";
             state
                 .session
@@ -144,9 +148,9 @@ impl<H: Host> EventLoop<H> {
 
     /// From now on no new work is taken; what is owed is answered.
     pub(in crate::driver::core) fn drain_clients(&mut self) {
-        let patience = self.settings.drain_patience;
+        let patience = self.cx.settings.drain_patience;
         for client in self.clients.values_mut() {
-            client.session.begin_drain(self.mono, patience);
+            client.session.begin_drain(self.cx.mono, patience);
             for stream in client.streams.values_mut() {
                 stream.session.begin_drain();
             }
@@ -155,13 +159,14 @@ impl<H: Host> EventLoop<H> {
 
     /// Something was answered: streams held back by a bound are read on.
     pub(super) fn resume_paused(&mut self, conn: ConnId) {
-        let limit = self.settings.client_in_flight_bytes;
+        let limit = self.cx.settings.client_in_flight_bytes;
         let Some(client) = self.clients.get_mut(&conn) else {
             return;
         };
         if client.in_flight_bytes < limit && !client.paused.is_empty() {
             let paused = std::mem::take(&mut client.paused);
-            self.read_again
+            self.cx
+                .read_again
                 .extend(paused.into_iter().map(|stream| (conn, stream)));
         }
     }

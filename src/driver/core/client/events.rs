@@ -12,13 +12,12 @@
 
 use std::sync::Arc;
 
+use crate::driver::core::context::{EventRun, Failure, Read, ReadRequest};
 use crate::driver::core::host::{Host, Network};
 use crate::ids::Offset;
 use crate::proto::subscription::{Delivery, EndReason, SubscriptionStep};
 use crate::wire::client::Flags;
 
-use super::super::event_run::EventRun;
-use super::super::message::{EventRead, ReadAsk};
 use super::subscribe::Phase;
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
@@ -76,7 +75,6 @@ impl<H: Host> EventLoop<H> {
                 Some(Phase::Running(_)) => self.on_read(token, result),
             }
         }
-        self.event_runs.forget();
     }
 
     /// Steps the subscriptions that waited for room; those that still have none wait on, without
@@ -99,18 +97,17 @@ impl<H: Host> EventLoop<H> {
         let Some(subscription) = self.subscriptions.get_mut(token) else {
             return;
         };
-        let (conn, core) = (subscription.conn, subscription.core);
-        let shard = Arc::clone(&subscription.shard);
+        let conn = subscription.conn;
         let Some(running) = subscription.running() else {
             return;
         };
-        let pump = &self.pump;
+        let pump = &self.cx.pump;
         let is_full = pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
-            || pump.all_queued_bytes() >= self.settings.client_queued_bytes;
+            || pump.all_queued_bytes() >= self.cx.settings.client_queued_bytes;
         running.cursor.set_held_back(is_full);
         let untaken = pump.queued_bytes(conn, running.events);
         running.cursor.on_untaken(untaken);
-        let limits = self.host.limits().subscriptions;
+        let limits = self.cx.limits.subscriptions;
         let (from, max_bytes) = match running.cursor.poll_step() {
             SubscriptionStep::Fetch {
                 from, max_bytes, ..
@@ -131,12 +128,12 @@ impl<H: Host> EventLoop<H> {
         };
         if !std::mem::replace(&mut running.is_reading, true) {
             let from = from.0;
-            let ask = ReadAsk::Records { from, max_bytes };
-            self.read_log(&shard, core, token, ask);
+            let ask = ReadRequest::Records { from, max_bytes };
+            self.read_log(token, ask);
         }
     }
 
-    fn on_read(&mut self, token: u64, result: EventRead) {
+    fn on_read(&mut self, token: u64, result: Result<Read, Failure>) {
         let Some(subscription) = self.subscriptions.get_mut(token) else {
             return;
         };
@@ -146,36 +143,36 @@ impl<H: Host> EventLoop<H> {
         };
         running.is_reading = false;
         match result {
-            EventRead::Run { run, readable_end } => {
+            Ok(Read::Run { run, readable_end }) => {
                 running.cursor.on_readable(Offset(readable_end));
                 // A read that had waited was not a fetch yet.
                 let _ = running.cursor.poll_step();
                 let range = Offset(run.first_offset())..Offset(run.next_offset());
                 match running.cursor.on_records(range, run.payload_bytes()) {
-                    Delivery::Send { skipped_before } => self.deliver(token, &run, skipped_before),
-                    Delivery::Discard => self.metrics.internal_faults.inc(),
+                    Delivery::Send { skipped_before } => self.send_run(token, &run, skipped_before),
+                    Delivery::Discard => self.cx.metrics.internal_faults.inc(),
                 }
             }
-            EventRead::Trimmed { base } => running.cursor.on_trimmed(Offset(base)),
-            EventRead::NotOwner => {
-                let reason = match self.routes.shard(&shard) {
+            Ok(Read::Trimmed { base }) => running.cursor.on_trimmed(Offset(base)),
+            Err(Failure::Moved) => {
+                let reason = match self.cx.routes.shard(&shard) {
                     Some(_) => EndReason::ShardMoved { owner: None },
                     None => EndReason::StreamDeleted,
                 };
                 running.cursor.end(reason);
             }
-            EventRead::Failed(why) => {
-                tracing::warn!(%shard, %why, "a subscription ends: its log cannot be read");
+            Err(why) => {
+                tracing::warn!(%shard, ?why, "a subscription ends: its log cannot be read");
                 running.cursor.end(EndReason::StorageFailed);
             }
-            EventRead::Bounds { .. } | EventRead::NotReady => {
+            Ok(Read::Bounds { .. } | Read::Batch(_)) => {
                 running.cursor.end(EndReason::StorageFailed);
             }
         }
         self.step_subscription(token);
     }
 
-    fn deliver(&mut self, token: u64, run: &EventRun, skipped_before: u64) {
+    fn send_run(&mut self, token: u64, run: &EventRun, skipped_before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(token) else {
             return;
         };
@@ -183,8 +180,11 @@ impl<H: Host> EventLoop<H> {
         let Some(running) = subscription.running() else {
             return;
         };
-        self.metrics.delivered_records.add(run.records());
-        self.metrics.delivered_bytes.add(run.payload_bytes() as u64);
+        self.cx.metrics.delivered_records.add(run.records());
+        self.cx
+            .metrics
+            .delivered_bytes
+            .add(run.payload_bytes() as u64);
         let tells_gap = skipped_before != 0
             && offer.may_send(Flags::EVENT_SKIPPED)
             && offer.may_send(Flags::EVENT_OFFSETS);
@@ -195,17 +195,17 @@ impl<H: Host> EventLoop<H> {
         let parts = match frame {
             Ok(parts) => parts,
             Err(error) => {
-                self.metrics.internal_faults.inc();
+                self.cx.metrics.internal_faults.inc();
                 tracing::error!(%error, "an event batch cannot be encoded");
                 return running.cursor.end(EndReason::StorageFailed);
             }
         };
         let frame_bytes: usize = parts.iter().map(bytes::Bytes::len).sum();
-        self.metrics.client_frames_out.inc();
-        self.metrics.client_bytes_out.add(frame_bytes as u64);
+        self.cx.metrics.client_frames_out.inc();
+        self.cx.metrics.client_bytes_out.add(frame_bytes as u64);
         // Fails when the stream or the connection has ended, which follows as an event of its own.
         let events = running.events;
-        let _ = self.pump.send_parts(conn, events, parts.iter().cloned());
+        let _ = self.cx.pump.send_parts(conn, events, parts.iter().cloned());
     }
 
     /// The events written so far have left: the cursor may read on.

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::{Action, Resource};
+use crate::driver::core::context::{self, ClientGroup, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES};
 use crate::proto::client_code::{invalid, of_route_refusal};
 use crate::proto::client_session::Requested;
-use crate::proto::group::{Delivered, GroupOp, GroupReply, Member, Poll, SeekTo};
+use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
 use crate::proto::ownership::RouteRefusal;
 use crate::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
@@ -20,22 +21,9 @@ use crate::wire::client::messages::{
 };
 use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
 
-use super::super::group::AskedBy;
-use super::super::message::{GroupResult, LaneMsg};
 use super::auth::Identity;
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
-
-/// A group request taken from a client and not answered yet.
-pub(in crate::driver::core) struct ClientGroup {
-    conn: ConnId,
-    stream: StreamId,
-    class: Requested,
-    request_id: u64,
-    /// The core that owns the shard.
-    core: u16,
-    reads_skipped: bool,
-}
 
 /// A request whichever message it came in.
 struct Asked {
@@ -172,7 +160,7 @@ impl<H: Host> EventLoop<H> {
             let refusal = of_route_refusal(RouteRefusal::Forbidden);
             return self.refuse(conn, stream, class, refusal);
         }
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let Some(route) = routes.stream(&asked.tenant_id, &asked.namespace, &asked.stream) else {
             let refusal = of_route_refusal(RouteRefusal::NotFound);
             return self.refuse(conn, stream, class, refusal);
@@ -192,33 +180,36 @@ impl<H: Host> EventLoop<H> {
         };
         let features = state.session.offer().features();
         let is_poll = asked.is_poll();
-        let ask = self.group_asks.insert(ClientGroup {
+        let waiter = Waiter::Group(ClientGroup {
             conn,
             stream,
             class,
             request_id: asked.request_id,
             core: shard.core.0,
+            shard: Arc::clone(&shard.shard_id),
             reads_skipped: features.contains(Features::GROUP_SKIPPED),
         });
+        let request = context::Request {
+            shard: Arc::clone(&shard.shard_id),
+            generation: shard.generation,
+            work: Work::Group {
+                group: Arc::from(asked.group),
+                op: asked.op,
+            },
+        };
+        let ask = self.cx.request(shard.core.0, request, waiter);
         if let Some(client) = self.clients.get_mut(&conn).filter(|_| is_poll) {
             client.polls.insert(stream, ask);
         }
-        let group: Arc<str> = Arc::from(asked.group);
-        self.ask_group(
-            &shard.shard_id,
-            shard.core.0,
-            shard.generation,
-            &group,
-            asked.op,
-            ask,
-        );
     }
 
     /// What a group answered to a request of a client of this core.
-    pub(in crate::driver::core) fn finish_group_ask(&mut self, ask: u64, result: GroupResult) {
-        let Some(client) = self.group_asks.remove(ask) else {
-            return;
-        };
+    pub(in crate::driver::core) fn answer_group(
+        &mut self,
+        ask: u64,
+        client: ClientGroup,
+        result: Result<GroupReply, GroupRefusal>,
+    ) {
         let (conn, stream) = (client.conn, client.stream);
         if let Some(connection) = self.clients.get_mut(&conn) {
             if connection.polls.get(&stream) == Some(&ask) {
@@ -233,16 +224,8 @@ impl<H: Host> EventLoop<H> {
 
     /// The client does not wait for its poll any more.
     pub(in crate::driver::core) fn give_up_poll(&mut self, ask: u64) {
-        let Some(client) = self.group_asks.remove(ask) else {
-            return;
-        };
-        match client.core == self.index {
-            true => self.cancel_poll(AskedBy {
-                core: usize::from(self.index),
-                ask,
-            }),
-            // Like an answer it may not be lost: the poll would claim records for nobody.
-            false => self.send_answer(usize::from(client.core), LaneMsg::CancelPoll { ask }),
+        if let Some(Waiter::Group(client)) = self.cx.waiter(ask) {
+            self.cx.cancel(client.core, &Arc::clone(&client.shard), ask);
         }
     }
 }

@@ -37,16 +37,13 @@ use crate::wire::client::{
     ToBroker,
 };
 
-use super::timers::Timer;
+use super::context::Timer;
 use super::{EventLoop, MAX_UNTAKEN_ANSWER_BYTES};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId, StreamMap};
 use auth::Identity;
 
 pub(super) use auth::server_offer;
-pub(super) use cache::ClientCache;
 pub(super) use events::WaitingForRoom;
-pub(super) use group::ClientGroup;
-pub(super) use publish::ClientPublish;
 pub(super) use subscribe::EventStream;
 
 /// Stream bytes read in one go before other streams get their turn.
@@ -110,8 +107,8 @@ impl ClientConn {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn on_client_stream_opened(&mut self, conn: ConnId, stream: StreamId, bi: bool) {
-        let limits = self.settings.stream_limits;
-        let is_draining = self.is_draining;
+        let limits = self.cx.settings.stream_limits;
+        let is_draining = self.cx.is_draining;
         let Some(client) = self.clients.get_mut(&conn) else {
             return;
         };
@@ -137,7 +134,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     pub(super) fn on_client_readable(&mut self, conn: ConnId, stream: StreamId) {
-        let limit = self.settings.client_in_flight_bytes;
+        let limit = self.cx.settings.client_in_flight_bytes;
         let Some(client) = self.clients.get_mut(&conn) else {
             return;
         };
@@ -151,13 +148,14 @@ impl<H: Host> EventLoop<H> {
             return;
         }
         // Read on when the client has taken its answers: `Drained` says so.
-        if self.pump.queued_bytes(conn, stream) > MAX_UNTAKEN_ANSWER_BYTES {
+        if self.cx.pump.queued_bytes(conn, stream) > MAX_UNTAKEN_ANSWER_BYTES {
             return;
         }
         let mut given_up = None;
         if !state.end_seen {
             let mut read_bytes = 0;
             let end = self
+                .cx
                 .pump
                 .read_each(conn, stream, READ_QUANTUM_BYTES, |chunk: Bytes| {
                     read_bytes += chunk.len() as u64;
@@ -165,14 +163,14 @@ impl<H: Host> EventLoop<H> {
                 });
             match end {
                 ReadEnd::Blocked => {}
-                ReadEnd::Limit => self.read_again.push((conn, stream)),
+                ReadEnd::Limit => self.cx.read_again.push((conn, stream)),
                 ReadEnd::Finished => state.end_seen = true,
                 ReadEnd::Reset(_) | ReadEnd::Closed => {
                     state.session.on_lost();
                     given_up = client.polls.remove(&stream);
                 }
             }
-            self.metrics.client_bytes_in.add(read_bytes);
+            self.cx.metrics.client_bytes_in.add(read_bytes);
         }
         if let Some(ask) = given_up {
             self.give_up_poll(ask);
@@ -196,13 +194,16 @@ impl<H: Host> EventLoop<H> {
         let is_torn = state.reader.finish().is_err();
         state.session.on_client_finished();
         if is_torn {
-            self.metrics.frames_refused.inc(FrameFault::ClientTruncated);
+            self.cx
+                .metrics
+                .frames_refused
+                .inc(FrameFault::ClientTruncated);
         }
     }
 
     /// Takes whole frames until there is none or a bound is reached. True when none is left.
     fn take_client_frames(&mut self, conn: ConnId, stream: StreamId) -> bool {
-        let limit = self.settings.client_in_flight_bytes;
+        let limit = self.cx.settings.client_in_flight_bytes;
         loop {
             let Some(client) = self.clients.get_mut(&conn) else {
                 return true;
@@ -230,21 +231,24 @@ impl<H: Host> EventLoop<H> {
     fn on_client_event(&mut self, conn: ConnId, stream: StreamId, event: ReadEvent) {
         let decoded = match event {
             ReadEvent::Frame(frame) => {
-                self.metrics.client_frames_in.inc();
+                self.cx.metrics.client_frames_in.inc();
                 match ToBroker::decode(frame) {
                     Ok(message) => Ok(message),
                     Err(error) => {
-                        self.metrics.frames_refused.inc(frame_fault(&error));
+                        self.cx.metrics.frames_refused.inc(frame_fault(&error));
                         Err(classify_error(&error))
                     }
                 }
             }
             ReadEvent::Oversize(oversize) => {
-                self.metrics.frames_refused.inc(FrameFault::ClientTooLarge);
+                self.cx
+                    .metrics
+                    .frames_refused
+                    .inc(FrameFault::ClientTooLarge);
                 Err(classify_oversize(&oversize))
             }
             ReadEvent::Fatal(reason) => {
-                self.metrics.frames_refused.inc(fatal_fault(&reason));
+                self.cx.metrics.frames_refused.inc(fatal_fault(&reason));
                 Err(Incoming::Unreadable {
                     why: reason.to_string(),
                 })
@@ -257,7 +261,7 @@ impl<H: Host> EventLoop<H> {
             }
             Err(incoming) => (None, incoming),
         };
-        let (mono, class) = (self.mono, requested(&incoming));
+        let (mono, class) = (self.cx.mono, requested(&incoming));
         let Some(state) = self.client_stream(conn, stream) else {
             return;
         };
@@ -282,13 +286,13 @@ impl<H: Host> EventLoop<H> {
                 Verdict::Authenticate | Verdict::Publish(_) | Verdict::Serve | Verdict::Declare,
                 _,
                 _,
-            ) => self.metrics.internal_faults.inc(),
+            ) => self.cx.metrics.internal_faults.inc(),
         }
     }
 
     /// Carries out what a stream's machine decided.
     fn run_stream(&mut self, conn: ConnId, stream: StreamId) {
-        let frame_bytes = self.settings.max_client_frame_bytes;
+        let frame_bytes = self.cx.settings.max_client_frame_bytes;
         loop {
             let Some(state) = self.client_stream(conn, stream) else {
                 return;
@@ -305,8 +309,8 @@ impl<H: Host> EventLoop<H> {
                     });
                 }
                 // An error means the stream or its connection is gone, which ends it as well.
-                StreamAction::Finish => drop(self.pump.finish(conn, stream)),
-                StreamAction::StopReading => drop(self.pump.stop_sending(conn, stream, 0)),
+                StreamAction::Finish => drop(self.cx.pump.finish(conn, stream)),
+                StreamAction::StopReading => drop(self.cx.pump.stop_sending(conn, stream, 0)),
             }
         }
         let Some(client) = self.clients.get_mut(&conn) else {
@@ -325,12 +329,14 @@ impl<H: Host> EventLoop<H> {
         };
         if state.timer_at.is_none() {
             state.timer_at = Some(at);
-            self.timers.push(at, Timer::ClientStream { conn, stream });
+            self.cx
+                .timers
+                .push(at, Timer::ClientStream { conn, stream });
         }
     }
 
     pub(super) fn on_client_stream_time(&mut self, conn: ConnId, stream: StreamId) {
-        let mono = self.mono;
+        let mono = self.cx.mono;
         let Some(state) = self.client_stream(conn, stream) else {
             return;
         };
@@ -347,17 +353,17 @@ impl<H: Host> EventLoop<H> {
         match frame {
             Ok(frame) => self.send_to_client(conn, stream, frame),
             Err(error) => {
-                self.metrics.internal_faults.inc();
+                self.cx.metrics.internal_faults.inc();
                 tracing::error!(%error, "an answer to a client cannot be encoded");
             }
         }
     }
 
     fn send_to_client(&mut self, conn: ConnId, stream: StreamId, frame: Bytes) {
-        self.metrics.client_frames_out.inc();
-        self.metrics.client_bytes_out.add(frame.len() as u64);
+        self.cx.metrics.client_frames_out.inc();
+        self.cx.metrics.client_bytes_out.add(frame.len() as u64);
         // A stream or connection that is gone takes its answers with it.
-        let _ = self.pump.send(conn, stream, frame);
+        let _ = self.cx.pump.send(conn, stream, frame);
     }
 
     /// The last request of a client stream that was forwarded to `owner`, if there was one.
@@ -398,7 +404,7 @@ impl<H: Host> EventLoop<H> {
 
     fn refuse(&mut self, conn: ConnId, stream: StreamId, class: Requested, refusal: Refusal) {
         if let Some(code) = publish::client_code(&refusal) {
-            self.metrics.requests_refused.inc(code);
+            self.cx.metrics.requests_refused.inc(code);
         }
         if let Some(state) = self.client_stream(conn, stream) {
             state.session.refuse(class, refusal);

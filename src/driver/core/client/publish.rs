@@ -2,48 +2,29 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use crate::auth::{Action, Resource};
 use crate::catalog::{RouteTable, ShardRoute};
+use crate::driver::core::context::{self, ClientPublish, Failure, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::ids::ShardId;
 use crate::limits::MAX_RECORD_BYTES;
 use crate::metrics::{AckOutcome, ClientCode, UnackedDrop};
-use crate::proto::client_code::{
-    invalid, of_append_failure, of_indeterminate, of_refused, of_route_refusal, AppendFailure,
-};
+use crate::proto::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
 use crate::proto::client_session::{DeclaredWidths, OwedId, RefusedFrame, Width, Written};
 use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{Appended, Outcome, Target};
-use crate::proto::ownership::{
-    route_local, Load, LocalRoute, Owner, RouteRefusal, Serving, ShardView,
-};
+use crate::proto::ownership::{route_local, Load, LocalRoute, Owner, RouteRefusal, ShardView};
 use crate::wire::client::{
     Blob, ErrorCode, Refusal, Request, RetryClass, ShardOwner, ToBroker, WireCode,
 };
 use crate::wire::internal::{AckMode, Payloads};
 use crate::wire::routing::shard_for_key;
 
-use super::super::append::AppendWaiter;
 use super::super::forward_body::{ForwardBody, ForwardWork};
-use super::super::message::{AppendRefusal, AppendResult, UnknownWrite};
 use super::auth::Identity;
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
-
-/// A batch taken from a client and not settled yet.
-pub(in crate::driver::core) struct ClientPublish {
-    pub(in crate::driver::core) conn: ConnId,
-    pub(in crate::driver::core) stream: StreamId,
-    owed: OwedId,
-    identity: Rc<Identity>,
-    /// The client wants an answer; without one a failure is counted only.
-    is_acked: bool,
-    records: u32,
-    bytes: u32,
-    taken_at: Instant,
-}
 
 /// A publish, whichever form it came in.
 struct Publish<'a> {
@@ -102,21 +83,21 @@ impl<H: Host> EventLoop<H> {
         owed: OwedId,
         message: ToBroker,
     ) {
-        let mut taken = Box::new(ClientPublish {
+        let mut taken = ClientPublish {
             conn,
             stream,
             owed,
-            identity: Rc::clone(identity),
+
             is_acked: is_acked(&message),
             records: 0,
             bytes: 0,
-            taken_at: self.now,
-        });
-        self.metrics.publishes_in_flight.add(1);
+            taken_at: self.cx.now,
+        };
+        self.cx.metrics.publishes_in_flight.add(1);
         if !taken.is_acked {
-            self.metrics.publishes_unacked.inc();
+            self.cx.metrics.publishes_unacked.inc();
         }
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let client = self.clients.get(&conn);
         let widths = client.and_then(|client| client.widths_of(stream));
         let checked = Publish::of(&message).and_then(|publish| {
@@ -125,17 +106,18 @@ impl<H: Host> EventLoop<H> {
         });
         let (publish, shard) = match checked {
             Ok(checked) => checked,
-            Err(refusal) => return self.settle_publish(*taken, Err(refusal)),
+            Err(refusal) => return self.settle_publish(taken, Err(refusal)),
         };
         taken.records = publish.payloads.len() as u32;
         taken.bytes = publish.payloads.as_wire().len() as u32;
-        self.metrics
+        self.cx
+            .metrics
             .publish_in_flight_bytes
             .add(u64::from(taken.bytes));
         if let Some(client) = self.clients.get_mut(&conn) {
             client.in_flight_bytes += taken.bytes as usize;
         }
-        self.route_publish(&routes, shard, publish.payloads, taken);
+        self.route_publish(&routes, shard, publish.payloads, taken, identity);
     }
 
     fn route_publish(
@@ -143,7 +125,8 @@ impl<H: Host> EventLoop<H> {
         routes: &RouteTable,
         shard: &ShardRoute,
         payloads: Payloads,
-        taken: Box<ClientPublish>,
+        taken: ClientPublish,
+        identity: &Identity,
     ) {
         let view = ShardView {
             owner: match shard.is_local {
@@ -153,22 +136,27 @@ impl<H: Host> EventLoop<H> {
                 },
             },
             generation: shard.generation,
-            serving: self.serving(shard),
+            serving: self.leader.serving(&self.cx, shard),
         };
         match route_local(Some(view), Load::Normal, true) {
             LocalRoute::Serve { generation } => {
-                let waiter = AppendWaiter::Client(taken);
-                self.append(&shard.shard_id, shard.core.0, generation, payloads, waiter);
+                let request = context::Request {
+                    shard: Arc::clone(&shard.shard_id),
+                    generation,
+                    work: Work::Append(payloads),
+                };
+                self.cx
+                    .request(shard.core.0, request, Waiter::Publish(taken));
             }
             // An empty batch is never forwarded: there is nothing to write anywhere.
             LocalRoute::Remote(_) if payloads.is_empty() => {
-                self.settle_publish(*taken, Ok(Written::default()));
+                self.settle_publish(taken, Ok(Written::default()));
             }
             LocalRoute::Remote(target) => {
-                self.forward_publish(target, &shard.shard_id, payloads, taken);
+                self.forward_publish(target, &shard.shard_id, payloads, taken, identity);
             }
             LocalRoute::Refuse(refusal) => {
-                self.settle_publish(*taken, Err(of_route_refusal(refusal)));
+                self.settle_publish(taken, Err(of_route_refusal(refusal)));
             }
         }
     }
@@ -178,14 +166,15 @@ impl<H: Host> EventLoop<H> {
         target: Target,
         shard: &Arc<ShardId>,
         payloads: Payloads,
-        taken: Box<ClientPublish>,
+        taken: ClientPublish,
+        identity: &Identity,
     ) {
         let (conn, stream) = (taken.conn, taken.stream);
         let owner = target.node.clone();
         let previous = self.last_forward(conn, stream, &owner);
         let body = ForwardBody {
             shard_id: Arc::clone(shard),
-            credential: taken.identity.credential.clone(),
+            credential: identity.credential.clone(),
             order_key: order_key(conn, stream),
             previous,
             work: ForwardWork::Publish {
@@ -202,19 +191,17 @@ impl<H: Host> EventLoop<H> {
     pub(in crate::driver::core) fn answer_local_publish(
         &mut self,
         publish: ClientPublish,
-        result: AppendResult,
+        result: Result<Appended, Failure>,
     ) {
         let result = match result {
-            AppendResult::Stored(at) => {
-                self.metrics.publishes_acked.inc(AckOutcome::Local);
+            Ok(at) => {
+                self.cx.metrics.publishes_acked.inc(AckOutcome::Local);
                 Ok(Written {
                     first_offset: at.first_written(),
                     owner: None,
                 })
             }
-            AppendResult::Refused(refusal) => Err(of_append_refusal(refusal)),
-            AppendResult::StorageFailed => Err(of_append_failure(AppendFailure::FlushFailed)),
-            AppendResult::Unknown(why) => Err(of_unknown_write(why)),
+            Err(failure) => Err(failure.to_client(true)),
         };
         self.settle_publish(publish, result);
     }
@@ -227,7 +214,7 @@ impl<H: Host> EventLoop<H> {
     ) {
         let result = match outcome {
             Outcome::Done { reply, owner } => {
-                self.metrics.publishes_acked.inc(AckOutcome::Forwarded);
+                self.cx.metrics.publishes_acked.inc(AckOutcome::Forwarded);
                 let owner = Some(self.shard_owner(&owner));
                 Ok(Written {
                     first_offset: reply.first_written(),
@@ -243,30 +230,36 @@ impl<H: Host> EventLoop<H> {
     fn settle_publish(&mut self, publish: ClientPublish, result: Result<Written, Refusal>) {
         match &result {
             Ok(_) => {
-                self.metrics
+                self.cx
+                    .metrics
                     .published_records
                     .add(u64::from(publish.records));
-                self.metrics.published_bytes.add(u64::from(publish.bytes));
+                self.cx
+                    .metrics
+                    .published_bytes
+                    .add(u64::from(publish.bytes));
             }
             Err(refusal) if !publish.is_acked => {
-                self.metrics.publishes_dropped.inc(drop_reason(refusal));
+                self.cx.metrics.publishes_dropped.inc(drop_reason(refusal));
             }
             Err(refusal) if refusal.class() == Some(RetryClass::OutcomeUnknown) => {
-                self.metrics.publishes_unknown.inc();
+                self.cx.metrics.publishes_unknown.inc();
             }
             Err(refusal) => {
                 if let Some(code) = client_code(refusal) {
-                    self.metrics.publishes_refused.inc(code);
+                    self.cx.metrics.publishes_refused.inc(code);
                 }
             }
         }
-        self.metrics.publishes_in_flight.sub(1);
-        self.metrics
+        self.cx.metrics.publishes_in_flight.sub(1);
+        self.cx
+            .metrics
             .publish_in_flight_bytes
             .sub(u64::from(publish.bytes));
-        self.metrics
+        self.cx
+            .metrics
             .publish_ack_us
-            .record_us(self.elapsed_us(publish.taken_at));
+            .record_us(self.cx.elapsed_us(publish.taken_at));
         let (conn, stream) = (publish.conn, publish.stream);
         if let Some(state) = self.client_stream(conn, stream) {
             state.session.settle(publish.owed, result);
@@ -285,22 +278,23 @@ impl<H: Host> EventLoop<H> {
         let code = ClientCode::from_number(code.number());
         match (what, code) {
             (RefusedFrame::SilentPublish, code) => {
-                self.metrics.publishes_unacked.inc();
-                self.metrics.publishes_dropped.inc(drop_reason_of(code));
+                self.cx.metrics.publishes_unacked.inc();
+                self.cx.metrics.publishes_dropped.inc(drop_reason_of(code));
             }
-            (RefusedFrame::Publish, Some(code)) => self.metrics.publishes_refused.inc(code),
-            (RefusedFrame::Request, Some(code)) => self.metrics.requests_refused.inc(code),
+            (RefusedFrame::Publish, Some(code)) => self.cx.metrics.publishes_refused.inc(code),
+            (RefusedFrame::Request, Some(code)) => self.cx.metrics.requests_refused.inc(code),
             (RefusedFrame::Publish | RefusedFrame::Request, None) => {
-                self.metrics.internal_faults.inc();
+                self.cx.metrics.internal_faults.inc();
             }
         }
     }
 
     pub(super) fn shard_owner(&self, owner: &Target) -> ShardOwner {
         let addr = self
+            .cx
             .routes
             .node_by_id(owner.node.as_str())
-            .map(|index| self.routes.node(index).client_addr.to_string());
+            .map(|index| self.cx.routes.node(index).client_addr.to_string());
         ShardOwner {
             node_id: owner.node.to_string(),
             addr,
@@ -358,33 +352,6 @@ fn check_publish<'r>(
         return Err(Refusal::new(ErrorCode::LimitExceeded, why));
     }
     Ok(shard)
-}
-
-fn of_append_refusal(refusal: AppendRefusal) -> Refusal {
-    match refusal {
-        AppendRefusal::Moved => {
-            Refusal::new(ErrorCode::ShardUnavailable, "the shard is moving").with_reason("moving")
-        }
-        AppendRefusal::Opening => of_route_refusal(RouteRefusal::NotServing(Serving::Opening)),
-        AppendRefusal::Overloaded => of_append_failure(AppendFailure::QueueFull),
-        AppendRefusal::DiskFull => of_append_failure(AppendFailure::DiskFull),
-        AppendRefusal::TooLarge => of_append_failure(AppendFailure::TooLarge),
-        AppendRefusal::LogFailed => of_append_failure(AppendFailure::LogFailed),
-    }
-}
-
-/// A write that is durable on its leader and perhaps nowhere else: it may yet be committed.
-fn of_unknown_write(why: UnknownWrite) -> Refusal {
-    match why {
-        UnknownWrite::QuorumTimeout => Refusal::new(
-            ErrorCode::QuorumTimeout,
-            "no majority of the replicas held it in time",
-        ),
-        UnknownWrite::LeadershipLost => Refusal::new(
-            ErrorCode::LeadershipLost,
-            "this broker ceased to lead the shard meanwhile",
-        ),
-    }
 }
 
 fn is_acked(message: &ToBroker) -> bool {

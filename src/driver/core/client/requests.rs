@@ -39,7 +39,7 @@ impl<H: Host> EventLoop<H> {
         match request {
             Request::Topology(_) => self.on_topology(conn, stream),
             Request::StreamShards(m) => {
-                let route = self.routes.stream(&m.tenant_id, &m.namespace, &m.stream);
+                let route = self.cx.routes.stream(&m.tenant_id, &m.namespace, &m.stream);
                 let answer = StreamShardsView {
                     shards: route.map_or(0, |route| route.shards.len() as u32),
                     request_id: m.request_id,
@@ -48,7 +48,7 @@ impl<H: Host> EventLoop<H> {
                 self.answer(conn, stream, answer);
             }
             Request::CacheShards(m) => {
-                let route = self.routes.cache(&m.tenant_id, &m.namespace, &m.cache);
+                let route = self.cx.routes.cache(&m.tenant_id, &m.namespace, &m.cache);
                 let shards = route.map_or(0, |route| route.shards.len() as u32);
                 let answer = CacheShardsView {
                     shards,
@@ -75,7 +75,7 @@ impl<H: Host> EventLoop<H> {
         request: Request,
     ) {
         let Request::PublishWidth(m) = request else {
-            return self.metrics.internal_faults.inc();
+            return self.cx.metrics.internal_faults.inc();
         };
         if m.tenant_id != identity.grant.tenant.as_str() {
             return;
@@ -95,7 +95,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn on_topology(&mut self, conn: ConnId, stream: StreamId) {
-        let nodes = self.routes.catalog().nodes().iter();
+        let nodes = self.cx.routes.catalog().nodes().iter();
         let brokers = nodes
             .map(|node| BrokerAddress {
                 node_id: node.node_id.to_string(),
@@ -106,7 +106,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn on_shard_owners(&mut self, conn: ConnId, stream: StreamId, m: &ShardOwners) {
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let route = match m.kind {
             OwnedKind::Stream => routes.stream(&m.tenant_id, &m.namespace, &m.name),
             OwnedKind::Cache => routes.cache(&m.tenant_id, &m.namespace, &m.name),
@@ -124,7 +124,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn owner_view(&self, shard: &ShardRoute) -> ShardOwnerView {
-        let node = self.routes.node(shard.leader);
+        let node = self.cx.routes.node(shard.leader);
         ShardOwnerView {
             shard: shard.shard_id.shard,
             node_id: Some(node.node_id.to_string()),
@@ -142,7 +142,7 @@ impl<H: Host> EventLoop<H> {
         class: Requested,
         shard: &ShardRoute,
     ) {
-        let node = self.routes.node(shard.leader).node_id.clone();
+        let node = self.cx.routes.node(shard.leader).node_id.clone();
         let owner = self.shard_owner(&Target {
             node,
             generation: shard.generation,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::auth::{Action, Resource};
+use crate::driver::core::context::{Failure, Read, ReadRequest, Request, Waiter, Work};
 use crate::driver::core::host::{Host, Network};
-use crate::ids::{Offset, ShardId};
+use crate::ids::{Generation, Offset, ShardId};
 use crate::metrics::SubscriberEnd;
 use crate::proto::client_code::{invalid, of_route_refusal};
 use crate::proto::client_session::{
@@ -21,8 +22,6 @@ use crate::wire::client::{
     encode_message, ClientOffer, EncodeError, ErrorCode, Refusal, RetryClass,
 };
 
-use super::super::message::{EventRead, LaneMsg, ReadAsk};
-use super::super::reads::ReadWaiter;
 use super::auth::Identity;
 use super::EventLoop;
 use crate::driver::quic::{ConnId, StreamId};
@@ -39,6 +38,8 @@ pub(in crate::driver::core) struct EventStream {
     pub(super) shard: Arc<ShardId>,
     pub(super) core: u16,
     pub(super) phase: Phase,
+    /// The request id of its latest read.
+    read: Option<u64>,
 }
 
 pub(super) enum Phase {
@@ -93,7 +94,7 @@ impl<H: Host> EventLoop<H> {
                 of_route_refusal(RouteRefusal::Forbidden),
             );
         }
-        let routes = Arc::clone(&self.routes);
+        let routes = Arc::clone(&self.cx.routes);
         let Some(route) = routes.stream(&m.tenant_id, &m.namespace, &m.stream) else {
             return self.refuse(
                 conn,
@@ -108,7 +109,7 @@ impl<H: Host> EventLoop<H> {
         if !shard.is_local {
             return self.redirect(conn, stream, class, shard);
         }
-        if self.subscriptions.len() >= self.settings.max_subscriptions {
+        if self.subscriptions.len() >= self.cx.settings.max_subscriptions {
             let refusal = Refusal::new(
                 ErrorCode::LimitExceeded,
                 "too many subscriptions on this core",
@@ -123,6 +124,7 @@ impl<H: Host> EventLoop<H> {
             offer: *state.session.offer(),
             shard: Arc::clone(&shard.shard_id),
             core: shard.core.0,
+            read: None,
             phase: Phase::Starting {
                 request: stream,
                 class,
@@ -130,13 +132,26 @@ impl<H: Host> EventLoop<H> {
             },
         };
         let token = self.subscriptions.insert(subscription);
-        self.metrics
+        self.cx
+            .metrics
             .subscriptions
             .set(self.subscriptions.len() as u64);
-        self.read_log(&shard.shard_id, shard.core.0, token, ReadAsk::Bounds);
+        self.read_log(token, ReadRequest::Bounds);
     }
 
-    pub(super) fn start_subscription(&mut self, token: u64, result: EventRead) {
+    pub(super) fn read_log(&mut self, token: u64, read: ReadRequest) {
+        if let Some(subscription) = self.subscriptions.get_mut(token) {
+            let request = Request {
+                shard: Arc::clone(&subscription.shard),
+                generation: Generation(0),
+                work: Work::Read(read),
+            };
+            let waiter = Waiter::Subscription { token };
+            subscription.read = Some(self.cx.request(subscription.core, request, waiter));
+        }
+    }
+
+    pub(super) fn start_subscription(&mut self, token: u64, result: Result<Read, Failure>) {
         let Some(subscription) = self.subscriptions.get_mut(token) else {
             return;
         };
@@ -150,25 +165,25 @@ impl<H: Host> EventLoop<H> {
         };
         let (conn, offer) = (subscription.conn, subscription.offer);
         let log = match result {
-            EventRead::Bounds {
+            Ok(Read::Bounds {
                 base,
                 readable_end,
                 durable_tail,
-            } => Readable {
+            }) => Readable {
                 oldest: Offset(base),
                 end: Offset(readable_end),
                 held_end: Offset(durable_tail),
             },
-            EventRead::NotOwner => {
+            Err(Failure::Moved) => {
                 let refusal = Refusal::new(ErrorCode::ShardUnavailable, "the shard is moving")
                     .with_reason("moving");
                 return self.refuse_start(token, request, class, refusal);
             }
-            EventRead::NotReady => {
+            Err(Failure::NotReady) => {
                 let refusal = of_route_refusal(RouteRefusal::NotServing(Serving::Opening));
                 return self.refuse_start(token, request, class, refusal);
             }
-            EventRead::Run { .. } | EventRead::Trimmed { .. } | EventRead::Failed(_) => {
+            Ok(_) | Err(_) => {
                 return self.refuse_start(token, request, class, unreadable());
             }
         };
@@ -177,7 +192,7 @@ impl<H: Host> EventLoop<H> {
             StartAt::Earliest => StartPosition::Earliest,
             StartAt::Offset(at) => StartPosition::At(Offset(at)),
         };
-        let opened = Subscription::open(start, log, self.host.limits().subscriptions);
+        let opened = Subscription::open(start, log, self.cx.limits.subscriptions);
         let (cursor, opened) = match opened {
             Ok(opened) => opened,
             Err(refusal) => {
@@ -189,7 +204,7 @@ impl<H: Host> EventLoop<H> {
                 return self.answer(conn, request, answer);
             }
         };
-        let Ok(events) = self.pump.open_uni(conn) else {
+        let Ok(events) = self.cx.pump.open_uni(conn) else {
             let why = "the client grants no more event streams";
             let refusal = Refusal::new(ErrorCode::LimitExceeded, why);
             return self.refuse_start(token, request, class, refusal);
@@ -206,7 +221,7 @@ impl<H: Host> EventLoop<H> {
         });
         self.send_event(conn, events, hello);
         self.answer(conn, request, subscribed(id, opened, &offer));
-        self.metrics.subscriptions_opened.inc();
+        self.cx.metrics.subscriptions_opened.inc();
         if let Some(subscription) = self.subscriptions.get_mut(token) {
             subscription.phase = Phase::Running(Running {
                 id,
@@ -228,7 +243,8 @@ impl<H: Host> EventLoop<H> {
 
     fn forget_start(&mut self, token: u64) -> Option<EventStream> {
         let subscription = self.subscriptions.remove(token);
-        self.metrics
+        self.cx
+            .metrics
             .subscriptions
             .set(self.subscriptions.len() as u64);
         subscription
@@ -244,11 +260,11 @@ impl<H: Host> EventLoop<H> {
         let Some((id, events)) = subscription.running().map(|r| (r.id, r.events)) else {
             return;
         };
-        let route = self.routes.shard(&shard);
+        let route = self.cx.routes.shard(&shard);
         let generation = route.map_or(0, |route| route.generation.0);
         let owner = route.map(|route| {
             self.shard_owner(&Target {
-                node: self.routes.node(route.leader).node_id.clone(),
+                node: self.cx.routes.node(route.leader).node_id.clone(),
                 generation: route.generation,
             })
         });
@@ -256,9 +272,9 @@ impl<H: Host> EventLoop<H> {
             EventStreamEnd::Message(message) => {
                 self.send_event(conn, events, message.encode());
                 // An error means that the stream or its connection is gone, which ends it as well.
-                let _ = self.pump.finish(conn, events);
+                let _ = self.cx.pump.finish(conn, events);
             }
-            EventStreamEnd::Reset => drop(self.pump.reset(conn, events, 0)),
+            EventStreamEnd::Reset => drop(self.cx.pump.reset(conn, events, 0)),
             EventStreamEnd::WithConnection => {}
         }
         if let Some(client) = self.clients.get_mut(&conn) {
@@ -271,7 +287,7 @@ impl<H: Host> EventLoop<H> {
         match frame {
             Ok(frame) => self.send_to_client(conn, events, frame),
             Err(error) => {
-                self.metrics.internal_faults.inc();
+                self.cx.metrics.internal_faults.inc();
                 tracing::error!(%error, "an event cannot be encoded");
             }
         }
@@ -282,18 +298,13 @@ impl<H: Host> EventLoop<H> {
         let Some(subscription) = self.subscriptions.remove(token) else {
             return;
         };
-        self.metrics
+        self.cx
+            .metrics
             .subscriptions
             .set(self.subscriptions.len() as u64);
-        self.metrics.subscriptions_ended.inc(why);
-        if subscription.core == self.index {
-            self.cancel_read(&subscription.shard, ReadWaiter::Subscription { token });
-        } else {
-            let cancel = LaneMsg::CancelRead {
-                shard: subscription.shard,
-                ticket: token,
-            };
-            self.send_answer(usize::from(subscription.core), cancel);
+        self.cx.metrics.subscriptions_ended.inc(why);
+        if let Some(id) = subscription.read {
+            self.cx.cancel(subscription.core, &subscription.shard, id);
         }
     }
 }

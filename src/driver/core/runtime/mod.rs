@@ -157,11 +157,20 @@ impl Core {
     /// Looks for work for as long as the operator allows before the core sleeps: being woken costs
     /// more than a short look, when there is something to come.
     fn finds_work_soon(&mut self) -> bool {
-        let (storage, signal, port) = (&self.inner.storage.logs, &self.signal, &self.inner.port);
-        let found = self.inner.pump.pump.spin(self.inner.settings.spin, || {
-            storage.kick();
-            signal.is_set() || port.is_readable()
-        });
+        let (storage, signal, port) = (
+            &self.inner.cx.storage.logs,
+            &self.signal,
+            &self.inner.cx.port,
+        );
+        let found = self
+            .inner
+            .cx
+            .pump
+            .pump
+            .spin(self.inner.cx.settings.spin, || {
+                storage.kick();
+                signal.is_set() || port.is_readable()
+            });
         if found {
             // The turn that follows looks at everything the signal may stand for.
             self.signal.take();
@@ -174,12 +183,13 @@ impl Core {
         poll_fn(|cx| {
             let mut ready = self
                 .inner
+                .cx
                 .pump
                 .pump
                 .poll_wait(cx, Instant::now())
                 .is_ready();
-            ready |= self.inner.port.poll_readable(cx).is_ready();
-            ready |= self.inner.host.inbox.poll_readable(cx).is_ready();
+            ready |= self.inner.cx.port.poll_readable(cx).is_ready();
+            ready |= self.inner.cx.host.inbox.poll_readable(cx).is_ready();
             ready |= self.signal.poll_wait(cx).is_ready();
             ready |= alarm.poll_expired(cx).is_ready();
             match ready {
@@ -196,37 +206,40 @@ impl Core {
         // Reported first: a disk that does not answer may keep the core from ending.
         for what in self.inner.unfinished() {
             // Fails only when the control thread has given up already.
-            let _ = self.cut.send(format!("core {}: {what}", self.inner.index));
+            let _ = self
+                .cut
+                .send(format!("core {}: {what}", self.inner.cx.index));
         }
-        self.inner.tell_time();
-        self.inner.pump.pump.flush(self.inner.now);
+        self.inner.cx.tick();
+        self.inner.cx.pump.pump.flush(self.inner.cx.now);
         // Answers already queued get out before the close that would drop them.
         let settled = Instant::now() + CLOSE_SETTLE;
         let linger = Instant::now() + CLOSE_LINGER;
         while !self.inner.must_cut
             && Instant::now() < linger
-            && (self.inner.pump.pump.has_work() || Instant::now() < settled)
+            && (self.inner.cx.pump.pump.has_work() || Instant::now() < settled)
         {
-            self.inner.tell_time();
-            self.inner.pump.pump.poll_io(self.inner.now);
-            while self.inner.pump.pump.next_event().is_some() {}
-            self.inner.pump.pump.flush(self.inner.now);
+            self.inner.cx.tick();
+            self.inner.cx.pump.pump.poll_io(self.inner.cx.now);
+            while self.inner.cx.pump.pump.next_event().is_some() {}
+            self.inner.cx.pump.pump.flush(self.inner.cx.now);
             rt::sleep(Duration::from_millis(1)).await;
         }
         self.inner
+            .cx
             .pump
             .pump
             .close_all(0, b"shutting down", Instant::now());
         let linger = Instant::now() + CLOSE_LINGER;
-        while !self.inner.pump.pump.is_quiet() && Instant::now() < linger {
-            self.inner.tell_time();
-            self.inner.pump.pump.poll_io(self.inner.now);
-            while self.inner.pump.pump.next_event().is_some() {}
-            self.inner.pump.pump.flush(self.inner.now);
+        while !self.inner.cx.pump.pump.is_quiet() && Instant::now() < linger {
+            self.inner.cx.tick();
+            self.inner.cx.pump.pump.poll_io(self.inner.cx.now);
+            while self.inner.cx.pump.pump.next_event().is_some() {}
+            self.inner.cx.pump.pump.flush(self.inner.cx.now);
             rt::sleep(Duration::from_millis(1)).await;
         }
-        if let Err(error) = self.inner.storage.logs.close().await {
-            end.storage_error = Some(format!("core {}: {error}", self.inner.index));
+        if let Err(error) = self.inner.cx.storage.logs.close().await {
+            end.storage_error = Some(format!("core {}: {error}", self.inner.cx.index));
         }
         self.inner.report();
         end

@@ -1,0 +1,347 @@
+//! Caches and counters on the core that owns their shard; [`proto::cache`](crate::proto::cache) decides.
+//!
+//! A get is answered from the index. A write is staged, appended, applied to the index when it is
+//! durable, and answered when it is committed.
+//!
+//! Invariant INV-5: an index changes only by replaying its log and by completions of its own
+//! appends, both in offset order; one with writes in flight is never dropped.
+//!
+//! Bounds: memory of keys and of values for the whole core. At the first, new keys are refused as
+//! overload; at the second, old values leave memory and are read from the log.
+
+mod compact;
+mod load;
+
+use std::sync::Arc;
+
+use storage_uring::{Completion, LogRef};
+
+use super::context::{Context, Failure, Response, Slots, Ticket, Writer};
+use super::host::{Decision, Host};
+use super::replication::Leading;
+use crate::catalog::NameMap;
+use crate::ids::{Generation, ShardId};
+use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
+use crate::proto::cache::{
+    Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, OwnerClock, Served, Staged,
+    Written,
+};
+
+/// One log of one shard.
+type CacheKey = (Arc<ShardId>, CacheLog);
+
+#[derive(Default)]
+pub(crate) struct Caches {
+    caches: NameMap<LogRef, Cache>,
+    by_key: NameMap<CacheKey, LogRef>,
+    clock: OwnerClock,
+    memory: Memory,
+    /// Writes in flight. Nobody waits for the delete of an expired key.
+    writes: Slots<(Staged, Option<Ticket>)>,
+    reads: Slots<(LogRef, load::Purpose)>,
+    /// Shards of which a load has ended.
+    loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
+    compaction: Option<compact::Pass>,
+}
+
+struct Cache {
+    shard: Arc<ShardId>,
+    kind: CacheLog,
+    index: LogIndex,
+    /// Set while the index lags its log.
+    loading: Option<load::Loading>,
+    /// The shard was led elsewhere meanwhile: the log may have been truncated and rewritten.
+    is_stale: bool,
+    /// Its share of the core's total.
+    memory: Memory,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Memory {
+    keys: usize,
+    index_bytes: usize,
+    value_bytes: usize,
+}
+
+/// An operation that is done, and may be answered once the log is committed up to `end`.
+struct Done {
+    ticket: Ticket,
+    log: LogRef,
+    end: u64,
+    is_write: bool,
+}
+
+impl Memory {
+    fn replace(&mut self, old: Self, new: Self) {
+        self.keys = self.keys - old.keys + new.keys;
+        self.index_bytes = self.index_bytes - old.index_bytes + new.index_bytes;
+        self.value_bytes = self.value_bytes - old.value_bytes + new.value_bytes;
+    }
+}
+
+impl Cache {
+    fn recount(&mut self, total: &mut Memory) {
+        let now = Memory {
+            keys: self.index.keys(),
+            index_bytes: self.index.index_bytes(),
+            value_bytes: self.index.resident_bytes(),
+        };
+        total.replace(std::mem::replace(&mut self.memory, now), now);
+    }
+
+    /// Updates the total, and evicts values beyond their bound.
+    fn account(&mut self, cx: &Context<impl Host>, total: &mut Memory) {
+        self.recount(total);
+        let excess = total
+            .value_bytes
+            .saturating_sub(cx.limits.cache_value_bytes);
+        // The few bytes of a group's records stay: groups are restored from memory.
+        if let (1.., CacheLog::Values, Some(index)) = (excess, self.kind, self.index.values_mut()) {
+            index.evict(excess);
+            self.recount(total);
+        }
+    }
+
+    /// The generation under which expiry and compaction may write now.
+    fn writable(&self, cx: &Leading<impl Host>) -> Option<Generation> {
+        let is_current = self.loading.is_none() && !self.is_stale;
+        cx.open_generation(&self.shard).filter(|_| is_current)
+    }
+}
+
+impl Caches {
+    pub fn handle_request(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        ticket: Ticket,
+        key: &CacheKey,
+        generation: Generation,
+        request: CacheRequest,
+    ) -> Result<(), Failure> {
+        cx.check_leads(&key.0, generation)?;
+        let is_full = self.memory.index_bytes >= CACHE_INDEX_BYTES_PER_CORE;
+        let now_ms = self.clock.at(cx.wall_us, cx.mono);
+        let (log, cache) = self.open(cx, key)?;
+        if let Some(loading) = &mut cache.loading {
+            return loading.hold(cx.now, ticket, generation, request);
+        }
+        let done = Done {
+            ticket,
+            log,
+            end: cache.index.next_offset(),
+            is_write: false,
+        };
+        let served = cache.index.serve(&request, now_ms, is_full)?;
+        cx.host.observe(Decision::CacheServed {
+            shard: &key.0,
+            log: key.1,
+            key: &request.key,
+            served: &served,
+            now_ms,
+        });
+        match served {
+            Served::Found(found) => self.answer_lookup(cx, done, &request.key, found),
+            Served::Absent => self.answer(cx, done, CacheReply::Value(None)),
+            Served::Sum(sum) => cx.reply(ticket, Ok(Response::Cache(CacheReply::Sum(sum)))),
+            Served::Write(staged) => self.write(cx, log, generation, staged, Some(ticket)),
+        }
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        generation: Generation,
+        staged: Staged,
+        ticket: Option<Ticket>,
+    ) {
+        let record = staged.record().clone();
+        let write = self.writes.insert((staged, ticket));
+        let records = std::iter::once(record.as_ref());
+        if let Err(failure) = cx.append(log, generation, records, Writer::Cache { write }) {
+            self.finish_write(cx, log, write, Err(failure));
+        }
+    }
+
+    pub fn handle_written(&mut self, cx: &mut Leading<impl Host>, write: u64, done: &Completion) {
+        let stored = cx.check_stored(done).map(|()| done.range.start);
+        self.finish_write(cx, done.log, write, stored);
+    }
+
+    fn finish_write(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        write: u64,
+        stored: Result<u64, Failure>,
+    ) {
+        let Some((staged, ticket)) = self.writes.remove(write) else {
+            return;
+        };
+        let key = staged.key();
+        let applied = self.apply(cx, log, staged, stored);
+        let (ticket, (offset, written)) = match (ticket, applied) {
+            (Some(ticket), Ok(applied)) => (ticket, applied),
+            (Some(ticket), Err(failure)) => return cx.reply(ticket, Err(failure)),
+            (None, Ok((_, Written::Value(Applied::Expired)))) => {
+                return cx.metrics.cache_expired.inc()
+            }
+            (None, _) => return,
+        };
+        let done = Done {
+            ticket,
+            log,
+            end: offset + 1,
+            is_write: true,
+        };
+        match written {
+            Written::Sum(sum) => self.answer(cx, done, CacheReply::Sum(Some(sum))),
+            Written::Value(Applied::Removed(found)) => self.answer_lookup(cx, done, &key, found),
+            Written::Value(Applied::Stored | Applied::Copied | Applied::Expired) => {
+                self.answer(cx, done, CacheReply::Stored)
+            }
+        }
+    }
+
+    /// Applies a write that is durable at an offset, or abandons it.
+    fn apply(
+        &mut self,
+        cx: &Context<impl Host>,
+        log: LogRef,
+        staged: Staged,
+        stored: Result<u64, Failure>,
+    ) -> Result<(u64, Written), Failure> {
+        let Some(cache) = self.caches.get_mut(&log) else {
+            cx.metrics.internal_faults.inc();
+            tracing::error!("a cache write came back to a state that is not there");
+            return Err(Failure::StorageFailed);
+        };
+        let now_ms = self.clock.at(cx.wall_us, cx.mono);
+        let written = match stored {
+            Ok(offset) => cache.index.applied(staged, offset, now_ms),
+            Err(_) => {
+                cache.index.abandoned(staged);
+                None
+            }
+        };
+        cache.account(cx, &mut self.memory);
+        Ok((stored?, written.ok_or(Failure::StorageFailed)?))
+    }
+
+    fn answer_lookup(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        done: Done,
+        key: &Arc<str>,
+        found: Lookup,
+    ) {
+        match found {
+            Lookup::Miss => self.answer(cx, done, CacheReply::Value(None)),
+            Lookup::Value(value) => self.answer(cx, done, CacheReply::Value(Some(value))),
+            Lookup::InLog { offset } => self.read_value(cx, done, key, offset),
+        }
+    }
+
+    fn answer(&mut self, cx: &mut Leading<impl Host>, done: Done, reply: CacheReply) {
+        if !done.is_write && cx.lacks_own_record(done.log) {
+            self.write_no_op(cx, done.log);
+        }
+        let response = Response::Cache(reply);
+        cx.acknowledge(done.log, done.end, done.ticket, response, done.is_write);
+    }
+
+    /// Gives a new leader a commit offset, so that a reader need not wait until somebody writes.
+    fn write_no_op(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        let Some(cache) = self.caches.get_mut(&log) else {
+            return;
+        };
+        if let (Some(generation), Some(index)) = (cache.writable(cx), cache.index.values_mut()) {
+            let staged = Staged::Value(index.stage_nothing());
+            self.write(cx, log, generation, staged, None);
+        }
+    }
+
+    /// Refuses requests that waited too long for a load, deletes expired keys, starts a compaction.
+    pub fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
+        let caches = self.caches.values_mut();
+        for loading in caches.filter_map(|cache| cache.loading.as_mut()) {
+            loading.refuse_if_late(cx);
+        }
+        let (m, total) = (&cx.metrics, self.memory);
+        m.cache_keys.set(total.keys as u64);
+        m.cache_index_bytes.set(total.index_bytes as u64);
+        m.cache_value_bytes.set(total.value_bytes as u64);
+        if !cx.is_draining {
+            self.expire(cx);
+            self.start_compaction(cx);
+        }
+    }
+
+    fn expire(&mut self, cx: &mut Leading<impl Host>) {
+        let now_ms = self.clock.at(cx.wall_us, cx.mono);
+        if let (0, Some(by_ms)) = (cx.index, self.clock.take_step_back(cx.wall_us)) {
+            tracing::warn!(
+                by_ms,
+                "the wall clock was set back; TTLs go on by the monotonic clock"
+            );
+        }
+        let mut deletes = Vec::new();
+        for (log, cache) in &mut self.caches {
+            let (Some(generation), Some(index)) = (cache.writable(cx), cache.index.values_mut())
+            else {
+                continue;
+            };
+            for delete in index.stage_expired(now_ms, cx.limits.expire_quantum) {
+                let staged = Staged::Value(delete);
+                cx.host.observe(Decision::CacheExpiry {
+                    shard: &cache.shard,
+                    record: staged.record(),
+                    now_ms,
+                });
+                deletes.push((*log, generation, staged));
+            }
+        }
+        for (log, generation, staged) in deletes {
+            self.write(cx, log, generation, staged, None);
+        }
+    }
+
+    /// Drops the caches of shards that are led elsewhere, unless they have I/O in flight.
+    pub fn handle_catalog(&mut self, cx: &mut Leading<impl Host>) {
+        self.compact(cx);
+        let mut moved = Vec::new();
+        for (log, cache) in &mut self.caches {
+            if !cx.is_leader(&cache.shard) {
+                cache.is_stale = true;
+                if cache.loading.is_none() && cache.index.staged() == 0 {
+                    moved.push(*log);
+                }
+            }
+        }
+        self.fail_lost_reads(cx);
+        for log in moved {
+            self.remove(log);
+        }
+    }
+
+    /// The next request rebuilds the index from the log.
+    fn remove(&mut self, log: LogRef) {
+        if let Some(cache) = self.caches.remove(&log) {
+            self.memory.replace(cache.memory, Memory::default());
+            self.by_key.remove(&(cache.shard, cache.kind));
+        }
+    }
+
+    pub fn index(&self, key: &CacheKey) -> Option<&LogIndex> {
+        Some(&self.caches.get(self.by_key.get(key)?)?.index)
+    }
+
+    pub fn logs(&self) -> impl Iterator<Item = (&ShardId, LogRef)> {
+        self.caches.iter().map(|(log, cache)| (&*cache.shard, *log))
+    }
+
+    pub fn pending_reads(&self) -> usize {
+        self.reads.len()
+    }
+}

@@ -1,0 +1,155 @@
+//! The way of a request to the core that owns its shard, and of the reply back.
+//!
+//! For a shard of this core both wait in local queues, which the loop empties after every input.
+//! A request that finds the queue to another core full is refused as overload. A reply never is: it
+//! waits in a backlog that cannot grow beyond the requests the other core has outstanding here.
+//!
+//! Invariant INV-2: a waiter gets one reply; a request id that was used names nothing.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{Context, CoreMessage, Failure, Reply, Request, Slots, Waiter, Work};
+use crate::driver::core::host::{Host, Mesh};
+use crate::ids::{Generation, ShardId};
+
+/// Where a reply goes: the requesting core, and the request id there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Ticket {
+    pub core: u16,
+    pub id: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Exchange {
+    waiters: Slots<Waiter>,
+    /// How many of the waiters are reads.
+    reads: usize,
+    requests: VecDeque<(Ticket, Request)>,
+    replies: VecDeque<(u64, Reply)>,
+    /// By receiving core.
+    backlog: Vec<VecDeque<CoreMessage>>,
+}
+
+impl Exchange {
+    pub fn new(cores: u16) -> Self {
+        Self {
+            backlog: (0..cores).map(|_| VecDeque::new()).collect(),
+            ..Self::default()
+        }
+    }
+}
+
+impl<H: Host> Context<H> {
+    /// Sends a request to the core that owns its shard and returns the request id.
+    pub fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
+        let is_read = waiter.is_read();
+        let ticket = self.ticket(waiter);
+        match self.send_request(core, ticket, request) {
+            Ok(()) => {}
+            Err(message) if is_read => self.defer(core, message),
+            Err(_) => {
+                self.metrics.lane_full.inc();
+                self.reply(ticket, Err(Failure::Overloaded));
+            }
+        }
+        ticket.id
+    }
+
+    /// Withdraws a read or a poll, unless it has been answered.
+    pub fn cancel(&mut self, core: u16, shard: &Arc<ShardId>, id: u64) {
+        if self.take_waiter(id).is_none() {
+            return;
+        }
+        let request = Request {
+            shard: Arc::clone(shard),
+            generation: Generation(0),
+            work: Work::Cancel,
+        };
+        let ticket = Ticket {
+            core: self.index,
+            id,
+        };
+        // It must arrive: a poll would claim records for nobody.
+        if let Err(message) = self.send_request(core, ticket, request) {
+            self.defer(core, message);
+        }
+    }
+
+    pub fn reply(&mut self, Ticket { core, id }: Ticket, reply: Reply) {
+        if core == self.index {
+            self.exchange.replies.push_back((id, reply));
+        } else if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
+            self.defer(core, message);
+        }
+    }
+
+    /// Enters a waiter in the ticket table.
+    pub fn ticket(&mut self, waiter: Waiter) -> Ticket {
+        self.exchange.reads += usize::from(waiter.is_read());
+        let (core, id) = (self.index, self.exchange.waiters.insert(waiter));
+        Ticket { core, id }
+    }
+
+    pub fn waiter(&self, id: u64) -> Option<&Waiter> {
+        self.exchange.waiters.get(id)
+    }
+
+    pub fn take_waiter(&mut self, id: u64) -> Option<Waiter> {
+        let waiter = self.exchange.waiters.remove(id)?;
+        self.exchange.reads -= usize::from(waiter.is_read());
+        Some(waiter)
+    }
+
+    pub fn poll_request(&mut self) -> Option<(Ticket, Request)> {
+        self.exchange.requests.pop_front()
+    }
+
+    pub fn poll_reply(&mut self) -> Option<(u64, Reply)> {
+        self.exchange.replies.pop_front()
+    }
+
+    /// Requests of this core without a reply, other than reads.
+    pub fn pending_requests(&self) -> usize {
+        self.exchange.waiters.len() - self.exchange.reads
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.exchange.backlog.iter().any(|queue| !queue.is_empty())
+    }
+
+    pub fn send_backlog(&mut self) {
+        for (core, queue) in self.exchange.backlog.iter_mut().enumerate() {
+            while let Some(message) = queue.pop_front() {
+                if let Err(message) = self.port.try_send(core, message) {
+                    queue.push_front(message);
+                    break;
+                }
+                self.metrics.lane_sent.inc();
+            }
+        }
+    }
+
+    fn send_request(&mut self, to: u16, from: Ticket, request: Request) -> Result<(), CoreMessage> {
+        if to == self.index {
+            self.exchange.requests.push_back((from, request));
+            return Ok(());
+        }
+        let (id, request) = (from.id, Box::new(request));
+        self.try_send(to, CoreMessage::Request { id, request })
+    }
+
+    /// Nothing overtakes the backlog.
+    fn try_send(&mut self, to: u16, message: CoreMessage) -> Result<(), CoreMessage> {
+        if !self.exchange.backlog[usize::from(to)].is_empty() {
+            return Err(message);
+        }
+        self.port.try_send(usize::from(to), message)?;
+        self.metrics.lane_sent.inc();
+        Ok(())
+    }
+
+    fn defer(&mut self, to: u16, message: CoreMessage) {
+        self.exchange.backlog[usize::from(to)].push_back(message);
+    }
+}

@@ -1,0 +1,241 @@
+//! The logs a core has open, and whose each write and disk read in flight is.
+//!
+//! Bound: disk reads take a quarter of the queue depth at most; the rest wait their turn.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use storage_uring::{
+    AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError,
+};
+
+use super::{Context, Failure, Slots, Ticket};
+use crate::admin::ShardFailure;
+use crate::catalog::NameMap;
+use crate::driver::core::host::{Host, Storage};
+use crate::ids::{Generation, Offset, ShardId, ShardKind};
+
+/// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
+const MAX_DISK_READS: usize = 192;
+
+/// Whose write it is.
+pub(crate) enum Writer {
+    /// A batch; or the last piece of one, with the offset of the first piece.
+    Publish(Ticket, Option<Offset>),
+    /// An earlier piece of a large batch.
+    Piece {
+        batch: u64,
+    },
+    Cache {
+        write: u64,
+    },
+    /// Compaction trims the log.
+    Trim,
+    Replica {
+        replica: u64,
+        work: u64,
+    },
+    /// The generation record of a replicated shard.
+    Leader {
+        led: u64,
+        epoch: u64,
+    },
+    /// The generation record of a log without followers.
+    Generation(Generation),
+}
+
+/// Whose disk read it is.
+pub(crate) enum Reader {
+    /// A subscriber's or a group's. `end` is what it could see when it asked: by the time the disk
+    /// answers, this broker may have lost the shard and its commit offset.
+    Request {
+        ticket: Ticket,
+        end: u64,
+        is_shared: bool,
+    },
+    Cache {
+        read: u64,
+    },
+    Replica {
+        replica: u64,
+        work: u64,
+    },
+    Leader {
+        fetch: u64,
+    },
+}
+
+pub(crate) type ReadResult = Result<ReadBatch, ReadError>;
+
+struct DiskRead {
+    shard: Arc<ShardId>,
+    log: LogRef,
+    from: u64,
+    max_bytes: usize,
+    reader: Reader,
+}
+
+#[derive(Default)]
+pub(super) struct LogIo {
+    main_logs: NameMap<Arc<ShardId>, LogRef>,
+    shards: NameMap<LogRef, Arc<ShardId>>,
+    failures: NameMap<Arc<ShardId>, ShardFailure>,
+    writes: Slots<Writer>,
+    reads: Slots<DiskRead>,
+    queued_reads: VecDeque<DiskRead>,
+}
+
+impl<H: Host> Context<H> {
+    /// The log of a shard's records or values, opened at first use.
+    pub fn main_log(&mut self, shard: &Arc<ShardId>) -> Result<LogRef, Failure> {
+        if let Some(log) = self.find_main_log(shard) {
+            return Ok(log);
+        }
+        let kind = match shard.kind {
+            ShardKind::Stream => LogKind::Stream,
+            ShardKind::Cache => LogKind::Cache,
+        };
+        let log = self.open_log(shard, kind)?;
+        self.apply_retention(shard, log);
+        self.io.shards.insert(log, Arc::clone(shard));
+        self.io.main_logs.insert(Arc::clone(shard), log);
+        Ok(log)
+    }
+
+    /// A log that cannot be opened fails its shard.
+    pub fn open_log(&mut self, shard: &Arc<ShardId>, kind: LogKind) -> Result<LogRef, Failure> {
+        let log = self.storage.open_log(&log_name(shard, kind));
+        log.map_err(|error| self.fail_shard(shard, &error))
+    }
+
+    pub fn find_main_log(&self, shard: &ShardId) -> Option<LogRef> {
+        self.io.main_logs.get(shard).copied()
+    }
+
+    pub fn main_logs(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
+        self.io.main_logs.iter().map(|(shard, log)| (shard, *log))
+    }
+
+    /// The shard whose main log this is.
+    pub fn shard_of(&self, log: LogRef) -> Option<&Arc<ShardId>> {
+        self.io.shards.get(&log)
+    }
+
+    pub fn fail_shard(&mut self, shard: &Arc<ShardId>, error: &LogError) -> Failure {
+        tracing::error!(%shard, %error, "a shard cannot be served; the others go on");
+        let failure = ShardFailure {
+            shard: shard.to_string(),
+            error: error.to_string(),
+            remedy: "run `felix-uring log verify` on the data directory, then restore a backup, let a replica lead, or run `felix-uring log accept-loss`".to_owned(),
+        };
+        self.io.failures.insert(Arc::clone(shard), failure);
+        Failure::LogFailed
+    }
+
+    pub fn has_failed(&self, shard: &ShardId) -> bool {
+        !self.io.failures.is_empty() && self.io.failures.contains_key(shard)
+    }
+
+    pub fn shard_failures(&self) -> impl Iterator<Item = &ShardFailure> {
+        self.io.failures.values()
+    }
+
+    /// Queues records. Unless they are refused, the writer gets their completion.
+    pub fn write<'a>(
+        &mut self,
+        log: LogRef,
+        Generation(generation): Generation,
+        records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        writer: Writer,
+    ) -> Result<Range<u64>, AppendError> {
+        let (token, now_us) = (self.io.writes.insert(writer), self.wall_us);
+        let queued = self.storage.append(log, generation, now_us, records, token);
+        queued.inspect_err(|_| _ = self.take_writer(token))
+    }
+
+    /// The same for a control event.
+    pub fn write_event(
+        &mut self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        writer: Writer,
+    ) -> Result<(), AppendError> {
+        let token = self.io.writes.insert(writer);
+        let queued = self.storage.control(log, event, self.wall_us, token);
+        queued.inspect_err(|_| _ = self.take_writer(token))
+    }
+
+    pub fn take_writer(&mut self, token: u64) -> Option<Writer> {
+        self.io.writes.remove(token)
+    }
+
+    pub fn pending_writes(&self) -> usize {
+        self.io.writes.len()
+    }
+
+    /// Reads durable records, committed or not.
+    pub fn read_disk(
+        &mut self,
+        shard: &Arc<ShardId>,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        reader: Reader,
+    ) {
+        self.io.queued_reads.push_back(DiskRead {
+            shard: Arc::clone(shard),
+            log,
+            from,
+            max_bytes,
+            reader,
+        });
+        self.start_disk_read();
+    }
+
+    fn start_disk_read(&mut self) {
+        // The rest of the ring is for commits and for reading ahead.
+        if self.io.reads.len() >= (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS) {
+            return;
+        }
+        if let Some(read) = self.io.queued_reads.pop_front() {
+            let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
+            let token = self.io.reads.insert(read);
+            self.storage.start_read(log, from, max_bytes, token);
+        }
+    }
+
+    pub fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
+        let (token, result) = self.storage.poll_read()?;
+        let read = self.io.reads.remove(token)?;
+        self.start_disk_read();
+        match &result {
+            Ok(_) | Err(ReadError::Trimmed { .. }) => {}
+            Err(error) => {
+                tracing::error!(shard = %read.shard, from = read.from, %error, "a read failed")
+            }
+        }
+        let end = self.storage.durable_tail(read.log);
+        Some((read.reader, result.map(|batch| clip(batch, end))))
+    }
+}
+
+/// The records of a batch that lie below `end`.
+pub(crate) fn clip(mut batch: ReadBatch, end: u64) -> ReadBatch {
+    if batch.next_offset > end {
+        let kept = end.saturating_sub(batch.first_offset);
+        batch.records.truncate(kept as usize);
+        batch.next_offset = batch.first_offset + batch.records.len() as u64;
+    }
+    batch
+}
+
+pub(super) fn log_name(shard: &ShardId, kind: LogKind) -> LogName {
+    LogName {
+        kind,
+        tenant: shard.tenant.as_str().to_owned(),
+        namespace: shard.namespace.as_str().to_owned(),
+        name: shard.name.as_str().to_owned(),
+        shard: shard.shard,
+    }
+}

@@ -1,0 +1,104 @@
+//! Who waits for the reply to a request: the entries of the ticket table.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use storage_uring::LogRef;
+
+use crate::driver::quic::{ConnId, StreamId};
+use crate::ids::{CorrelationId, ShardId};
+use crate::proto::client_session::{OwedId, Requested};
+use crate::proto::forward::ForwardOp;
+
+pub(crate) enum Waiter {
+    Publish(ClientPublish),
+    Cache(Box<ClientCache>),
+    Group(ClientGroup),
+    Subscription {
+        token: u64,
+    },
+    PeerPublish {
+        conn: ConnId,
+        stream: StreamId,
+        correlation: CorrelationId,
+        read_at: Instant,
+    },
+    PeerCache {
+        conn: ConnId,
+        stream: StreamId,
+        correlation: CorrelationId,
+    },
+    Replicate(ReplicateWaiter),
+    /// A forward that was redirected to this broker.
+    Forward {
+        token: u64,
+    },
+    GroupRead(GroupKey),
+    GroupWrite(GroupKey, GroupWrite),
+    /// The compaction of a log, for one copied record.
+    Compaction(LogRef),
+}
+
+impl Waiter {
+    /// A read may wait for ever, and is never refused as overload: its reader was admitted before.
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::Subscription { .. } | Self::GroupRead(_))
+    }
+}
+
+/// A consumer group: its shard and its name.
+pub(crate) type GroupKey = (Arc<ShardId>, Arc<str>);
+
+/// Which record of a group is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupWrite {
+    Cursor,
+    Entry { offset: u64, is_dead: bool },
+}
+
+/// A batch taken from a client and not settled yet.
+pub(crate) struct ClientPublish {
+    pub conn: ConnId,
+    pub stream: StreamId,
+    pub owed: OwedId,
+    /// The client wants an answer; without one a failure is counted only.
+    pub is_acked: bool,
+    pub records: u32,
+    pub bytes: u32,
+    pub taken_at: Instant,
+}
+
+/// A cache or counter request taken from a client and not answered yet.
+pub(crate) struct ClientCache {
+    pub conn: ConnId,
+    pub stream: StreamId,
+    pub class: Requested,
+    pub op: ForwardOp,
+    pub tenant_id: String,
+    pub namespace: String,
+    pub cache: String,
+    pub key: Arc<str>,
+    pub request_id: Option<u64>,
+    pub bytes: usize,
+}
+
+/// A group request taken from a client and not answered yet.
+pub(crate) struct ClientGroup {
+    pub conn: ConnId,
+    pub stream: StreamId,
+    pub class: Requested,
+    pub request_id: u64,
+    /// The core that owns the shard.
+    pub core: u16,
+    pub shard: Arc<ShardId>,
+    pub reads_skipped: bool,
+}
+
+/// Where the answer to a replicate request goes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplicateWaiter {
+    pub conn: ConnId,
+    pub stream: StreamId,
+    pub correlation: CorrelationId,
+    pub bytes: usize,
+}

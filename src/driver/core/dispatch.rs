@@ -1,0 +1,215 @@
+//! Carries requests, replies and storage completions to the part they are for.
+
+use storage_uring::Completion;
+
+use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
+use super::groups::GroupRequest;
+use super::host::{Host, Storage};
+use super::replication::LinkState;
+use super::{logs, EventLoop};
+use crate::proto::group::GroupRefusal;
+use crate::proto::replication::ReplicaLogKey;
+
+impl<H: Host> EventLoop<H> {
+    /// Delivers what the parts have queued for each other. It runs after every input, so nothing
+    /// queued under one catalog is handled under the next.
+    pub(super) fn dispatch(&mut self) {
+        loop {
+            if let Some((id, reply)) = self.cx.poll_reply() {
+                self.deliver(id, reply);
+            } else if let Some((ticket, request)) = self.cx.poll_request() {
+                self.serve(ticket, request);
+            } else if let Some(log) = self.leader.poll_readable() {
+                let cx = &mut self.leader.with(&mut self.cx);
+                self.groups.handle_readable(cx, log);
+                self.logs.handle_readable(cx, log);
+            } else if let Some((shard, loaded)) = self.caches.poll_loaded() {
+                let cx = &mut self.leader.with(&mut self.cx);
+                match loaded {
+                    Ok(()) => self.groups.retry_waiting(cx, &mut self.caches),
+                    Err(why) => self.groups.refuse_waiting(cx, why, |it| it.key.0 == shard),
+                }
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Work on a shard of this core, from any core.
+    pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
+        let (shard, generation) = (request.shard, request.generation);
+        let (logs, caches) = (&mut self.logs, &mut self.caches);
+        let cx = &mut self.leader.with(&mut self.cx);
+        let accepted = match request.work {
+            Work::Append(payloads) => logs.handle_append(cx, ticket, &shard, generation, payloads),
+            Work::Read(read) => logs.handle_read(cx, ticket, &shard, read),
+            Work::Cache(op) => {
+                caches.handle_request(cx, ticket, &(shard, op.log()), generation, op)
+            }
+            Work::GroupWrite(log, op) => {
+                caches.handle_request(cx, ticket, &(shard, log), generation, op)
+            }
+            Work::Group { group, op } => {
+                cx.metrics.group_requests.inc();
+                let request = GroupRequest {
+                    ticket,
+                    key: (shard, group),
+                    generation,
+                    op,
+                    since: cx.now,
+                };
+                return self.groups.handle_request(cx, caches, request);
+            }
+            Work::Replicate {
+                log,
+                sender,
+                connection,
+                body,
+            } => {
+                let (key, from) = (ReplicaLogKey { shard, log }, (sender, connection));
+                let follower = &mut self.follower;
+                return follower.handle_request(cx, ticket, key, from, generation, body);
+            }
+            Work::Cancel => {
+                logs.handle_cancel(cx, ticket, &shard);
+                return self.groups.handle_cancel(cx, ticket);
+            }
+        };
+        if let Err(failure) = accepted {
+            cx.reply(ticket, Err(failure));
+        }
+    }
+
+    /// The reply to a request of this core, unless it was cancelled.
+    pub(super) fn deliver(&mut self, id: u64, reply: Reply) {
+        let cx = &mut self.cx;
+        let Some(waiter) = cx.take_waiter(id) else {
+            return;
+        };
+        // A response of another kind is a bug; the failure that claims nothing stands in for it.
+        macro_rules! reply {
+            ($kind:ident) => {
+                reply.and_then(|response| match response {
+                    Response::$kind(response) => Ok(response),
+                    _ => {
+                        self.cx.metrics.internal_faults.inc();
+                        Err(Failure::StorageFailed)
+                    }
+                })
+            };
+        }
+        match waiter {
+            Waiter::Publish(publish) => self.answer_local_publish(publish, reply!(Appended)),
+            Waiter::Cache(client) => self.answer_local_cache(*client, reply!(Cache)),
+            Waiter::Group(client) => {
+                let result = reply!(Group).unwrap_or_else(|why| Err(GroupRefusal::Log(why)));
+                self.answer_group(id, client, result);
+            }
+            Waiter::Subscription { token } => self.read_results.push_back((token, reply!(Read))),
+            Waiter::PeerPublish {
+                conn,
+                stream,
+                correlation,
+                read_at,
+            } => {
+                cx.metrics.peer_publish_us.record_us(cx.elapsed_us(read_at));
+                self.answer_peer_append(conn, stream, correlation, reply!(Appended));
+            }
+            Waiter::PeerCache {
+                conn,
+                stream,
+                correlation,
+            } => self.answer_peer_cache(conn, stream, correlation, reply!(Cache)),
+            Waiter::Replicate(waiter) => self.finish_replicate(waiter, reply!(Replicated)),
+            Waiter::Forward { token } => {
+                self.forward_applied_here(token, reply);
+                self.release_forwards();
+            }
+            Waiter::GroupRead(key) => self.groups.handle_read(cx, &key, reply),
+            Waiter::GroupWrite(key, write) => self.groups.handle_written(cx, &key, write, reply),
+            Waiter::Compaction(log) => self.caches.handle_copied(cx, log, reply.is_ok()),
+        }
+    }
+
+    pub(super) fn take_completions(&mut self) {
+        let mut completions = std::mem::take(&mut self.completions);
+        self.cx.storage.poll_completions(&mut completions);
+        for done in completions.drain(..) {
+            self.moved_logs.push(done.log);
+            self.complete(&done);
+            self.dispatch();
+        }
+        self.completions = completions;
+        self.leader.handle_completions_done(&mut self.cx);
+        self.cx.storage.poll_raised(&mut self.moved_logs);
+        self.moved_logs.sort_unstable();
+        self.moved_logs.dedup();
+        for log in self.moved_logs.drain(..) {
+            self.leader.handle_log_moved(&mut self.cx, log);
+        }
+        self.dispatch();
+    }
+
+    fn complete(&mut self, done: &Completion) {
+        let (cx, leader) = (&mut self.cx, &mut self.leader);
+        let Some(writer) = cx.take_writer(done.token) else {
+            return;
+        };
+        let (log, is_durable) = (done.log, done.result.is_ok());
+        match writer {
+            Writer::Publish(ticket, first) => {
+                logs::handle_appended(&mut leader.with(cx), ticket, first, done)
+            }
+            Writer::Piece { batch } => self.logs.handle_piece(cx, batch, done),
+            Writer::Cache { write: id } => {
+                self.caches.handle_written(&mut leader.with(cx), id, done)
+            }
+            Writer::Trim => self.caches.handle_trimmed(cx, log, is_durable),
+            Writer::Replica { replica, work } => {
+                self.follower.handle_written(cx, replica, work, done)
+            }
+            Writer::Leader { led, epoch } => leader.handle_recorded(cx, led, epoch, is_durable),
+            Writer::Generation(generation) => leader.handle_begun(cx, log, generation, is_durable),
+        }
+    }
+
+    pub(super) fn take_disk_reads(&mut self) {
+        while let Some((reader, read)) = self.cx.poll_disk_read() {
+            let (cx, leader) = (&mut self.cx, &mut self.leader);
+            match reader {
+                Reader::Request {
+                    ticket,
+                    end,
+                    is_shared,
+                } => cx.reply(ticket, logs::disk_reply(read, end, is_shared)),
+                Reader::Cache { read: id } => {
+                    self.caches.handle_read(&mut leader.with(cx), id, read)
+                }
+                Reader::Replica { replica, work } => {
+                    self.follower.handle_read(cx, replica, work, read)
+                }
+                Reader::Leader { fetch } => {
+                    if let Some((node, request)) = leader.handle_fetched(cx, fetch, read) {
+                        self.send_to_follower(&node, request);
+                    }
+                }
+            }
+            self.dispatch();
+        }
+    }
+
+    /// Moves requests from the replication queues to the links.
+    pub(super) fn replicate(&mut self) {
+        while let Some(node) = self.leader.poll_queue() {
+            match self.connect_link(&node) {
+                LinkState::Up => {
+                    while let Some(request) = self.leader.poll_request(&mut self.cx, &node) {
+                        self.send_to_follower(&node, request);
+                    }
+                }
+                LinkState::Pending => {}
+                LinkState::RetryAt(at) => self.leader.retry_queue(&mut self.cx, node, at),
+            }
+        }
+    }
+}

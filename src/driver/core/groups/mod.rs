@@ -1,0 +1,272 @@
+//! Consumer groups on the core that owns their shard; [`proto::group`](crate::proto::group) decides.
+//!
+//! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
+//! which are caches. [`run`] carries out what the machine wants.
+//!
+//! Invariant INV-9: a group lives only while this broker leads its shard at the generation it was
+//! restored under; a change of either ends it and answers everybody who waits.
+//!
+//! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
+//! be loaded. Past any of them requests are refused.
+
+mod run;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use storage_uring::LogRef;
+
+use super::caches::Caches;
+use super::context::{Context, Failure, GroupKey, Response, Slots, Ticket};
+use super::host::{Decision, Host, Storage};
+use super::replication::Leading;
+use crate::catalog::NameMap;
+use crate::ids::{Generation, ShardId};
+use crate::limits::{MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use crate::proto::cache::CacheLog;
+use crate::proto::group::attempts::stored_failures;
+use crate::proto::group::entry::{restore, KnownEnds};
+use crate::proto::group::{Group, GroupAction, GroupOp, GroupRefusal};
+use crate::proto::replication::leader::Readable;
+use crate::proto::MonoTime;
+
+/// Requests of one core that wait for the logs of their groups, and for how long.
+const MAX_WAITING: usize = 1024;
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(crate) struct Groups {
+    shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
+    running: usize,
+    /// By the number the machines know a request by.
+    requests: Slots<Ticket>,
+    /// The group and number of each poll, to cancel it.
+    polls: NameMap<Ticket, (GroupKey, u64)>,
+    waiting: Vec<GroupRequest>,
+    /// Records that all groups hold, as last counted.
+    held: usize,
+}
+
+struct Running {
+    machine: Group,
+    generation: Generation,
+    timer_at: Option<MonoTime>,
+}
+
+pub(crate) struct GroupRequest {
+    pub ticket: Ticket,
+    pub key: GroupKey,
+    pub generation: Generation,
+    pub op: GroupOp,
+    pub since: Instant,
+}
+
+impl Groups {
+    pub fn handle_request(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        request: GroupRequest,
+    ) {
+        match self.open(cx, caches, &request.key, request.generation) {
+            Ok(Some(log)) => self.serve(cx, log, request),
+            Ok(None) if self.waiting.len() < MAX_WAITING => self.waiting.push(request),
+            Ok(None) => cx.reply(request.ticket, Err(Failure::NotReady)),
+            Err(failure) => cx.reply(request.ticket, Err(failure)),
+        }
+    }
+
+    /// The stream's log once the group is in memory; `None` while the group's logs are loaded.
+    fn open(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        key @ (shard, group): &GroupKey,
+        generation: Generation,
+    ) -> Result<Option<LogRef>, Failure> {
+        cx.check_leads(shard, generation).or(Err(Failure::Moved))?;
+        let log = cx.main_log(shard)?;
+        if cx.readable(log) == Readable::NoMark {
+            // Nobody can say yet which records of the shard will stay.
+            return Err(Failure::NotReady);
+        }
+        match self.get_mut(key) {
+            Some(running) if running.generation == generation => return Ok(Some(log)),
+            Some(_) => self.end(cx, key),
+            None => {}
+        }
+        let mut is_loaded = true;
+        for kind in [CacheLog::Cursors, CacheLog::DeadLetters] {
+            is_loaded &= caches.load(cx, &(Arc::clone(shard), kind))?;
+        }
+        if !is_loaded {
+            return Ok(None);
+        }
+        if self.running >= MAX_GROUPS_PER_CORE {
+            return Err(Failure::Overloaded);
+        }
+        let running = Running {
+            machine: restore_group(cx, caches, key, log)?,
+            generation,
+            timer_at: None,
+        };
+        let groups = self.shards.entry(Arc::clone(shard)).or_default();
+        groups.insert(Arc::clone(group), running);
+        self.running += 1;
+        cx.metrics.groups.set(self.running as u64);
+        Ok(Some(log))
+    }
+
+    fn serve(&mut self, cx: &mut Leading<impl Host>, log: LogRef, request: GroupRequest) {
+        let (ticket, key) = (request.ticket, request.key);
+        let is_poll = matches!(request.op, GroupOp::Poll(_));
+        if is_poll && self.held >= MAX_GROUP_HELD_PER_CORE {
+            let refused = Response::Group(Err(GroupRefusal::UnsettledFull));
+            return cx.reply(ticket, Ok(refused));
+        }
+        let number = self.requests.insert(ticket);
+        if is_poll {
+            self.polls.insert(ticket, (key.clone(), number));
+        }
+        let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+        let is_draining = cx.is_draining;
+        self.drive(cx, &key, |group, now| {
+            group.on_bounds(now, base, end);
+            group.on_request(now, number, request.op);
+            if is_draining {
+                group.end_waits();
+            }
+        });
+    }
+
+    /// What a cancelled poll would have claimed is left to the others.
+    pub fn handle_cancel(&mut self, cx: &mut Context<impl Host>, ticket: Ticket) {
+        self.waiting.retain(|request| request.ticket != ticket);
+        if let Some((key, number)) = self.polls.remove(&ticket) {
+            self.requests.remove(number);
+            self.drive(cx, &key, |group, _| group.cancel(number));
+        }
+    }
+
+    /// Tries the requests that waited for a load again.
+    pub fn retry_waiting(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+        for request in std::mem::take(&mut self.waiting) {
+            self.handle_request(cx, caches, request);
+        }
+    }
+
+    pub fn refuse_waiting(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        failure: Failure,
+        which: impl Fn(&GroupRequest) -> bool,
+    ) {
+        for request in std::mem::take(&mut self.waiting) {
+            match which(&request) {
+                true => cx.reply(request.ticket, Err(failure)),
+                false => self.waiting.push(request),
+            }
+        }
+    }
+
+    /// Refuses requests that waited too long for a load, and drops idle groups.
+    pub fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+        let now = cx.now;
+        self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
+        self.shards.retain(|_, groups| {
+            groups.retain(|_, running| !running.machine.is_idle(cx.mono));
+            !groups.is_empty()
+        });
+        let groups = self.shards.values().flat_map(BTreeMap::values);
+        self.running = groups.clone().count();
+        self.held = groups.map(|running| running.machine.held()).sum();
+        cx.metrics.groups.set(self.running as u64);
+        cx.metrics.group_held.set(self.held as u64);
+    }
+
+    /// The broker stops: polls no longer wait for records.
+    pub fn drain(&mut self, cx: &mut Context<impl Host>) {
+        for (key, _) in self.all() {
+            self.drive(cx, &key, |group, _| group.end_waits());
+            self.drive(cx, &key, |group, _| group.save_failures());
+        }
+    }
+
+    pub fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+        for (key, generation) in self.all() {
+            if cx.check_leads(&key.0, generation).is_err() {
+                self.end(cx, &key);
+            }
+        }
+        self.retry_waiting(cx, caches);
+    }
+
+    fn end(&mut self, cx: &mut Context<impl Host>, (shard, group): &GroupKey) {
+        let Some(mut running) = self.shards.get_mut(shard).and_then(|it| it.remove(group)) else {
+            return;
+        };
+        self.running -= 1;
+        running.machine.end(GroupRefusal::Log(Failure::Moved));
+        while let Some(action) = running.machine.poll_action() {
+            if let GroupAction::Answer { ticket, result } = action {
+                self.answer(cx, ticket, result);
+            }
+        }
+    }
+
+    pub fn pending_requests(&self) -> usize {
+        self.requests.len() + self.waiting.len()
+    }
+
+    fn get_mut(&mut self, (shard, group): &GroupKey) -> Option<&mut Running> {
+        self.shards.get_mut(shard)?.get_mut(group)
+    }
+
+    fn all(&self) -> Vec<(GroupKey, Generation)> {
+        let mut all = Vec::new();
+        for (shard, groups) in &self.shards {
+            for (group, running) in groups {
+                all.push(((Arc::clone(shard), Arc::clone(group)), running.generation));
+            }
+        }
+        all
+    }
+}
+
+fn restore_group(
+    cx: &mut Leading<impl Host>,
+    caches: &Caches,
+    (shard, group): &GroupKey,
+    log: LogRef,
+) -> Result<Group, Failure> {
+    // What a `quorum` stream has handed out is never lost.
+    let ends = match cx.needs_quorum(log) {
+        true => KnownEnds::default(),
+        false => {
+            let history = cx.storage.state(log).history;
+            let starts = history.iter();
+            KnownEnds::of(starts.map(|entry| (Generation(entry.generation), entry.start)))
+        }
+    };
+    let index = |kind| caches.index(&(Arc::clone(shard), kind))?.values();
+    let cursor = index(CacheLog::Cursors).and_then(|cursors| cursors.resident(group));
+    let letters = index(CacheLog::DeadLetters).into_iter();
+    let letters = letters.flat_map(|letters| letters.iter());
+    let restored = restore(group, &ends, cursor.map(|value| value.as_ref()), letters);
+    let restored = restored.map_err(|fault| {
+        tracing::error!(%shard, %group, %fault, "a consumer group cannot be read from its logs");
+        Failure::LogFailed
+    })?;
+    cx.host.observe(Decision::GroupRestored {
+        shard,
+        group,
+        restored: &restored,
+    });
+    if let entries @ 1.. = restored.stale.len() {
+        tracing::warn!(%shard, %group, entries, "dead letters past the group's position may be about records that a failover lost: deleted");
+    }
+    let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+    let machine = Group::new(cx.limits.groups, cx.mono, restored, base, end);
+    Ok(machine.with_failures(stored_failures(cursor, &ends)))
+}

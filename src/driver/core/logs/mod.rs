@@ -1,0 +1,80 @@
+//! The logs of the streams this core leads: publishes here, reads in [`read`].
+//!
+//! Invariant INV-1: a publish is acknowledged only from a storage completion, which exists only
+//! after the flush that covers its records.
+
+mod bulk;
+mod read;
+
+use std::sync::Arc;
+
+use storage_uring::{Completion, LogRef};
+
+use super::context::{Context, EventRuns, Failure, ReadRequest, Response, Ticket, Writer};
+use super::host::Host;
+use super::replication::Leading;
+use crate::catalog::NameMap;
+use crate::ids::{Generation, Offset, ShardId};
+use crate::proto::outcome::Appended;
+use crate::wire::internal::Payloads;
+
+#[cfg(feature = "runtime")]
+pub(in crate::driver) use bulk::bulk_queued_bytes;
+pub(super) use read::disk_reply;
+
+pub(crate) struct Logs {
+    bulk: bulk::BulkQueue<Ticket>,
+    /// Reads that wait for the next record.
+    waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
+    runs: EventRuns<LogRef>,
+}
+
+impl Logs {
+    pub fn new(cx: &Context<impl Host>) -> Self {
+        Self {
+            bulk: bulk::BulkQueue::new(cx.limits.bulk_piece_bytes),
+            waiting: NameMap::default(),
+            runs: EventRuns::default(),
+        }
+    }
+
+    pub fn handle_append(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        ticket: Ticket,
+        shard: &Arc<ShardId>,
+        generation: Generation,
+        payloads: Payloads,
+    ) -> Result<(), Failure> {
+        cx.check_leads(shard, generation)?;
+        if payloads.is_empty() {
+            cx.reply(ticket, Ok(Response::Appended(Appended::NOTHING)));
+            return Ok(());
+        }
+        let log = cx.main_log(shard)?;
+        if self.bulk.must_wait(shard, &payloads) {
+            self.bulk.push(shard, generation, payloads, ticket);
+            return Ok(());
+        }
+        let writer = Writer::Publish(ticket, None);
+        cx.append(log, generation, payloads.iter(), writer)?;
+        Ok(())
+    }
+}
+
+/// The completion of a batch, or of the last piece of one that starts at `first`.
+pub(super) fn handle_appended(
+    cx: &mut Leading<impl Host>,
+    ticket: Ticket,
+    first: Option<Offset>,
+    done: &Completion,
+) {
+    if let Err(failure) = cx.check_stored(done) {
+        return cx.reply(ticket, Err(bulk::batch_failure(first, failure)));
+    }
+    let response = Response::Appended(Appended {
+        first: first.unwrap_or(Offset(done.range.start)),
+        last: Offset(done.range.end.saturating_sub(1)),
+    });
+    cx.acknowledge(done.log, done.range.end, ticket, response, true);
+}

@@ -1,0 +1,320 @@
+//! Replicas of shards that other brokers lead: one [`FollowerLog`] a log, driven over this core's storage.
+//!
+//! A replica is opened at the first request for it and closed when this broker stops following the
+//! shard: from then on other parts may write the log.
+//!
+//! Invariants:
+//! * every request handed to a machine is answered once, also after the shard moved;
+//! * records are appended only at the offset the leader named.
+
+mod report;
+
+use std::sync::Arc;
+
+use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
+
+use super::{log_kind, log_state};
+use crate::catalog::{NameMap, RouteTable};
+use crate::driver::core::context::{
+    follower_bound, Context, ReadResult, Reader, Response, Slots, Ticket, Writer,
+};
+use crate::driver::core::host::{Decision, Host, Storage};
+use crate::ids::{Generation, ShardId};
+use crate::proto::replication::follower::{
+    answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
+    StoredReadError,
+};
+use crate::proto::replication::types::ReplicaLog;
+use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateBody};
+
+#[derive(Default)]
+pub(crate) struct Follower {
+    replicas: Slots<Replica>,
+    by_key: NameMap<ReplicaLogKey, u64>,
+    /// By the number the machines know a request by.
+    requests: Slots<Ticket>,
+}
+
+struct Replica {
+    key: ReplicaLogKey,
+    /// `None` when recovery refused the log.
+    log: Option<LogRef>,
+    machine: FollowerLog,
+    /// The shard is no longer followed; the replica stays until everything is answered.
+    is_closing: bool,
+    /// The retention bound the storage was last given.
+    bound: Option<u64>,
+}
+
+impl Follower {
+    pub fn handle_request(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        ticket: Ticket,
+        key: ReplicaLogKey,
+        (sender, connection): (Arc<str>, u64),
+        generation: Generation,
+        body: ReplicateBody,
+    ) {
+        let shard = &key.shard;
+        if !follows(&cx.routes, shard) {
+            let (view, accepted) = (view(&cx.routes, shard), cx.state.accepted(shard));
+            let sent = (&*sender, generation);
+            let answer = answer_of_outsider(&cx.me, view.as_ref(), accepted, sent, &body);
+            return cx.reply(ticket, Ok(Response::Replicated(answer)));
+        }
+        let known = self.by_key.get(&key).copied();
+        let id = known.unwrap_or_else(|| self.open(cx, key));
+        if let Some(Replica { key, machine, .. }) = self.replicas.get_mut(id) {
+            let request = FollowerRequest {
+                request: self.requests.insert(ticket),
+                sender,
+                connection,
+                generation,
+                body,
+            };
+            cx.host.observe(Decision::ReplicaRequest {
+                key,
+                machine,
+                request: &request,
+            });
+            machine.on_request(request);
+        }
+        self.run(cx, id);
+    }
+
+    fn open(&mut self, cx: &mut Context<impl Host>, key: ReplicaLogKey) -> u64 {
+        let log = cx.open_log(&key.shard, log_kind(key.log)).ok();
+        if log.is_none() {
+            tracing::error!(log = %key, "the copy cannot be opened; its leader is told so");
+        }
+        let mut replica = Replica {
+            key: key.clone(),
+            log,
+            machine: FollowerLog::new(cx.me.clone(), view(&cx.routes, &key.shard)).of_log(key.log),
+            is_closing: false,
+            bound: None,
+        };
+        replica.load_state(cx);
+        let id = self.replicas.insert(replica);
+        self.by_key.insert(key, id);
+        cx.metrics.follower_logs.set(self.by_key.len() as u64);
+        id
+    }
+
+    /// Carries out what a replica's machine wants.
+    fn run(&mut self, cx: &mut Context<impl Host>, id: u64) {
+        let Some(replica) = self.replicas.get_mut(id) else {
+            return;
+        };
+        while let Some(action) = replica.poll_action(cx) {
+            match action {
+                FollowerAction::Answer { request, answer } => {
+                    if let Some(ticket) = self.requests.remove(request) {
+                        cx.reply(ticket, Ok(Response::Replicated(answer)));
+                    }
+                }
+                FollowerAction::Disk { ticket, work } => {
+                    let writer = Writer::Replica {
+                        replica: id,
+                        work: ticket,
+                    };
+                    if let Err(error) = replica.write(cx, &work, writer) {
+                        replica.machine.on_disk_done(ticket, Err(error));
+                    }
+                }
+                FollowerAction::Read {
+                    ticket: work,
+                    from,
+                    max_bytes,
+                    ..
+                } => {
+                    let Some(log) = replica.log else {
+                        replica.machine.on_read(work, Err(StoredReadError::Failed));
+                        continue;
+                    };
+                    let reader = Reader::Replica { replica: id, work };
+                    match cx.storage.read_recent(log, from, max_bytes) {
+                        Some(batch) => replica.handle_read(work, Ok(batch)),
+                        None => cx.read_disk(&replica.key.shard, log, from, max_bytes, reader),
+                    }
+                }
+                FollowerAction::ReportState => replica.load_state(cx),
+                FollowerAction::Note(note) => report::note(cx, &replica.key, note),
+            }
+        }
+        if !replica.is_closing {
+            replica.update_storage(cx);
+        } else if replica.machine.is_idle() {
+            self.replicas.remove(id);
+        }
+    }
+
+    pub fn handle_written(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: u64,
+        work: u64,
+        done: &Completion,
+    ) {
+        let result = done.result.map_err(|error| match error {
+            CommitError::StorageFailed if cx.storage.failure().is_some() => DiskError::Failed,
+            // The storage goes on, so space ran out after a first part of the batch, which stays.
+            // The machine asks where the log ends now.
+            CommitError::StorageFailed | CommitError::DiskFull => DiskError::Full,
+        });
+        if let Some(replica) = self.replicas.get_mut(id) {
+            replica.machine.on_disk_done(work, result);
+            self.run(cx, id);
+        }
+    }
+
+    pub fn handle_read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: u64,
+        work: u64,
+        read: ReadResult,
+    ) {
+        if let Some(replica) = self.replicas.get_mut(id) {
+            replica.handle_read(work, read);
+            self.run(cx, id);
+        }
+    }
+
+    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+        for id in self.replicas.tokens() {
+            let Some(replica) = self.replicas.get_mut(id) else {
+                continue;
+            };
+            let shard = &replica.key.shard;
+            replica.machine.on_view(view(&cx.routes, shard));
+            replica.bound = None;
+            if !follows(&cx.routes, shard) && !replica.is_closing {
+                replica.is_closing = true;
+                self.by_key.remove(&replica.key);
+            }
+            self.run(cx, id);
+        }
+        cx.metrics.follower_logs.set(self.by_key.len() as u64);
+    }
+
+    pub fn pending_requests(&self) -> usize {
+        self.requests.len()
+    }
+}
+
+impl Replica {
+    fn poll_action(&mut self, cx: &mut Context<impl Host>) -> Option<FollowerAction> {
+        if let Some(log) = self.log {
+            self.machine.on_base_seen(cx.storage.base(log));
+        }
+        let (key, action) = (&self.key, self.machine.poll_action());
+        action.inspect(|action| cx.host.observe(Decision::Replica { key, action }))
+    }
+
+    fn write(
+        &self,
+        cx: &mut Context<impl Host>,
+        work: &DiskWork,
+        writer: Writer,
+    ) -> Result<(), DiskError> {
+        let log = self.log.ok_or(DiskError::Damaged)?;
+        let event = match work {
+            DiskWork::Append {
+                generation,
+                first_offset,
+                payloads,
+                skip,
+            } => {
+                if cx.storage.tail(log) != *first_offset {
+                    return Err(DiskError::Moved);
+                }
+                let queued = cx.write(log, *generation, payloads.iter().skip(*skip), writer);
+                let offsets = queued.map_err(disk_error)?;
+                cx.metrics.follower_records.add(offsets.end - offsets.start);
+                return Ok(());
+            }
+            DiskWork::Accept { generation } => ControlEvent::Accept(generation.0),
+            DiskWork::Begin { generation, leader } => ControlEvent::Begin {
+                generation: generation.0,
+                leader: leader.as_str(),
+            },
+            DiskWork::Truncate { tail, .. } => ControlEvent::Truncate(*tail),
+            DiskWork::RaiseBase { base, .. } => ControlEvent::Base(*base),
+            DiskWork::Place { base, .. } => ControlEvent::Place(*base),
+        };
+        cx.write_event(log, event, writer).map_err(disk_error)
+    }
+
+    fn handle_read(&mut self, work: u64, read: ReadResult) {
+        let stored = match &read {
+            Ok(batch) => Ok((batch.first_offset, &batch.records[..])),
+            Err(ReadError::Trimmed { base, .. }) => {
+                self.machine.on_base_raised(*base);
+                Err(StoredReadError::Trimmed)
+            }
+            Err(_) => Err(StoredReadError::Failed),
+        };
+        self.machine.on_read(work, stored);
+    }
+
+    fn load_state(&mut self, cx: &Context<impl Host>) {
+        let Some(log) = self.log else {
+            return self.machine.on_unusable();
+        };
+        let found = log_state(&cx.storage.state(log));
+        let Some(damage) = cx.storage.damage(log) else {
+            return self.machine.on_state(found);
+        };
+        // The event that accepted the newest generation may be what was lost; the shard's other logs
+        // accepted it as well.
+        let of_shard = cx.state.accepted(&self.key.shard).unwrap_or(Generation(0));
+        self.machine.on_broken(found.accepted.max(of_shard));
+        tracing::error!(log = %self.key, damage, "the copy is damaged; it waits until its leader has it made anew");
+    }
+
+    /// Passes on the commit offset, and lets retention trim what matches the leader's log.
+    fn update_storage(&mut self, cx: &Context<impl Host>) {
+        let Some(log) = self.log else { return };
+        cx.storage.note_commit(log, self.machine.durable_commit());
+        if self.key.log != ReplicaLog::Stream {
+            return;
+        }
+        if self.bound.is_none() {
+            cx.apply_retention(&self.key.shard, log);
+        }
+        let route = cx.routes.shard(&self.key.shard);
+        let replicas = route.map_or(usize::MAX, |route| route.replicas.len());
+        let bound = follower_bound(replicas, self.machine.matched_with_leader());
+        if self.bound.replace(bound) != Some(bound) {
+            cx.storage.set_retention_bound(log, bound);
+        }
+    }
+}
+
+fn follows(routes: &RouteTable, shard: &ShardId) -> bool {
+    routes.shard(shard).is_some_and(|route| route.is_follower)
+}
+
+fn view(routes: &RouteTable, shard: &ShardId) -> Option<ReplicaView> {
+    let route = routes.shard(shard)?;
+    let name = |node| routes.node(node).node_id.clone();
+    Some(ReplicaView {
+        generation: route.generation,
+        leader: name(route.leader),
+        replicas: route.replicas.iter().copied().map(name).collect(),
+        consistency: routes.consistency(shard)?,
+    })
+}
+
+fn disk_error(error: AppendError) -> DiskError {
+    match error {
+        AppendError::Overloaded => DiskError::Overloaded,
+        AppendError::DiskFull => DiskError::Full,
+        AppendError::Failed => DiskError::Failed,
+        AppendError::TooLarge { .. } => DiskError::TooLarge,
+        AppendError::Damaged => DiskError::Damaged,
+        AppendError::OutOfRange | AppendError::StaleGeneration { .. } => DiskError::Moved,
+    }
+}

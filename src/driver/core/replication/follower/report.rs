@@ -1,0 +1,73 @@
+//! What operators are told of replicas: counted, logged, and listed in `/status`.
+
+use super::Follower;
+use crate::admin::ShardSnapshot;
+use crate::driver::core::context::Context;
+use crate::driver::core::host::Host;
+use crate::proto::replication::follower::FollowerNote;
+use crate::proto::replication::ReplicaLogKey;
+
+impl Follower {
+    pub fn snapshots(&self) -> impl Iterator<Item = ShardSnapshot> + '_ {
+        let open = self.replicas.values().filter(|replica| !replica.is_closing);
+        open.map(|replica| {
+            let state = replica.machine.state();
+            ShardSnapshot {
+                shard: replica.key.to_string(),
+                role: "follower".to_owned(),
+                generation: state.accepted.0,
+                base_offset: state.base,
+                next_offset: state.tail,
+                durable_offset: state.durable_tail,
+                matched_offset: state.match_mark,
+                mark: None,
+                opening: None,
+            }
+        })
+    }
+}
+
+pub(super) fn note(cx: &Context<impl Host>, key: &ReplicaLogKey, note: FollowerNote) {
+    match note {
+        FollowerNote::Accepted { generation } => {
+            cx.metrics.follower_accepted.inc();
+            // One line a log at every change of a leader: too many for anything but a search.
+            tracing::debug!(log = %key, %generation, "a leader is accepted");
+            cx.state.note_accepted(&key.shard, generation);
+        }
+        FollowerNote::Truncated {
+            generation,
+            tail,
+            records,
+        } => {
+            cx.metrics.follower_truncations.inc();
+            cx.metrics.follower_dropped_records.add(records);
+            tracing::warn!(log = %key, %generation, tail, records, "records that a former leader wrote and no later one has are dropped");
+        }
+        FollowerNote::Conflict {
+            generation,
+            at,
+            why,
+        } => {
+            cx.metrics.follower_conflicts.inc();
+            tracing::error!(log = %key, %generation, at, ?why, "the leader's records differ from the stored ones; the copy is left as it is until it is rebuilt");
+        }
+        FollowerNote::Bootstrapped { base } => {
+            cx.metrics.follower_bootstraps.inc();
+            tracing::info!(log = %key, base, "an empty copy starts where its leader's log starts");
+        }
+        FollowerNote::Rebuilt { base, records } => {
+            cx.metrics.follower_rebuilds.inc();
+            cx.metrics.follower_dropped_records.add(records);
+            tracing::warn!(log = %key, base, records, "the replica is discarded and rebuilt from its leader");
+        }
+        FollowerNote::Shortened { base, records } => {
+            cx.metrics.follower_shortened.inc();
+            tracing::debug!(log = %key, base, records, "the head that its leader has compacted is given up");
+        }
+        FollowerNote::Poisoned => {
+            cx.metrics.follower_poisoned.inc();
+            tracing::error!(log = %key, "a write or sync failed; the copy takes nothing more until the next start");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The shards this broker leads: one [`ShardLeader`] for each that has followers.
+//!
+//! * [`assign`]: which shards are led, and the change from one assignment to the next;
+//! * this file: the inputs and events of a machine;
+//! * [`ship`]: records to the followers, and their responses;
+//! * [`commit`]: what the parts above may write, acknowledge and read;
+//! * [`report`]: what operators are told.
+//!
+//! A shard has a timer only while it waits for something.
+
+mod assign;
+mod batch;
+mod commit;
+mod generation;
+mod losses;
+mod queue;
+mod report;
+mod ship;
+
+use std::sync::Arc;
+
+use storage_uring::LogRef;
+
+use crate::admin::ShardFailure;
+use crate::catalog::{NameMap, ShardRoute};
+use crate::driver::core::context::{Context, Slots, Timer};
+use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::ownership::Serving;
+use crate::proto::replication::leader::{
+    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
+};
+use crate::proto::MonoTime;
+use crate::wire::internal::{ReplicaLog, ShardRef};
+
+pub(crate) use commit::Leading;
+pub(crate) use ship::{LinkState, Outgoing};
+
+pub(crate) struct Leader<H: Host> {
+    shards: Slots<LedShard<H>>,
+    by_shard: NameMap<Arc<ShardId>, u64>,
+    by_log: NameMap<LogRef, (u64, ReplicaLog)>,
+    /// Shards whose machine starts once their logs have no write in flight.
+    settling: Vec<u64>,
+    /// Shards this broker may not lead at the generation the catalog names.
+    refused: NameMap<Arc<ShardId>, ShardFailure>,
+    lost: losses::Losses<LogRef>,
+    /// The generation each log was last written under, by the log's index.
+    begun: Vec<Option<Generation>>,
+    /// Whether the catalog gives this core any replicated `Quorum` shard, as leader or follower.
+    has_quorum_shards: bool,
+    /// Logs of which readers may see more.
+    readable: Vec<LogRef>,
+    shipping: ship::Shipping,
+}
+
+/// A replicated shard.
+struct LedShard<H: Host> {
+    shard: Arc<ShardId>,
+    assignment: assign::Assignment,
+    /// The shard as requests name it.
+    shard_ref: ShardRef,
+    /// The main log comes first.
+    logs: Vec<(ReplicaLog, LogRef)>,
+    /// `None` while writes of an earlier role are in flight.
+    machine: Option<ShardLeader<H::Gate>>,
+    /// Counts the machines, so that a result meant for an earlier one finds nothing.
+    epoch: u64,
+    waits: QuorumWaits<commit::Uncommitted>,
+    /// The commit offset readers have seen; it outlives a generation under this leader.
+    shown: ShownMark,
+    timer_at: Option<MonoTime>,
+}
+
+impl<H: Host> LedShard<H> {
+    fn main_log(&self) -> LogRef {
+        self.logs[0].1
+    }
+
+    fn log(&self, kind: ReplicaLog) -> Option<LogRef> {
+        Some(self.logs.iter().find(|(of, _)| *of == kind)?.1)
+    }
+
+    fn dispute(&self) -> Option<&Dispute> {
+        self.machine.as_ref()?.dispute()
+    }
+
+    fn is_in(&self, phase: OpeningPhase) -> bool {
+        self.machine.as_ref().map(ShardLeader::opening) == Some(phase)
+    }
+
+    fn arm_timer(&mut self, cx: &mut Context<H>, id: u64) {
+        let of_machine = self.machine.as_ref().and_then(ShardLeader::next_deadline);
+        // What is due already waits for something other than time.
+        let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
+        let deadlines = of_machine.into_iter().chain(self.waits.next_deadline());
+        let timer = || Timer::Leader { led: id };
+        cx.timers.arm(&mut self.timer_at, deadlines.min(), timer);
+    }
+}
+
+impl<H: Host> Leader<H> {
+    pub fn new() -> Self {
+        Self {
+            shards: Slots::default(),
+            by_shard: NameMap::default(),
+            by_log: NameMap::default(),
+            settling: Vec::new(),
+            refused: NameMap::default(),
+            lost: losses::Losses::default(),
+            begun: Vec::new(),
+            has_quorum_shards: false,
+            readable: Vec::new(),
+            shipping: ship::Shipping::default(),
+        }
+    }
+
+    /// Whether a shard this broker leads can be served.
+    pub fn serving(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
+        if cx.has_failed(&route.shard_id) {
+            return Serving::StorageFailed;
+        }
+        // Another core's shard is judged there.
+        match route.is_local && route.core.0 == cx.index && !self.is_open(route) {
+            true => Serving::Opening,
+            false => Serving::Ready,
+        }
+    }
+
+    /// A shard without followers is open by its assignment.
+    fn is_open(&self, route: &ShardRoute) -> bool {
+        route.replicas.len() == 1
+            || self.find(&route.shard_id).is_some_and(|led| {
+                led.assignment.generation == route.generation
+                    && led.machine.as_ref().is_some_and(ShardLeader::is_open)
+            })
+    }
+
+    fn find(&self, shard: &ShardId) -> Option<&LedShard<H>> {
+        self.shards.get(*self.by_shard.get(shard)?)
+    }
+
+    pub fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
+        self.find(shard)?.machine.as_ref()
+    }
+
+    fn machine(&mut self, id: u64, epoch: u64) -> Option<&mut ShardLeader<H::Gate>> {
+        let led = self.shards.get_mut(id).filter(|led| led.epoch == epoch)?;
+        led.machine.as_mut()
+    }
+
+    /// Replies that wait for a majority.
+    pub fn uncommitted(&self) -> usize {
+        self.shards.values().map(|led| led.waits.len()).sum()
+    }
+
+    /// The next log of which readers may see more.
+    pub fn poll_readable(&mut self) -> Option<LogRef> {
+        self.readable.pop()
+    }
+
+    /// The start or the durable tail of a log moved.
+    pub fn handle_log_moved(&mut self, cx: &mut Context<H>, log: LogRef) {
+        if let Some(&(id, kind)) = self.by_log.get(&log) {
+            let (base, durable_tail) = (cx.storage.base(log), cx.storage.durable_tail(log));
+            self.drive(cx, id, |machine| machine.on_log(kind, base, durable_tail));
+        }
+        self.readable.push(log);
+    }
+
+    pub fn handle_timer(&mut self, cx: &mut Context<H>, id: u64) {
+        if let Some(led) = self.shards.get_mut(id) {
+            led.timer_at = None;
+            led.expire_waits(cx);
+            let now = cx.mono;
+            self.drive(cx, id, |machine| machine.on_time(now));
+        }
+    }
+
+    pub fn handle_report(&mut self, cx: &mut Context<H>, report: ReportOutcome) {
+        let led = self.find(&report.shard);
+        if led.is_some_and(|led| led.assignment.generation == report.generation) {
+            let id = self.by_shard[&report.shard];
+            self.drive(cx, id, |machine| {
+                machine.on_report(report.id, report.is_stored)
+            });
+        }
+    }
+
+    pub fn handle_link_up(&mut self, cx: &mut Context<H>, node: &NodeId) {
+        let place = |led: &LedShard<H>| led.assignment.followers.iter().position(|it| it == node);
+        for id in self.shards.tokens() {
+            if let Some(at) = self.shards.get(id).and_then(place) {
+                self.drive(cx, id, |machine| machine.on_peer_up(FollowerIdx(at as u16)));
+            }
+        }
+        self.wake_queue(node);
+    }
+
+    fn drive(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        input: impl FnOnce(&mut ShardLeader<H::Gate>),
+    ) {
+        if let Some(machine) = self.shards.get_mut(id).and_then(|led| led.machine.as_mut()) {
+            input(machine);
+        }
+        self.run(cx, id);
+    }
+
+    /// Carries out what a machine decided, and queues what it wants to send.
+    fn run(&mut self, cx: &mut Context<H>, id: u64) {
+        while let Some(led) = self.shards.get_mut(id) {
+            let Some(machine) = &mut led.machine else {
+                return led.arm_timer(cx, id);
+            };
+            let Some(event) = machine.poll_event() else {
+                for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
+                    let wants = || machine.wants(follower, cx.mono);
+                    self.shipping.enqueue(node, (id, follower), wants);
+                }
+                return led.arm_timer(cx, id);
+            };
+            cx.host.observe(Decision::Leader {
+                shard: &led.shard,
+                machine,
+                event: &event,
+            });
+            led.report_event(&cx.metrics, &event);
+            match event {
+                ShardEvent::Record { log } => self.record_generation(cx, id, log),
+                ShardEvent::Opened => _ = self.refused.remove(&led.shard),
+                ShardEvent::Marked { mark: commit } => {
+                    let (log, shown) = (led.main_log(), led.shown.raise(commit));
+                    cx.storage.note_commit(log, commit);
+                    if led.assignment.is_quorum {
+                        cx.storage.set_retention_bound(log, shown);
+                        self.readable.push(log);
+                    }
+                    led.release_waits(cx, commit);
+                }
+                ShardEvent::Superseded => led.fail_waits(cx),
+                ShardEvent::Halted { .. }
+                | ShardEvent::Paused { .. }
+                | ShardEvent::RebuildStarted { .. }
+                | ShardEvent::RebuildRefused { .. }
+                | ShardEvent::RebuildCompleted { .. } => {}
+            }
+        }
+    }
+}

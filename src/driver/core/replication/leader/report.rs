@@ -1,0 +1,166 @@
+//! What operators are told of replication: log lines, metrics, the halted list.
+
+use super::{Leader, LedShard};
+use crate::admin::{HaltedSnapshot, ReplicationSnapshot, ShardFailure};
+use crate::driver::core::host::Host;
+use crate::ids::ShardId;
+use crate::metrics::{CoreMetrics, HaltLabel, ShipOutcome};
+use crate::proto::convert::PeerReply;
+use crate::proto::outcome::{PeerCode, SendResult};
+use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent};
+use crate::proto::replication::types::log_word;
+
+/// Replicas listed as halted by one core; the rest is in the metrics.
+const MAX_LISTED_HALTS: usize = 1024;
+
+impl<H: Host> LedShard<H> {
+    pub(super) fn report_event(&self, metrics: &CoreMetrics, event: &ShardEvent) {
+        let (shard, generation) = (&self.shard, self.assignment.generation);
+        let node = |follower: FollowerIdx| {
+            let node = self.assignment.followers.get(usize::from(follower.0));
+            node.map_or("?", |node| node.as_str())
+        };
+        match *event {
+            ShardEvent::Halted {
+                follower,
+                log,
+                reason,
+            } => {
+                metrics.ship_halts.inc(halt_label(reason));
+                if let Some(dispute) = self.dispute().filter(|dispute| dispute.reason == reason) {
+                    return tracing::error!(%shard, reason = reason.name(), remedy = reason.remedy(), "{dispute}");
+                }
+                tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = reason.remedy(), "a replica is halted");
+            }
+            ShardEvent::Paused {
+                follower,
+                log,
+                cause,
+            } => {
+                tracing::debug!(%shard, log = log_word(log), follower = node(follower), ?cause, "shipping waits");
+            }
+            ShardEvent::RebuildStarted { follower, log } => {
+                metrics.rebuilds_started.inc();
+                tracing::warn!(%shard, log = log_word(log), follower = node(follower), "a replica has discarded its copy and is made anew");
+            }
+            ShardEvent::RebuildRefused { follower, log } => {
+                metrics.rebuilds_refused.inc();
+                tracing::warn!(%shard, log = log_word(log), follower = node(follower), "a rebuild was not done; it is asked for again later");
+            }
+            ShardEvent::RebuildCompleted { follower, log } => {
+                metrics.rebuilds_completed.inc();
+                tracing::info!(%shard, log = log_word(log), follower = node(follower), "a rebuilt replica is level");
+            }
+            ShardEvent::Opened => {
+                tracing::info!(%shard, %generation, replicas = self.assignment.followers.len() + 1, "shard open for writes");
+            }
+            ShardEvent::Superseded if self.dispute().is_none() => {
+                tracing::warn!(%shard, %generation, "a newer generation of the shard exists: nothing more is taken, sent or acknowledged at this one");
+            }
+            ShardEvent::Record { .. } | ShardEvent::Marked { .. } | ShardEvent::Superseded => {}
+        }
+    }
+}
+
+impl<H: Host> Leader<H> {
+    /// Sets the gauges and lists the halted replicas.
+    pub fn snapshot(&self, m: &CoreMetrics) -> ReplicationSnapshot {
+        let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
+        let mut halted = Vec::new();
+        let mut halted_count = 0;
+        for shard in self.shards.values() {
+            led += 1;
+            let Some(machine) = &shard.machine else {
+                continue;
+            };
+            open += u64::from(machine.is_open());
+            lag = lag.max(machine.lag());
+            rebuilding += machine.rebuilding() as u64;
+            for replica in machine.halted() {
+                halted_count += 1;
+                if halted.len() < MAX_LISTED_HALTS {
+                    halted.push(HaltedSnapshot {
+                        shard: shard.shard.to_string(),
+                        log: log_word(replica.log).to_owned(),
+                        node: replica.follower.to_string(),
+                        generation: replica.generation.0,
+                        position: replica.position,
+                        reason: replica.reason.name().to_owned(),
+                        remedy: replica.reason.remedy().to_owned(),
+                    });
+                }
+            }
+        }
+
+        m.replicated_shards_led.set(led);
+        m.replicated_shards_open.set(open);
+        m.replication_lag_records.set(lag);
+        m.replicas_halted.set(halted_count);
+        m.replicas_rebuilding.set(rebuilding);
+        m.quorum_waiting.set(self.uncommitted() as u64);
+        ReplicationSnapshot {
+            shards_led: led,
+            shards_open: open,
+            lag_records: lag,
+            rebuilding,
+            waiting_writes: self.uncommitted() as u64,
+            halted,
+        }
+    }
+
+    pub fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
+        let disputed = self.shards.values().filter_map(|led| {
+            let dispute = led.dispute()?;
+            Some(ShardFailure {
+                shard: led.shard.to_string(),
+                error: dispute.to_string(),
+                remedy: dispute.reason.remedy().to_owned(),
+            })
+        });
+        self.refused.values().cloned().chain(disputed)
+    }
+
+    /// The commit offset and the state of a led shard, for its line in the status.
+    pub fn status(&self, shard: &ShardId) -> Option<(Option<u64>, &'static str)> {
+        let led = self.find(shard)?;
+        Some(match &led.machine {
+            Some(machine) if machine.dispute().is_some() => (machine.mark(), "halted"),
+            Some(machine) => (machine.mark(), machine.opening().name()),
+            None => (None, "settling"),
+        })
+    }
+}
+
+fn halt_label(reason: HaltReason) -> HaltLabel {
+    match reason {
+        HaltReason::Diverged => HaltLabel::Diverged,
+        HaltReason::NeedsBootstrap => HaltLabel::NeedsBootstrap,
+        HaltReason::Fenced => HaltLabel::Fenced,
+        HaltReason::Unsupported => HaltLabel::Unsupported,
+        HaltReason::Unauthorized => HaltLabel::Unauthorized,
+        HaltReason::Storage => HaltLabel::Storage,
+        HaltReason::Malformed => HaltLabel::Malformed,
+        HaltReason::LeaderBehind => HaltLabel::LeaderBehind,
+        HaltReason::DuplicateLeader => HaltLabel::DuplicateLeader,
+    }
+}
+
+pub(super) fn outcome_label(result: &SendResult<PeerReply>) -> ShipOutcome {
+    match result {
+        SendResult::Ok(_) => ShipOutcome::Ok,
+        SendResult::NotLeader(_) | SendResult::Unknown(_) => ShipOutcome::Unknown,
+        SendResult::NotSent(_) => ShipOutcome::NotSent,
+        SendResult::Error(error) => match error.code {
+            PeerCode::StaleRoute => ShipOutcome::StaleRoute,
+            PeerCode::Unavailable => ShipOutcome::Unavailable,
+            PeerCode::Unauthorized => ShipOutcome::Unauthorized,
+            PeerCode::Overload => ShipOutcome::Overload,
+            PeerCode::Malformed => ShipOutcome::Malformed,
+            PeerCode::StorageFailed => ShipOutcome::StorageFailed,
+            PeerCode::LogGap => ShipOutcome::LogGap,
+            PeerCode::LogConflict => ShipOutcome::LogConflict,
+            PeerCode::FencedEpoch => ShipOutcome::FencedEpoch,
+            PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => ShipOutcome::UnsupportedKind,
+        },
+    }
+}

@@ -1,0 +1,48 @@
+//! Replication: the shards this broker leads, and its replicas of shards that others lead.
+//!
+//! The machines of [`proto::replication`](crate::proto::replication) decide; this part carries it out.
+
+mod follower;
+mod leader;
+
+use storage_uring::LogKind;
+
+use crate::ids::{Generation, NodeId};
+use crate::proto::replication::{History, HistoryEntry, LogState};
+use crate::wire::internal::ReplicaLog;
+
+pub(super) use follower::Follower;
+pub(super) use leader::{Leader, Leading, LinkState, Outgoing};
+
+/// The kind of storage log behind a replicated log.
+const fn log_kind(log: ReplicaLog) -> LogKind {
+    match log {
+        ReplicaLog::Stream => LogKind::Stream,
+        ReplicaLog::Cache => LogKind::Cache,
+        ReplicaLog::GroupCursors => LogKind::Cursors,
+        ReplicaLog::GroupDeadLetters => LogKind::DeadLetters,
+        ReplicaLog::Counters => LogKind::Counters,
+    }
+}
+
+/// What storage knows of a log, in the words of the machines. A history that is out of order, or names a
+/// leader that no node can be called, was never written by this program and is no history: that costs
+/// repair, never safety.
+fn log_state(view: &storage_uring::LogView) -> LogState {
+    let entries = view.history.iter().map(|entry| {
+        Some(HistoryEntry {
+            generation: Generation(entry.generation),
+            start: entry.start,
+            leader: NodeId::new(&entry.leader).ok()?,
+        })
+    });
+    let history = entries.collect::<Option<Vec<_>>>();
+    LogState {
+        base: view.base,
+        tail: view.tail,
+        durable_tail: view.durable_tail,
+        accepted: Generation(view.accepted),
+        commit: view.commit,
+        history: history.and_then(History::from_entries).unwrap_or_default(),
+    }
+}
