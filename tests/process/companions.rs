@@ -123,6 +123,26 @@ async fn without_a_majority_a_quorum_cache_answers_no_write_and_no_new_value() {
     assert_eq!(cache.get("k").await.as_deref(), Some(&b"new"[..]));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inv6_expiry_writes_nothing_to_a_shard_that_is_not_open() {
+    const TTL_MS: u64 = 5000;
+    const EXPIRED: &str = "felix_cache_expired_total";
+    let mut brokers = start(1);
+    wait_open(&brokers, 0, VALUES).await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    assert_eq!(cache.put_for("k", b"v", Some(TTL_MS)).await, Ok(()));
+    for follower in [1, 2] {
+        brokers.cluster.node_mut(follower).kill().expect("killed");
+    }
+    // Without a majority the new generation does not open. The key expires, and two sweeps pass.
+    assign(&brokers, "cache", CACHE, 2, &[0, 1, 2]);
+    tokio::time::sleep(std::time::Duration::from_millis(TTL_MS + 2000)).await;
+    assert_eq!(brokers.metric(0, EXPIRED), 0.0);
+    brokers.start_node(1);
+    wait_open(&brokers, 0, VALUES).await;
+    brokers.wait_metric(0, EXPIRED, 1.0);
+}
+
 /// N32: what was settled out of order was known to memory alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn n32_groups_and_dead_letters_outlive_their_leader() {
