@@ -61,11 +61,19 @@ pub fn zero_sectors(bytes: &[u8]) -> u32 {
     let mut zero = 0;
     for sector in bytes.chunks(SECTOR) {
         // Almost every sector of a group is decided by its first byte or two.
-        if sector[0] == 0 && sector.iter().all(|byte| *byte == 0) {
+        if sector[0] == 0 && is_zero(sector) {
             zero += 1;
         }
     }
     zero
+}
+
+/// Whether every byte is zero. Compares slices, which is many times faster than a loop over bytes.
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; ALIGN] = [0; ALIGN];
+    bytes
+        .chunks(ALIGN)
+        .all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
 
 pub(crate) fn get_u16(bytes: &[u8], at: usize) -> u16 {

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::datadir::{Layout, Meta};
 use crate::error::{ReadError, StorageError};
 use crate::format::segment::SegmentHeader;
-use crate::format::{DataUuid, ALIGN};
+use crate::format::{is_zero, DataUuid, ALIGN};
 use crate::machine::{HistoryEntry, LogSeed, ReadBatch};
 use crate::name::{LogId, LogName};
 use crate::recovery::{
@@ -197,7 +197,7 @@ impl Reader {
             let read = std::fs::File::open(&file)
                 .and_then(|it| it.take(2 * ALIGN as u64).read_to_end(&mut block));
             // A blank file is recovery's to judge: it knows whether records were there.
-            if block.len() > ALIGN && block.iter().all(|byte| *byte == 0) {
+            if block.len() > ALIGN && is_zero(&block) {
                 continue;
             }
             block.truncate(ALIGN);

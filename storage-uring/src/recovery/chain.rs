@@ -13,7 +13,7 @@ use crate::format::freed::FreedRuns;
 use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::rewritten::{FrameHeader, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
+use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
 
 /// A segment to scan.
 pub struct SegmentInput {
@@ -408,5 +408,5 @@ fn holds_anything(uuid: &DataUuid, core: u16, segment: &mut Segment) -> Result<b
         return Ok(true);
     }
     let block = segment.window.get(SEGMENT_HEADER_BYTES, ALIGN);
-    Ok(block.iter().any(|byte| *byte != 0))
+    Ok(!is_zero(block))
 }

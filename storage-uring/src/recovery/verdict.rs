@@ -6,7 +6,7 @@ use crate::error::StorageError;
 use crate::format::group::{resembles_header, GroupHeader};
 use crate::format::rewritten::Rewritten;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{zero_sectors, ALIGN, SECTOR};
+use crate::format::{is_zero, zero_sectors, ALIGN, SECTOR};
 
 /// A group header with a place, found while looking ahead.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ impl Scanner<'_> {
         let seq = self.segments[at].seq;
         let expected = self.missing_group(at).unwrap_or(0);
         let block = self.segments[at].window.get(position, ALIGN);
-        let blank = block.iter().all(|byte| *byte == 0);
+        let blank = is_zero(block);
         let block_evidence = block.len() < ALIGN || zero_sectors(&block[..SECTOR]) > 0;
         let resembles = resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
@@ -181,7 +181,7 @@ impl Scanner<'_> {
             if bytes.is_empty() {
                 break;
             }
-            if bytes.iter().any(|byte| *byte != 0) {
+            if !is_zero(bytes) {
                 return false;
             }
             from += bytes.len() as u64;

@@ -455,8 +455,8 @@ pub(crate) fn blank_segment(seq: u64, epoch: u64) -> Vec<u8> {
         segment_bytes: SEGMENT_BYTES,
         rewritten: None,
     };
-    let mut image = header.encode();
-    image.resize(SEGMENT_BYTES as usize, 0);
+    let (header, mut image) = (header.encode(), vec![0; SEGMENT_BYTES as usize]);
+    image[..header.len()].copy_from_slice(&header);
     image
 }
 

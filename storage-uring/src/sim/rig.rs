@@ -10,7 +10,7 @@ use super::recovered::Recovered;
 use super::violation::holds;
 use super::Rng;
 use crate::error::{AppendError, CommitError};
-use crate::format::ALIGN;
+use crate::format::{is_zero, ALIGN};
 use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};
 
 /// The machine, the device, and what its logs should hold.
@@ -161,7 +161,7 @@ impl Rig {
     /// A write is about to find no space: it is undone, and all that follows on it.
     pub fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
-        let is_begun = |image: &Vec<u8>| image[ALIGN..].iter().any(|byte| *byte != 0);
+        let is_begun = |image: &Vec<u8>| !is_zero(&image[ALIGN..]);
         let from = segment_of(failing);
         let begun = self.sim.durable.range(from..);
         let begun = begun.filter(|(_, image)| is_begun(image));

@@ -11,6 +11,7 @@ use super::violation::holds;
 use super::{SEGMENT_BYTES, UUID};
 use crate::format::freed::FreedRuns;
 use crate::format::group::GroupHeader;
+use crate::format::is_zero;
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::recovery::SettleStep;
 
@@ -110,7 +111,7 @@ impl Synced {
         }
         let start = from.max(SEGMENT_HEADER_BYTES) as usize;
         let rest = images.get(&segment).and_then(|image| image.get(start..));
-        let is_blank = rest.is_none_or(|rest| rest.iter().all(|byte| *byte == 0));
+        let is_blank = rest.is_none_or(is_zero);
         let behind = self.groups.values().find(|group| group.segment > segment);
         if let Some(behind) = behind.filter(|_| !is_blank && !undone.contains(&segment)) {
             let number = behind.header.group;
