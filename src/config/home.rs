@@ -7,12 +7,22 @@ use std::path::{Path, PathBuf};
 /// Earlier releases took `~` for a name, so what they made under the working directory or the home directory
 /// comes first.
 pub(super) fn expand(path: &Path) -> Option<PathBuf> {
-    let Some(rest) = path.strip_prefix("~").ok().filter(|_| !path.exists()) else {
+    let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
+    expand_in(path, home.as_ref().map(Path::new), Path::exists)
+}
+
+/// [`expand`] with this home directory and file system.
+pub(crate) fn expand_in(
+    path: &Path,
+    home: Option<&Path>,
+    exists: impl Fn(&Path) -> bool,
+) -> Option<PathBuf> {
+    let Some(rest) = path.strip_prefix("~").ok().filter(|_| !exists(path)) else {
         return Some(path.to_path_buf());
     };
-    let home = PathBuf::from(std::env::var_os("HOME").filter(|home| !home.is_empty())?);
+    let home = home?;
     let literal = home.join(path);
-    Some(if literal.exists() {
+    Some(if exists(&literal) {
         literal
     } else {
         home.join(rest)
@@ -20,7 +30,7 @@ pub(super) fn expand(path: &Path) -> Option<PathBuf> {
 }
 
 /// A warning if the data directory depends on where the broker is started.
-pub(super) fn relative_data_dir(dir: &Path) -> Option<String> {
+pub(crate) fn relative_data_dir(dir: &Path) -> Option<String> {
     let absolute = std::path::absolute(dir)
         .ok()
         .filter(|_| dir.is_relative())?;

@@ -17,7 +17,7 @@ mod cores;
 mod cross;
 mod error;
 mod gather;
-mod home;
+pub(crate) mod home;
 mod model;
 mod open;
 mod print;

@@ -14,6 +14,7 @@ use crate::catalog::guard::{Grace, Guard, Identity, Limits};
 use crate::catalog::layout::Layout;
 use crate::catalog::pin::pin;
 use crate::catalog::{Catalog, RouteTable};
+use crate::config::home::{expand_in, relative_data_dir};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::MonoTime;
 
@@ -36,15 +37,18 @@ enum Act {
     HalfWriteRetention,
     /// No mistake: nobody may be locked out by it.
     RotateKeyAndAuthority,
+    /// No mistake either, with a data directory that begins with `~` or was warned of.
+    StartElsewhere,
 }
 
-const ALL: [Act; 6] = [
+const ALL: [Act; 7] = [
     Act::AppendNodes,
     Act::EditShardCount,
     Act::SwapDirectories,
     Act::ForeignDirectory,
     Act::HalfWriteRetention,
     Act::RotateKeyAndAuthority,
+    Act::StartElsewhere,
 ];
 
 #[derive(Default)]
@@ -178,6 +182,7 @@ impl History {
                 std::mem::swap(&mut self.brokers[node], &mut foreign[node]);
                 self.brokers[node].process = None;
             }
+            Act::StartElsewhere => self.start_elsewhere(node)?,
             Act::RotateKeyAndAuthority => {
                 let old = token_key(self.site, self.rotations);
                 self.rotations += 1;
@@ -189,6 +194,31 @@ impl History {
             }
         }
         self.settle()
+    }
+
+    /// A broker that was first started in the home directory is started in another one.
+    fn start_elsewhere(&mut self, node: usize) -> Verdict {
+        let home = Path::new("/home/operator");
+        let expand = |setting: &Path, exists: &dyn Fn(&Path) -> bool| {
+            expand_in(setting, Some(home), exists).expect("there is a home directory")
+        };
+        let mut setting = Path::new(*self.choices.pick(&["~/felix", "felix"]));
+        let data = match self.choices.chance(300) {
+            // Made by a release that took `~` for a name.
+            true => home.join(setting),
+            false => home.join(expand(setting, &|_| false)),
+        };
+        // The operator does what the warning says, but takes `~` for an absolute path.
+        if !setting.starts_with("~") && relative_data_dir(setting).is_some() {
+            setting = &data;
+        }
+        let elsewhere = Path::new("/srv");
+        let opened = elsewhere.join(expand(setting, &|path| elsewhere.join(path) == data));
+        self.brokers[node].process = None;
+        if opened != data {
+            self.brokers[node].directory = Directory::default();
+        }
+        self.churn()
     }
 
     fn swap(&mut self, one: usize, other: usize) {
