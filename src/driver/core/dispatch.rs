@@ -19,6 +19,8 @@ impl<H: Host> EventLoop<H> {
                 self.deliver(id, reply);
             } else if let Some((ticket, request)) = self.cx.poll_request() {
                 self.serve(ticket, request);
+            } else if let Some((work, outcome)) = self.forwards.poll_outcome() {
+                self.clients.handle_outcome(&mut self.cx, work, outcome);
             } else if let Some(log) = self.leader.poll_readable() {
                 let cx = &mut self.leader.with(&mut self.cx);
                 self.groups.handle_readable(cx, log);
@@ -92,38 +94,37 @@ impl<H: Host> EventLoop<H> {
                 reply.and_then(|response| match response {
                     Response::$kind(response) => Ok(response),
                     _ => {
-                        self.cx.metrics.internal_faults.inc();
+                        cx.metrics.internal_faults.inc();
                         Err(Failure::StorageFailed)
                     }
                 })
             };
         }
         match waiter {
-            Waiter::Publish(publish) => self.answer_local_publish(publish, reply!(Appended)),
-            Waiter::Cache(client) => self.answer_local_cache(*client, reply!(Cache)),
-            Waiter::Group(client) => {
+            Waiter::Publish(publish) => {
+                let result = reply!(Appended);
+                self.clients.handle_appended(cx, publish, result);
+            }
+            Waiter::Cache(request) => {
+                let result = reply!(Cache);
+                self.clients.handle_cache_reply(cx, *request, result);
+            }
+            Waiter::Group(request) => {
                 let result = reply!(Group).unwrap_or_else(|why| Err(GroupRefusal::Log(why)));
-                self.answer_group(id, client, result);
+                self.clients.handle_group_reply(cx, id, request, result);
             }
-            Waiter::Subscription { token } => self.read_results.push_back((token, reply!(Read))),
-            Waiter::PeerPublish {
-                conn,
-                stream,
-                correlation,
-                read_at,
-            } => {
-                cx.metrics.peer_publish_us.record_us(cx.elapsed_us(read_at));
-                self.answer_peer_append(conn, stream, correlation, reply!(Appended));
+            Waiter::Subscribe(request) => {
+                let bounds = reply!(Read);
+                self.clients.handle_bounds(cx, request, bounds);
             }
-            Waiter::PeerCache {
-                conn,
-                stream,
-                correlation,
-            } => self.answer_peer_cache(conn, stream, correlation, reply!(Cache)),
-            Waiter::Replicate(waiter) => self.finish_replicate(waiter, reply!(Replicated)),
-            Waiter::Forward { token } => {
-                self.forward_applied_here(token, reply);
-                self.release_forwards();
+            Waiter::Subscription { token } => self
+                .clients
+                .subscriptions_mut()
+                .handle_read(token, reply!(Read)),
+            Waiter::Peer(request) => self.peers.handle_reply(cx, request, reply),
+            Waiter::Forward { token: id } => {
+                self.forwards.handle_reply(cx, &mut self.links, id, reply);
+                self.forwards.run(cx, &mut self.links, &mut self.leader);
             }
             Waiter::GroupRead(key) => self.groups.handle_read(cx, &key, reply),
             Waiter::GroupWrite(key, write) => self.groups.handle_written(cx, &key, write, reply),
@@ -190,7 +191,7 @@ impl<H: Host> EventLoop<H> {
                 }
                 Reader::Leader { fetch } => {
                     if let Some((node, request)) = leader.handle_fetched(cx, fetch, read) {
-                        self.send_to_follower(&node, request);
+                        self.links.replicate(cx, leader, &node, request);
                     }
                 }
             }
@@ -200,15 +201,18 @@ impl<H: Host> EventLoop<H> {
 
     /// Moves requests from the replication queues to the links.
     pub(super) fn replicate(&mut self) {
-        while let Some(node) = self.leader.poll_queue() {
-            match self.connect_link(&node) {
+        let (cx, leader) = (&mut self.cx, &mut self.leader);
+        while let Some(node) = leader.poll_queue() {
+            match self.links.connect(cx, &node) {
                 LinkState::Up => {
-                    while let Some(request) = self.leader.poll_request(&mut self.cx, &node) {
-                        self.send_to_follower(&node, request);
+                    while let Some(request) = leader.poll_request(cx, &node) {
+                        self.links.replicate(cx, leader, &node, request);
+                        // At once: a refusal changes what the leader sends next.
+                        self.forwards.run(cx, &mut self.links, leader);
                     }
                 }
                 LinkState::Pending => {}
-                LinkState::RetryAt(at) => self.leader.retry_queue(&mut self.cx, node, at),
+                LinkState::RetryAt(at) => leader.retry_queue(cx, node, at),
             }
         }
     }

@@ -8,6 +8,7 @@ use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
 use crate::tls::TlsRefusal;
 
+use super::clients::Router;
 use super::context::CoreMessage;
 use super::EventLoop;
 use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
@@ -17,7 +18,7 @@ use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, S
 pub(super) struct HandshakeLines(HashMap<usize, Throttle>);
 
 impl HandshakeLines {
-    pub(super) fn is_due(&mut self, fault: HandshakeFault, now: Instant) -> bool {
+    fn is_due(&mut self, fault: HandshakeFault, now: Instant) -> bool {
         let line = self.0.entry(fault.index()).or_default();
         line.is_due(now, Duration::from_secs(1))
     }
@@ -25,6 +26,7 @@ impl HandshakeLines {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn on_pump_event(&mut self, event: PumpEvent) {
+        let cx = &mut self.cx;
         match event {
             PumpEvent::Connected {
                 conn,
@@ -34,9 +36,12 @@ impl<H: Host> EventLoop<H> {
                 peer_certificates,
                 ..
             } => match (side, endpoint == CLIENT_ENDPOINT) {
-                (Side::Client, _) => self.on_link_connected(conn),
-                (Side::Server, true) => self.on_client_connected(conn, remote),
-                (Side::Server, false) => self.on_peer_accepted(conn, remote, &peer_certificates),
+                (Side::Client, _) => self.links.handle_connected(cx, conn),
+                (Side::Server, true) => self.clients.handle_connected(cx, conn, remote),
+                (Side::Server, false) => {
+                    self.peers
+                        .handle_connected(cx, conn, remote, &peer_certificates)
+                }
             },
             PumpEvent::HandshakeFailed {
                 conn,
@@ -48,22 +53,23 @@ impl<H: Host> EventLoop<H> {
                 self.on_handshake_failed(conn, endpoint, side, remote, &reason);
             }
             PumpEvent::StreamOpened { conn, stream, bi } => {
-                if self.clients.contains_key(&conn) {
-                    self.on_client_stream_opened(conn, stream, bi);
+                if self.clients.owns(conn) {
+                    self.clients.handle_stream_opened(cx, conn, stream, bi);
                 } else {
-                    self.on_peer_stream_opened(conn, stream, bi);
+                    self.peers.handle_stream_opened(cx, conn, stream, bi);
                 }
             }
             PumpEvent::Readable { conn, stream } => self.on_readable(conn, stream),
             PumpEvent::Drained { conn, stream } => {
-                self.on_events_drained(conn, stream);
-                self.cx.read_again.push((conn, stream));
+                self.clients
+                    .subscriptions_mut()
+                    .handle_drained(cx, conn, stream);
             }
             PumpEvent::StreamStopped { conn, stream, .. } => {
-                if self.clients.contains_key(&conn) {
-                    self.on_client_stream_stopped(conn, stream);
+                if self.clients.owns(conn) {
+                    self.clients.handle_stream_stopped(cx, (conn, stream));
                 } else {
-                    self.on_link_stream_stopped(conn);
+                    self.links.handle_stream_stopped(cx, conn);
                 }
             }
             PumpEvent::StreamFinished { .. } | PumpEvent::StreamsAvailable { .. } => {}
@@ -84,25 +90,32 @@ impl<H: Host> EventLoop<H> {
     }
 
     pub(super) fn on_readable(&mut self, conn: ConnId, stream: StreamId) {
-        if self.clients.contains_key(&conn) {
-            self.on_client_readable(conn, stream);
-        } else if self.accepted_peers.contains_key(&conn) {
-            self.on_peer_readable(conn, stream);
+        let (cx, leader) = (&mut self.cx, &mut self.leader);
+        if self.clients.owns(conn) {
+            let router = Router {
+                leader,
+                links: &mut self.links,
+                forwards: &mut self.forwards,
+            };
+            self.clients.handle_readable(cx, router, (conn, stream));
+        } else if self.peers.owns(conn) {
+            self.peers.handle_readable(cx, leader, conn, stream);
         } else {
-            self.on_link_readable(conn, stream);
+            self.links.handle_readable(cx, conn, stream);
         }
     }
 
     fn on_closed(&mut self, conn: ConnId, reason: &CloseReason) {
-        if self.clients.contains_key(&conn) {
+        let cx = &mut self.cx;
+        if self.clients.owns(conn) {
             tracing::debug!(%reason, "client connection closed");
-            self.cx.metrics.connections_closed.inc(client_end(reason));
-            self.forget_client(conn);
-        } else if let Some(peer) = self.forget_peer(conn) {
-            tracing::info!(remote = %peer.remote, %reason, "peer connection closed");
-            self.cx.metrics.connections_closed.inc(peer_end(reason));
-        } else {
-            self.on_link_closed(conn, reason);
+            cx.metrics.connections_closed.inc(client_end(reason));
+            self.clients.handle_closed(cx, conn);
+        } else if self.peers.owns(conn) {
+            cx.metrics.connections_closed.inc(peer_end(reason));
+            self.peers.handle_closed(conn, reason);
+        } else if self.links.handle_closed(cx, conn, reason) {
+            cx.metrics.connections_closed.inc(peer_end(reason));
         }
     }
 
@@ -116,7 +129,7 @@ impl<H: Host> EventLoop<H> {
     ) {
         if side == Side::Client {
             if let Some(conn) = conn {
-                self.on_link_closed(conn, reason);
+                self.on_closed(conn, reason);
             }
             return;
         }
@@ -191,7 +204,7 @@ fn client_end(reason: &CloseReason) -> ClosedBy {
 }
 
 /// Why a connection to or from another broker ended, when this side did not end it.
-pub(super) fn peer_end(reason: &CloseReason) -> ClosedBy {
+fn peer_end(reason: &CloseReason) -> ClosedBy {
     match reason {
         CloseReason::ApplicationClosed { .. } => ClosedBy::PeerClosed,
         CloseReason::TimedOut => ClosedBy::PeerIdle,

@@ -1,20 +1,13 @@
 //! What a core tells the control threads about itself, about once a second.
 
-use crate::admin::{
-    AcceptedPeersSnapshot, CertificateConnections, CoreSnapshot, HeldSnapshot, PathSnapshot,
-    PeerSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot,
-};
+use crate::admin::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 use crate::driver::core::host::{Host, Network, Storage};
-use crate::proto::peer::LinkPhase;
 
 use super::context::shard_of;
-use super::peer_server::PeerConn;
 use super::EventLoop;
 
 /// Shards listed in a status report; the rest is in the metrics.
 const MAX_LISTED_SHARDS: usize = 256;
-/// Holders of certificates listed in a status report.
-const MAX_LISTED_CERTIFICATES: usize = 64;
 
 const DAMAGE_REMEDY: &str =
     "a follower's replica is rebuilt by its leader; otherwise make a broker with a whole replica \
@@ -33,17 +26,17 @@ impl<H: Host> EventLoop<H> {
                 "serving"
             }
             .to_owned(),
-            client_connections: self.clients.len() as u64,
-            peer_connections: (self.accepted_peers.len() + self.link_conns.len()) as u64,
-            accepted_peers: self.accepted_peers_snapshot(),
-            subscriptions: self.subscriptions.len() as u64,
+            client_connections: self.clients.connections() as u64,
+            peer_connections: (self.peers.connections() + self.links.connections()) as u64,
+            accepted_peers: self.peers.snapshot(&self.cx),
+            subscriptions: self.clients.subscriptions().len() as u64,
             publishes_in_flight: self.cx.metrics.publishes_in_flight.get(),
             forwards_in_flight: self.forwards.len() as u64,
             shards: self.shard_snapshots(),
             replication: self.leader.snapshot(&self.cx.metrics),
             storage: self.storage_snapshot(),
             held: self.held(),
-            peers: self.peer_snapshots(),
+            peers: self.links.snapshot(&self.cx),
             failures: self.failures(),
         };
         self.cx
@@ -53,17 +46,17 @@ impl<H: Host> EventLoop<H> {
 
     fn copy_totals(&self) {
         let m = &self.cx.metrics;
-        m.client_connections.set(self.clients.len() as u64);
+        m.client_connections.set(self.clients.connections() as u64);
         m.peer_connections_accepted
-            .set(self.accepted_peers.len() as u64);
+            .set(self.peers.connections() as u64);
         m.peer_connections
-            .set((self.accepted_peers.len() + self.link_conns.len()) as u64);
+            .set((self.peers.connections() + self.links.connections()) as u64);
         m.subscriptions_waiting
-            .set(self.waiting_for_room.len() as u64);
+            .set(self.clients.subscriptions().waiting_for_room() as u64);
         m.client_queued_bytes
             .set(self.cx.pump.all_queued_bytes() as u64);
         m.client_buffered_bytes
-            .set(self.client_buffered_bytes as u64);
+            .set(self.clients.buffered_bytes() as u64);
         self.cx.pump.copy_totals(m);
         let stats = self.cx.storage.stats();
         let commits = &stats.machine;
@@ -149,56 +142,11 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
-    fn peer_snapshots(&self) -> Vec<PeerSnapshot> {
-        self.link_status()
-            .into_iter()
-            .map(|link| PeerSnapshot {
-                node_id: link.node.to_string(),
-                address: link.addr,
-                state: match link.phase {
-                    LinkPhase::Greeting => "connecting",
-                    LinkPhase::Backoff if link.is_refused => "refused",
-                    phase => phase.name(),
-                }
-                .to_owned(),
-                in_flight: link.in_flight as u64,
-                failures_in_a_row: link.failures,
-                retry_in_ms: link.retry_in.map(|wait| wait.as_millis() as u64),
-                path: link.path.map(|path| PathSnapshot {
-                    rtt_us: path.rtt.as_micros() as u64,
-                    mtu_bytes: path.mtu_bytes.into(),
-                    black_holes: path.black_holes,
-                    sent_packets: path.sent_packets,
-                    lost_packets: path.lost_packets,
-                }),
-                last_error: link.last_error,
-            })
-            .collect()
-    }
-
-    fn accepted_peers_snapshot(&self) -> AcceptedPeersSnapshot {
-        let largest = self.peer_admission.largest(MAX_LISTED_CERTIFICATES);
-        AcceptedPeersSnapshot {
-            connections: self.accepted_peers.len() as u64,
-            limit: self.cx.settings.max_peer_connections as u64,
-            limit_per_certificate: self.cx.settings.max_peer_connections_per_node as u64,
-            by_certificate: largest
-                .into_iter()
-                .map(|(names, connections)| CertificateConnections {
-                    names: names.to_string(),
-                    connections: connections as u64,
-                })
-                .collect(),
-        }
-    }
-
     fn held(&self) -> HeldSnapshot {
-        let accepted = self.accepted_peers.values();
-        let accepted_streams: usize = accepted.map(PeerConn::stream_count).sum();
         HeldSnapshot {
             connections: self.cx.pump.open_connections() as u64,
-            peer_streams: (self.link_streams.len() + accepted_streams) as u64,
-            peer_requests: self.peer_bounds.requests as u64,
+            peer_streams: (self.links.streams() + self.peers.streams()) as u64,
+            peer_requests: self.peers.in_flight() as u64,
             timers: self.cx.timers.len() as u64,
             forwards: self.forwards.len() as u64,
             appends: self.cx.pending_writes() as u64,

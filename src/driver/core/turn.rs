@@ -49,21 +49,21 @@ impl<H: Host> EventLoop<H> {
         if is_housekeeping {
             self.housekeep();
         }
-        self.run_subscriptions();
+        self.clients.subscriptions_mut().run(&mut self.cx);
         self.replicate();
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
         }
-        self.run_links();
-        self.release_forwards();
+        self.forwards
+            .run(&mut self.cx, &mut self.links, &mut self.leader);
         is_busy |= self.logs.append_piece(&mut self.leader.with(&mut self.cx));
         self.dispatch();
         self.logs.end_turn();
         self.cx.storage.kick();
         self.cx.send_backlog();
         is_busy |= self.cx.pump.flush(self.cx.now);
-        let waited = self.peer_bounds.resumed(&self.cx.pump);
-        self.cx.read_again.extend(waited);
+        self.peers.resume(&mut self.cx);
+        self.clients.resume(&mut self.cx);
         self.cx.port.flush_wakes();
         if is_housekeeping && H::PUBLISHES_STATUS {
             self.report();
@@ -74,24 +74,23 @@ impl<H: Host> EventLoop<H> {
         }
         is_busy
             || !self.cx.read_again.is_empty()
-            || !self.read_results.is_empty()
-            || self.waiting_for_room.is_due()
+            || self.clients.subscriptions().has_work()
             || self.cx.has_backlog()
             || self.caches.is_compaction_due()
-            || !self.pending_links.is_empty()
+            || self.links.has_work()
             || self.leader.has_woken_queue()
     }
 
     /// Checks the slow deadlines.
     fn housekeep(&mut self) {
         self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
-        self.greeting_timeouts();
-        self.waiting_for_room.on_taken();
-        self.forward_orders.sweep();
+        self.peers.housekeep(&mut self.cx);
+        self.clients.subscriptions_mut().housekeep();
+        self.forwards.housekeep();
         self.caches.housekeep(&mut self.leader.with(&mut self.cx));
         self.groups.housekeep(&mut self.cx);
         for follower in self.leader.housekeep(&mut self.cx) {
-            self.connect_link(&follower);
+            self.links.connect(&mut self.cx, &follower);
         }
     }
 
@@ -133,16 +132,19 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn on_timer(&mut self, timer: Timer) {
+        let cx = &mut self.cx;
         match timer {
-            Timer::Forward { token } => self.on_forward_time(token),
-            Timer::Link { node } => self.on_link_time(node),
-            Timer::ClosePeer { conn, reason } => self.close_refused_peer(conn, reason),
-            Timer::ClientConn { conn } => self.on_client_conn_time(conn),
-            Timer::ClientStream { conn, stream } => self.on_client_stream_time(conn, stream),
-            Timer::Leader { led } => self.leader.handle_timer(&mut self.cx, led),
+            Timer::Forward { token } => self.forwards.handle_timer(cx, &mut self.links, token),
+            Timer::Link { node } => self.links.handle_timer(cx, &node),
+            Timer::ClosePeer { conn, reason } => self.peers.handle_timer(cx, conn, reason),
+            Timer::ClientConn { conn } => self.clients.handle_timer(cx, conn),
+            Timer::ClientStream { conn, stream } => {
+                self.clients.handle_stream_timer(cx, (conn, stream))
+            }
+            Timer::Leader { led } => self.leader.handle_timer(cx, led),
             Timer::ReplicationQueue { node } => self.leader.handle_queue_timer(&node),
-            Timer::Group(key) => self.groups.handle_timer(&mut self.cx, &key),
-            Timer::Compaction => self.caches.compact(&mut self.leader.with(&mut self.cx)),
+            Timer::Group(key) => self.groups.handle_timer(cx, &key),
+            Timer::Compaction => self.caches.compact(&mut self.leader.with(cx)),
         }
     }
 
@@ -156,19 +158,15 @@ impl<H: Host> EventLoop<H> {
                 self.logs.handle_catalog(cx);
                 self.caches.handle_catalog(cx);
                 self.groups.handle_catalog(cx, &mut self.caches);
-                self.forwards_after_catalog();
-                self.retire_links_after_catalog();
+                self.forwards.handle_catalog(&mut self.cx, &mut self.links);
+                self.links.handle_catalog(&self.cx);
             }
-            Control::Resolved { node, addr } => {
-                self.resolved.insert(node, vec![addr]);
-            }
-            Control::ResolvedAll { node, addrs } => {
-                self.resolved.insert(node, addrs);
-            }
+            Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
+            Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
             Control::EndLog(why) => self.cx.storage.fail(why),
             Control::Drain => {
                 self.cx.is_draining = true;
-                self.drain_clients();
+                self.clients.drain(&self.cx);
                 self.groups.drain(&mut self.cx);
             }
             Control::Cut => self.must_cut = true,

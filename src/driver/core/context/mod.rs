@@ -9,6 +9,7 @@ mod message;
 mod retention;
 mod slots;
 mod storage;
+mod streams;
 mod timers;
 mod waiter;
 
@@ -127,4 +128,10 @@ impl<H: Host> Context<H> {
     pub fn elapsed_us(&self, since: Instant) -> u64 {
         self.now.saturating_duration_since(since).as_micros() as u64
     }
+}
+
+/// The label a refusal of the internal protocol is counted under.
+pub(super) fn peer_code(code: crate::proto::outcome::PeerCode) -> crate::metrics::PeerCode {
+    crate::metrics::PeerCode::from_number(code.code())
+        .unwrap_or(crate::metrics::PeerCode::Unavailable)
 }

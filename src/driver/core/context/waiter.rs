@@ -9,6 +9,8 @@ use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::proto::client_session::{OwedId, Requested};
 use crate::proto::forward::ForwardOp;
+use crate::proto::subscription::StartPosition;
+use crate::wire::internal::Kind;
 
 pub(crate) enum Waiter {
     Publish(ClientPublish),
@@ -17,18 +19,8 @@ pub(crate) enum Waiter {
     Subscription {
         token: u64,
     },
-    PeerPublish {
-        conn: ConnId,
-        stream: StreamId,
-        correlation: CorrelationId,
-        read_at: Instant,
-    },
-    PeerCache {
-        conn: ConnId,
-        stream: StreamId,
-        correlation: CorrelationId,
-    },
-    Replicate(ReplicateWaiter),
+    Subscribe(ClientSubscribe),
+    Peer(PeerRequest),
     /// A forward that was redirected to this broker.
     Forward {
         token: u64,
@@ -42,7 +34,10 @@ pub(crate) enum Waiter {
 impl Waiter {
     /// A read may wait for ever, and is never refused as overload: its reader was admitted before.
     pub(super) fn is_read(&self) -> bool {
-        matches!(self, Self::Subscription { .. } | Self::GroupRead(_))
+        matches!(
+            self,
+            Self::Subscribe(_) | Self::Subscription { .. } | Self::GroupRead(_)
+        )
     }
 }
 
@@ -58,8 +53,7 @@ pub(crate) enum GroupWrite {
 
 /// A batch taken from a client and not settled yet.
 pub(crate) struct ClientPublish {
-    pub conn: ConnId,
-    pub stream: StreamId,
+    pub origin: (ConnId, StreamId),
     pub owed: OwedId,
     /// The client wants an answer; without one a failure is counted only.
     pub is_acked: bool,
@@ -70,8 +64,7 @@ pub(crate) struct ClientPublish {
 
 /// A cache or counter request taken from a client and not answered yet.
 pub(crate) struct ClientCache {
-    pub conn: ConnId,
-    pub stream: StreamId,
+    pub origin: (ConnId, StreamId),
     pub class: Requested,
     pub op: ForwardOp,
     pub tenant_id: String,
@@ -84,8 +77,7 @@ pub(crate) struct ClientCache {
 
 /// A group request taken from a client and not answered yet.
 pub(crate) struct ClientGroup {
-    pub conn: ConnId,
-    pub stream: StreamId,
+    pub origin: (ConnId, StreamId),
     pub class: Requested,
     pub request_id: u64,
     /// The core that owns the shard.
@@ -94,11 +86,20 @@ pub(crate) struct ClientGroup {
     pub reads_skipped: bool,
 }
 
-/// Where the answer to a replicate request goes.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ReplicateWaiter {
-    pub conn: ConnId,
-    pub stream: StreamId,
+/// A subscribe request that waits for the bounds of its log.
+pub(crate) struct ClientSubscribe {
+    pub origin: (ConnId, StreamId),
+    pub class: Requested,
+    pub core: u16,
+    pub shard: Arc<ShardId>,
+    pub start: StartPosition,
+}
+
+/// A forward or a replication request of another broker.
+pub(crate) struct PeerRequest {
+    pub origin: (ConnId, StreamId),
+    pub kind: Kind,
     pub correlation: CorrelationId,
-    pub bytes: usize,
+    pub replication_bytes: usize,
+    pub read_at: Instant,
 }

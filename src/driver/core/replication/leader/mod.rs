@@ -22,11 +22,11 @@ use std::sync::Arc;
 use storage_uring::LogRef;
 
 use crate::admin::ShardFailure;
-use crate::catalog::{NameMap, ShardRoute};
+use crate::catalog::{NameMap, RouteTable, ShardRoute};
 use crate::driver::core::context::{Context, Slots, Timer};
 use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::ownership::Serving;
+use crate::proto::ownership::{Owner, Serving, ShardView};
 use crate::proto::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
 };
@@ -115,8 +115,26 @@ impl<H: Host> Leader<H> {
         }
     }
 
+    /// Who owns a shard and whether it can be served, for the admission of a request.
+    pub fn view<'r>(
+        &self,
+        cx: &Context<H>,
+        routes: &'r RouteTable,
+        route: &ShardRoute,
+    ) -> ShardView<'r> {
+        let node = &routes.node(route.leader).node_id;
+        ShardView {
+            owner: match route.is_local {
+                true => Owner::Me,
+                false => Owner::Other { node },
+            },
+            generation: route.generation,
+            serving: self.serving(cx, route),
+        }
+    }
+
     /// Whether a shard this broker leads can be served.
-    pub fn serving(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
+    fn serving(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
         if cx.has_failed(&route.shard_id) {
             return Serving::StorageFailed;
         }

@@ -20,7 +20,7 @@ pub(super) struct ChainId(usize);
 #[derive(Debug, Default)]
 struct Chain {
     order: OrderChain,
-    /// Of the peer link: the stream of what is on its way, written or waiting for its connection.
+    /// Of the peer link: the stream of what is in flight, written or waiting for its connection.
     slot: Option<StreamSlot>,
 }
 
@@ -51,7 +51,7 @@ impl ForwardOrders {
         self.chains[chain.0].order.begin(token, way(to))
     }
 
-    /// The peer stream a forward has to travel on, because others of its chain are on their way there.
+    /// The peer stream a forward has to travel on, because others of its chain are in flight there.
     pub fn pin(&mut self, chain: ChainId, token: u64) -> Option<StreamSlot> {
         let of = &mut self.chains[chain.0];
         if !of.order.follows_another(token) {
@@ -103,7 +103,7 @@ impl ForwardOrders {
         None
     }
 
-    /// Forgets chains nothing is under way in.
+    /// Forgets empty chains.
     pub fn sweep(&mut self) {
         let (chains, free) = (&self.chains, &mut self.free);
         self.by_key.retain(|_, chain| {
@@ -143,7 +143,7 @@ mod tests {
 
     /// What the streams of a former connection were used for says nothing about the next one.
     #[test]
-    fn a_stream_is_followed_only_while_something_is_on_its_way_there() {
+    fn a_stream_is_followed_only_while_something_is_in_flight_there() {
         let mut orders = ForwardOrders::default();
         let chain = orders.chain(key());
         let to = NodeId::new("node-2").unwrap();

@@ -3,30 +3,29 @@
 //! Permission before existence, as for everything else. A broker that does not lead the shard
 //! names the one that does; nothing is forwarded.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::auth::Identity;
+use super::requests::{found, shard_at};
+use super::stream::Stream;
+use super::Clients;
 use crate::auth::{Action, Resource};
-use crate::driver::core::context::{self, ClientGroup, Waiter, Work};
+use crate::catalog::RouteTable;
+use crate::driver::core::context::{ClientGroup, Context, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES};
-use crate::proto::client_code::{invalid, of_route_refusal};
+use crate::proto::client_code::invalid;
 use crate::proto::client_session::Requested;
 use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
-use crate::proto::ownership::RouteRefusal;
 use crate::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
     GroupRecord, GroupRecords, StartAt,
 };
 use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
 
-use super::auth::Identity;
-use super::EventLoop;
-use crate::driver::quic::{ConnId, StreamId};
-
 /// A request whichever message it came in.
-struct Asked {
+struct Parsed {
     tenant_id: String,
     namespace: String,
     stream: String,
@@ -37,10 +36,10 @@ struct Asked {
     op: GroupOp,
 }
 
-/// Splits a message into what all of them have and what it asks.
-macro_rules! asked {
+/// Splits a message into what all of them have and its operation.
+macro_rules! parsed {
     ($m:ident, $action:ident, $op:expr) => {
-        Ok(Asked {
+        Ok(Parsed {
             tenant_id: $m.tenant_id,
             namespace: $m.namespace,
             stream: $m.stream,
@@ -53,7 +52,7 @@ macro_rules! asked {
     };
 }
 
-impl Asked {
+impl Parsed {
     fn of(request: Request, principal: &str, session: u64) -> Result<Self, Refusal> {
         match request {
             Request::GroupPoll(m) => {
@@ -68,11 +67,10 @@ impl Asked {
                     member,
                     reclaim: m.reclaim,
                 };
-                asked!(m, GroupConsume, GroupOp::Poll(poll))
+                parsed!(m, GroupConsume, GroupOp::Poll(poll))
             }
             Request::GroupAck(m) => {
-                let offset = m.offset;
-                asked!(m, GroupConsume, GroupOp::Ack { offset })
+                parsed!(m, GroupConsume, GroupOp::Ack { offset: m.offset })
             }
             Request::GroupNack(m) => {
                 let op = GroupOp::Nack {
@@ -80,7 +78,7 @@ impl Asked {
                     delay: Duration::from_millis(m.delay_ms),
                     attempts: m.attempts,
                 };
-                asked!(m, GroupConsume, op)
+                parsed!(m, GroupConsume, op)
             }
             Request::GroupExtend(m) => {
                 let op = GroupOp::Extend {
@@ -88,21 +86,18 @@ impl Asked {
                     attempts: m.attempts,
                     by: Duration::from_millis(m.extend_ms),
                 };
-                asked!(m, GroupConsume, op)
+                parsed!(m, GroupConsume, op)
             }
             Request::GroupDeadLetter(m) => {
-                let offset = m.offset;
-                asked!(m, GroupConsume, GroupOp::DeadLetter { offset })
+                parsed!(m, GroupConsume, GroupOp::DeadLetter { offset: m.offset })
             }
-            Request::GroupDeadLetters(m) => asked!(m, GroupConsume, GroupOp::ListDead),
-            Request::GroupDescribe(m) => asked!(m, GroupConsume, GroupOp::Describe),
+            Request::GroupDeadLetters(m) => parsed!(m, GroupConsume, GroupOp::ListDead),
+            Request::GroupDescribe(m) => parsed!(m, GroupConsume, GroupOp::Describe),
             Request::GroupDiscard(m) => {
-                let offset = m.offset;
-                asked!(m, GroupManage, GroupOp::Discard { offset })
+                parsed!(m, GroupManage, GroupOp::Discard { offset: m.offset })
             }
             Request::GroupRedrive(m) => {
-                let offset = m.offset;
-                asked!(m, GroupManage, GroupOp::Redrive { offset })
+                parsed!(m, GroupManage, GroupOp::Redrive { offset: m.offset })
             }
             Request::GroupSeek(m) => {
                 let to = match m.start {
@@ -111,15 +106,11 @@ impl Asked {
                     StartAt::Offset(offset) => SeekTo::Offset(offset),
                 };
                 let if_new = m.if_new;
-                asked!(m, GroupManage, GroupOp::Seek { to, if_new })
+                parsed!(m, GroupManage, GroupOp::Seek { to, if_new })
             }
-            Request::GroupDelete(m) => asked!(m, GroupManage, GroupOp::Delete),
+            Request::GroupDelete(m) => parsed!(m, GroupManage, GroupOp::Delete),
             _ => Err(invalid("not a group request")),
         }
-    }
-
-    fn is_poll(&self) -> bool {
-        matches!(self.op, GroupOp::Poll(_))
     }
 }
 
@@ -135,98 +126,65 @@ fn member(principal: &str, consumer: &str, session: u64) -> Result<Member, Refus
     })
 }
 
-impl<H: Host> EventLoop<H> {
-    pub(super) fn on_group_request(
+impl<H: Host> Stream<'_, H> {
+    pub fn group(
         &mut self,
-        conn: ConnId,
-        stream: StreamId,
-        identity: &Rc<Identity>,
+        routes: &RouteTable,
+        identity: &Identity,
         class: Requested,
         request: Request,
-    ) {
-        let client = self.clients.get(&conn);
-        let session = client.map_or(0, |client| client.session_number);
-        let asked = match Asked::of(request, &identity.grant.sub, session) {
-            Ok(asked) => asked,
-            Err(refusal) => return self.refuse(conn, stream, class, refusal),
-        };
+    ) -> Result<(), Refusal> {
+        let m = Parsed::of(request, &identity.grant.sub, self.conn.serial)?;
         let resource = Resource::Group {
-            tenant: &asked.tenant_id,
-            namespace: &asked.namespace,
-            stream: &asked.stream,
-            group: &asked.group,
+            tenant: &m.tenant_id,
+            namespace: &m.namespace,
+            stream: &m.stream,
+            group: &m.group,
         };
-        if !identity.grant.allows(asked.action, &resource) {
-            let refusal = of_route_refusal(RouteRefusal::Forbidden);
-            return self.refuse(conn, stream, class, refusal);
-        }
-        let routes = Arc::clone(&self.cx.routes);
-        let Some(route) = routes.stream(&asked.tenant_id, &asked.namespace, &asked.stream) else {
-            let refusal = of_route_refusal(RouteRefusal::NotFound);
-            return self.refuse(conn, stream, class, refusal);
-        };
-        let Some(shard) = route.shards.get(asked.shard as usize) else {
-            return self.refuse(conn, stream, class, invalid("the shard is out of range"));
-        };
-        if asked.group.is_empty() || asked.group.len() > MAX_GROUP_NAME_BYTES {
+        identity.authorize(m.action, resource)?;
+        let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
+        let shard = shard_at(route, m.shard)?;
+        if m.group.is_empty() || m.group.len() > MAX_GROUP_NAME_BYTES {
             let why = format!("a group's name has 1 to {MAX_GROUP_NAME_BYTES} bytes");
-            return self.refuse(conn, stream, class, invalid(why));
+            return Err(invalid(why));
         }
         if !shard.is_local {
-            return self.redirect(conn, stream, class, shard);
+            self.redirect(class, shard);
+            return Ok(());
         }
-        let Some(state) = self.client_stream(conn, stream) else {
-            return;
-        };
-        let features = state.session.offer().features();
-        let is_poll = asked.is_poll();
+        let features = self.state.session.offer().features();
         let waiter = Waiter::Group(ClientGroup {
-            conn,
-            stream,
+            origin: self.id,
             class,
-            request_id: asked.request_id,
+            request_id: m.request_id,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
             reads_skipped: features.contains(Features::GROUP_SKIPPED),
         });
-        let request = context::Request {
-            shard: Arc::clone(&shard.shard_id),
-            generation: shard.generation,
-            work: Work::Group {
-                group: Arc::from(asked.group),
-                op: asked.op,
-            },
-        };
-        let ask = self.cx.request(shard.core.0, request, waiter);
-        if let Some(client) = self.clients.get_mut(&conn).filter(|_| is_poll) {
-            client.polls.insert(stream, ask);
+        let (group, is_poll) = (Arc::from(m.group), matches!(m.op, GroupOp::Poll(_)));
+        let id = self.submit(shard, Work::Group { group, op: m.op }, waiter);
+        if is_poll {
+            self.state.poll = Some(id);
         }
+        Ok(())
     }
+}
 
-    /// What a group answered to a request of a client of this core.
-    pub(in crate::driver::core) fn answer_group(
+impl Clients {
+    pub fn handle_group_reply(
         &mut self,
-        ask: u64,
-        client: ClientGroup,
+        cx: &mut Context<impl Host>,
+        id: u64,
+        request: ClientGroup,
         result: Result<GroupReply, GroupRefusal>,
     ) {
-        let (conn, stream) = (client.conn, client.stream);
-        if let Some(connection) = self.clients.get_mut(&conn) {
-            if connection.polls.get(&stream) == Some(&ask) {
-                connection.polls.remove(&stream);
+        self.respond(cx, request.origin, 0, |stream| {
+            stream.state.poll.take_if(|poll| *poll == id);
+            match result {
+                Ok(reply) => stream.answer(answer_of(&request, reply)),
+                Err(refusal) => stream.refuse(request.class, refusal.to_client()),
             }
-        }
-        match result {
-            Ok(reply) => self.answer(conn, stream, answer_of(&client, reply)),
-            Err(refusal) => self.refuse(conn, stream, client.class, refusal.to_client()),
-        }
-    }
-
-    /// The client does not wait for its poll any more.
-    pub(in crate::driver::core) fn give_up_poll(&mut self, ask: u64) {
-        if let Some(Waiter::Group(client)) = self.cx.waiter(ask) {
-            self.cx.cancel(client.core, &Arc::clone(&client.shard), ask);
-        }
+        });
     }
 }
 

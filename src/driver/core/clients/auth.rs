@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::auth::Grant;
+use super::stream::Stream;
+use crate::auth::{Action, Grant, Resource};
 use crate::driver::core::host::Host;
+use crate::proto::client_code::of_route_refusal;
+use crate::proto::ownership::RouteRefusal;
 use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
 use crate::wire::internal::Credential;
-
-use super::EventLoop;
-use crate::driver::quic::{ConnId, StreamId};
 
 /// Who a stream authenticated as.
 pub(super) struct Identity {
@@ -18,8 +18,18 @@ pub(super) struct Identity {
     pub credential: Credential,
 }
 
+impl Identity {
+    /// Comes before any lookup, so that a token learns nothing of what it may not use.
+    pub fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
+        match self.grant.allows(action, &resource) {
+            true => Ok(()),
+            false => Err(of_route_refusal(RouteRefusal::Forbidden)),
+        }
+    }
+}
+
 /// What this broker serves. A bit stands here only if all it promises works.
-pub(in crate::driver::core) fn server_offer() -> ServerOffer {
+fn server_offer() -> ServerOffer {
     let flags = Flags::PUBLISH_BATCH
         | Flags::EVENT_BATCH_SHARED
         | Flags::PUBLISH_ACKED
@@ -59,18 +69,14 @@ pub(in crate::driver::core) fn server_offer() -> ServerOffer {
     }
 }
 
-impl<H: Host> EventLoop<H> {
-    pub(super) fn authenticate(&mut self, conn: ConnId, stream: StreamId, request: &Request) {
+impl<H: Host> Stream<'_, H> {
+    pub fn authenticate(&mut self, request: &Request) {
         let Request::Auth(auth) = request else {
             return self.cx.metrics.internal_faults.inc();
         };
-        let now_s = self.cx.wall_us / 1_000_000;
-        let last = self
-            .clients
-            .get(&conn)
-            .and_then(|c| c.last_identity.clone());
-        let verdict = self
-            .cx
+        let (cx, last) = (&mut *self.cx, self.conn.last_identity.clone());
+        let now_s = cx.wall_us / 1_000_000;
+        let verdict = cx
             .verifier
             .verify(&auth.token, &auth.tenant_id, now_s)
             .map_err(|error| {
@@ -78,26 +84,20 @@ impl<H: Host> EventLoop<H> {
                 error.client_text()
             })
             .and_then(|grant| identity_of(grant, &auth.token, last));
-        match &verdict {
-            Ok(_) => self.cx.metrics.auth_accepted.inc(),
-            Err(_) => self.cx.metrics.auth_refused.inc(),
-        }
-        let Some(client) = self.clients.get_mut(&conn) else {
-            return;
-        };
-        let Some(state) = client.streams.get_mut(&stream) else {
-            return;
-        };
         let outcome = match verdict {
             Ok(identity) => {
-                client.session.on_authenticated();
-                client.last_identity = Some(Rc::clone(&identity));
-                state.identity = Some(identity);
+                cx.metrics.auth_accepted.inc();
+                self.conn.session.on_authenticated();
+                self.conn.last_identity = Some(Rc::clone(&identity));
+                self.state.identity = Some(identity);
                 Ok(())
             }
-            Err(why) => Err(Refusal::new(ErrorCode::Unauthenticated, why)),
+            Err(why) => {
+                cx.metrics.auth_refused.inc();
+                Err(Refusal::new(ErrorCode::Unauthenticated, why))
+            }
         };
-        state.session.on_verified(&self.server_offer, outcome);
+        self.state.session.on_verified(&server_offer(), outcome);
     }
 }
 

@@ -1,17 +1,17 @@
 //! What a link tells people: log lines, counters, its place in a status report.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use super::link::Link;
+use crate::admin::{PathSnapshot, PeerSnapshot};
+use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
-use crate::ids::NodeId;
+use crate::driver::quic::{CloseReason, Refuser};
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
 use crate::proto::backoff::Severity;
 use crate::proto::handshake::{CloseCause, HandshakeFailure};
 use crate::proto::peer::{LinkClose, LinkPhase, LinkReport};
-
-use super::EventLoop;
-use crate::driver::quic::{CloseReason, ConnStats, Refuser};
 
 /// The TLS alert of two ends without a common application protocol (RFC 7301).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
@@ -26,102 +26,79 @@ const MAX_ERROR_CHARS: usize = 512;
 pub(super) struct LinkErrors {
     /// What the transport said of the current attempt.
     pub of_transport: Option<String>,
+    /// When the transport declared the link lost, until all its requests have ended.
+    pub lost_at: Option<Instant>,
     last: Option<String>,
     is_refused: bool,
     unreachable_line: Throttle,
     refused_line: Throttle,
 }
 
-/// A link's place in a status report.
-pub(super) struct LinkStatus {
-    pub node: NodeId,
-    pub addr: String,
-    pub phase: LinkPhase,
-    pub is_refused: bool,
-    pub in_flight: usize,
-    pub failures: u64,
-    pub retry_in: Option<Duration>,
-    pub path: Option<ConnStats>,
-    pub last_error: Option<String>,
-}
-
-impl<H: Host> EventLoop<H> {
-    pub(super) fn report_link(&mut self, node: &NodeId, report: LinkReport) {
+impl Link {
+    pub fn report(&mut self, cx: &Context<impl Host>, report: &LinkReport) {
+        let (node, errors) = (self.machine.peer(), &mut self.errors);
         match report {
             LinkReport::Up => {
-                tracing::info!(peer = %node, core = self.cx.index, "peer link up");
-                if let Some(link) = self.links.get_mut(node) {
-                    link.errors = LinkErrors::default();
-                }
-                self.leader.handle_link_up(&mut self.cx, node);
+                tracing::info!(peer = %node, core = cx.index, "peer link up");
+                *errors = LinkErrors::default();
             }
             LinkReport::NeverUp(failure) => {
-                self.leader.wake_queue(node);
-                self.cx
-                    .metrics
-                    .handshakes_failed
-                    .inc(handshake_fault(&failure));
+                cx.metrics.handshakes_failed.inc(handshake_fault(failure));
                 if failure.doubts_address() {
-                    self.cx.state.ask_for_catalog();
+                    cx.state.ask_for_catalog();
                 }
-                self.note_failed_dial(node, &failure);
-                self.try_next_address(node);
+                let failures = self.machine.failures();
+                let (why, error) = (failure.name(), explain(failure, errors.of_transport.take()));
+                let addr = self.addr.map(tracing::field::display);
+                errors.last = Some(format!("{why}: {error}"));
+                errors.is_refused = failure.severity() == Severity::Refused;
+                if errors.is_refused && errors.refused_line.is_due(cx.now, REPEAT_PERIOD) {
+                    tracing::error!(peer = %node, addr, why, error, failures, "peer link refused; check certificates, node ids and the peer's address in the catalog; dialled again when the catalog names another address, or after a long wait");
+                } else if !errors.is_refused
+                    && errors.unreachable_line.is_due(cx.now, REPEAT_PERIOD)
+                {
+                    tracing::warn!(peer = %node, addr, why, error, failures, "peer link did not come up");
+                }
             }
             LinkReport::Lost {
                 cause,
                 unknown_requests,
             } => {
-                self.leader.wake_queue(node);
-                if let Some(link) = self.links.get_mut(node) {
-                    link.errors.last = link.errors.of_transport.take();
-                    link.errors.is_refused = cause.severity() == Severity::Refused;
-                }
-                // The machine reports the loss behind the last result of what waited.
-                if let Some(at) = self.links.get_mut(node).and_then(|l| l.lost_at.take()) {
-                    self.cx
-                        .metrics
-                        .link_loss_release_us
-                        .record(self.cx.host.now() - at);
+                errors.last = errors.of_transport.take();
+                errors.is_refused = cause.severity() == Severity::Refused;
+                // The machine reports the loss after the result of its last request.
+                if let Some(at) = errors.lost_at.take() {
+                    cx.metrics.link_loss_release_us.record(cx.host.now() - at);
                 }
                 tracing::warn!(peer = %node, cause = cause.name(), unknown_requests, "peer link lost");
             }
         }
     }
 
-    fn note_failed_dial(&mut self, node: &NodeId, failure: &HandshakeFailure) {
-        let Some(link) = self.links.get_mut(node) else {
-            return;
+    pub fn snapshot(&self, cx: &Context<impl Host>) -> PeerSnapshot {
+        let state = match self.machine.phase() {
+            LinkPhase::Greeting => "connecting",
+            LinkPhase::Backoff if self.errors.is_refused => "refused",
+            phase => phase.name(),
         };
-        let (errors, failures) = (&mut link.errors, link.machine.failures());
-        let (why, error) = (failure.name(), explain(failure, errors.of_transport.take()));
-        let addr = link.addr.map(tracing::field::display);
-        errors.last = Some(format!("{why}: {error}"));
-        errors.is_refused = failure.severity() == Severity::Refused;
-        if errors.is_refused && errors.refused_line.is_due(self.cx.now, REPEAT_PERIOD) {
-            tracing::error!(peer = %node, addr, why, error, failures, "peer link refused; check certificates, node ids and the peer's address in the catalog; dialled again when the catalog names another address, or after a long wait");
-        } else if !errors.is_refused && errors.unreachable_line.is_due(self.cx.now, REPEAT_PERIOD) {
-            tracing::warn!(peer = %node, addr, why, error, failures, "peer link did not come up");
+        let path = self.conn_id().and_then(|conn| cx.pump.conn_stats(conn));
+        let retry_in = self.machine.retry_at().map(|at| at.since(cx.mono));
+        PeerSnapshot {
+            node_id: self.machine.peer().to_string(),
+            address: self.addr.map(|addr| addr.to_string()).unwrap_or_default(),
+            state: state.to_owned(),
+            in_flight: self.machine.in_flight() as u64,
+            failures_in_a_row: self.machine.failures().into(),
+            retry_in_ms: retry_in.map(|wait| wait.as_millis() as u64),
+            path: path.map(|path| PathSnapshot {
+                rtt_us: path.rtt.as_micros() as u64,
+                mtu_bytes: path.mtu_bytes.into(),
+                black_holes: path.black_holes,
+                sent_packets: path.sent_packets,
+                lost_packets: path.lost_packets,
+            }),
+            last_error: self.errors.last.clone(),
         }
-    }
-
-    pub(super) fn link_status(&self) -> Vec<LinkStatus> {
-        self.links
-            .iter()
-            .map(|(node, link)| LinkStatus {
-                node: node.clone(),
-                addr: link.addr.map(|addr| addr.to_string()).unwrap_or_default(),
-                phase: link.machine.phase(),
-                in_flight: link.machine.in_flight(),
-                failures: u64::from(link.machine.failures()),
-                retry_in: link.machine.retry_at().map(|at| at.since(self.cx.mono)),
-                path: link
-                    .conn
-                    .as_ref()
-                    .and_then(|c| self.cx.pump.conn_stats(c.id)),
-                last_error: link.errors.last.clone(),
-                is_refused: link.errors.is_refused,
-            })
-            .collect()
     }
 }
 

@@ -1,0 +1,281 @@
+//! Client connections: their streams, requests and subscriptions.
+//!
+//! Bounds: frames of 64 KiB before a stream has authenticated and 16 MiB after; unanswered requests
+//! and unsent answers of a stream; request bytes in flight of a connection. Past the last three the
+//! stream is not read, and flow control holds the client back. Bytes of incomplete frames are bounded
+//! by connection and by core: a stream that exceeds that is refused.
+
+mod auth;
+mod cache;
+mod group;
+mod publish;
+mod requests;
+mod stream;
+mod subscribe;
+mod subscriptions;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use super::context::{Context, Timer, Waiter};
+use super::forwarding::{ForwardWork, Forwards};
+use super::host::{Host, Network};
+use super::links::Links;
+use super::replication::Leader;
+use crate::catalog::{NameMap, NameSet};
+use crate::driver::quic::{ConnId, StreamId, StreamMap};
+use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
+use crate::proto::client_session::{ConnectionClose, ConnectionSession};
+use crate::proto::convert::PeerReply;
+use crate::proto::outcome::Outcome;
+use crate::wire::client::messages::GroupRecords;
+use auth::Identity;
+use stream::{Stream, StreamState};
+use subscriptions::Subscriptions;
+
+#[derive(Default)]
+pub(super) struct Clients {
+    /// Streams are boxed: the table of a client's dozens of streams is half empty.
+    conns: NameMap<ConnId, (Connection, StreamMap<Box<StreamState>>)>,
+    shared: Shared,
+    accepted: u64,
+}
+
+/// What the streams of all connections share.
+#[derive(Default)]
+struct Shared {
+    subscriptions: Subscriptions,
+    /// Bytes of incomplete frames.
+    buffered_bytes: usize,
+    /// Streams that are not read until their answers have left.
+    backlogged: NameSet<(ConnId, StreamId)>,
+}
+
+struct Connection {
+    remote: SocketAddr,
+    session: ConnectionSession,
+    /// Unique among the connections of all cores.
+    serial: u64,
+    /// Of the stream that authenticated last: the others mostly show the same token.
+    last_identity: Option<Rc<Identity>>,
+    /// Bytes of publishes and cache operations that are not answered.
+    in_flight_bytes: usize,
+    /// Bytes of incomplete frames.
+    buffered_bytes: usize,
+    /// Streams that are not read until something is answered.
+    paused: Vec<StreamId>,
+    last_subscription_id: u64,
+}
+
+/// The parts that a request needs to reach the owner of its shard.
+pub(super) struct Router<'a, H: Host> {
+    pub leader: &'a mut Leader<H>,
+    pub links: &'a mut Links,
+    pub forwards: &'a mut Forwards,
+}
+
+impl Clients {
+    pub fn handle_connected(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        conn: ConnId,
+        remote: SocketAddr,
+    ) {
+        cx.metrics.connections_opened.inc(ConnectionRole::Client);
+        let mut session = ConnectionSession::new(cx.mono, cx.settings.auth_timeout);
+        if cx.is_draining {
+            session.begin_drain(cx.mono, cx.settings.drain_patience);
+        }
+        if let Some(at) = session.deadline() {
+            cx.timers.push(at, Timer::ClientConn { conn });
+        }
+        let client = Connection {
+            remote,
+            session,
+            serial: u64::from(cx.index) << 48 | self.accepted,
+            last_identity: None,
+            in_flight_bytes: 0,
+            buffered_bytes: 0,
+            paused: Vec::new(),
+            last_subscription_id: 0,
+        };
+        self.accepted += 1;
+        self.conns.insert(conn, (client, StreamMap::default()));
+    }
+
+    pub fn handle_stream_opened(
+        &mut self,
+        cx: &Context<impl Host>,
+        conn: ConnId,
+        stream: StreamId,
+        bi: bool,
+    ) {
+        if let Some((_, streams)) = self.conns.get_mut(&conn) {
+            streams.insert(stream, Box::new(StreamState::new(cx, bi)));
+        }
+    }
+
+    pub fn handle_readable<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        mut router: Router<'_, H>,
+        id: (ConnId, StreamId),
+    ) {
+        self.with_stream(cx, id, |stream| stream.read(&mut router));
+    }
+
+    /// The outcome of a forward.
+    pub fn handle_outcome(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        work: ForwardWork,
+        outcome: Outcome<PeerReply>,
+    ) {
+        match work {
+            ForwardWork::Publish(_, publish) => self.publish_forwarded(cx, publish, outcome),
+            ForwardWork::Cache(_, request) => self.cache_forwarded(cx, *request, outcome),
+        }
+    }
+
+    /// The client reads no more of a stream.
+    pub fn handle_stream_stopped(&mut self, cx: &mut Context<impl Host>, id: (ConnId, StreamId)) {
+        self.shared.subscriptions.handle_stream_stopped(cx, id);
+        self.respond(cx, id, 0, |stream| {
+            stream.state.session.on_client_deaf();
+            if let Some(poll) = stream.state.poll.take() {
+                cancel_poll(stream.cx, poll);
+                // Goes nowhere, but the stream is owed nothing afterwards.
+                stream.answer(GroupRecords {
+                    records: Vec::new(),
+                    request_id: 0,
+                });
+            }
+        });
+    }
+
+    pub fn handle_stream_timer(&mut self, cx: &mut Context<impl Host>, id: (ConnId, StreamId)) {
+        self.respond(cx, id, 0, |stream| {
+            stream.state.has_timer = false;
+            stream.state.session.on_time(stream.cx.mono);
+        });
+    }
+
+    pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        let Some((client, streams)) = self.conns.get_mut(&conn) else {
+            return;
+        };
+        let owed = streams.values().map(|it| it.session.owed()).sum();
+        let Some(close) = client.session.poll_close(cx.mono, owed) else {
+            return;
+        };
+        tracing::debug!(remote = %client.remote, why = close.reason(), "closing a client connection");
+        cx.metrics.connections_closed.inc(match close {
+            ConnectionClose::AuthenticationTimeout => ClosedBy::ClientAuthTimeout,
+            ConnectionClose::ShuttingDown => ClosedBy::ClientDraining,
+        });
+        self.handle_closed(cx, conn);
+        cx.pump
+            .close(conn, close.code(), close.reason().as_bytes(), cx.now);
+    }
+
+    pub fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        if let Some((client, streams)) = self.conns.remove(&conn) {
+            self.shared.buffered_bytes -= client.buffered_bytes;
+            self.shared.subscriptions.handle_closed(cx, conn);
+            for poll in streams.values().filter_map(|it| it.poll) {
+                cancel_poll(cx, poll);
+            }
+        }
+    }
+
+    /// From now on no new work is taken; what is owed is answered.
+    pub fn drain(&mut self, cx: &Context<impl Host>) {
+        let patience = cx.settings.drain_patience;
+        for (client, streams) in self.conns.values_mut() {
+            client.session.begin_drain(cx.mono, patience);
+            streams.values_mut().for_each(|it| it.session.begin_drain());
+        }
+    }
+
+    /// Call after the flush: streams whose answers have left are read again.
+    pub fn resume(&mut self, cx: &mut Context<impl Host>) {
+        cx.resume_streams(&mut self.shared.backlogged);
+    }
+
+    pub fn subscriptions(&self) -> &Subscriptions {
+        &self.shared.subscriptions
+    }
+
+    pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+        &mut self.shared.subscriptions
+    }
+
+    pub fn owns(&self, conn: ConnId) -> bool {
+        self.conns.contains_key(&conn)
+    }
+
+    pub fn connections(&self) -> usize {
+        self.conns.len()
+    }
+
+    pub fn buffered_bytes(&self) -> usize {
+        self.shared.buffered_bytes
+    }
+
+    /// Answers on a stream, releases the request's bytes and resumes the connection's paused streams.
+    fn respond<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: (ConnId, StreamId),
+        bytes: usize,
+        answer: impl FnOnce(&mut Stream<'_, H>),
+    ) {
+        if let Some(conn) = self.with_stream(cx, id, answer) {
+            conn.in_flight_bytes -= bytes;
+            if conn.in_flight_bytes < cx.settings.client_in_flight_bytes {
+                cx.read_again
+                    .extend(conn.paused.drain(..).map(|it| (id.0, it)));
+            }
+        }
+    }
+
+    /// Gives a stream an input, if it still exists, and carries out what its session decides.
+    fn with_stream<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: (ConnId, StreamId),
+        input: impl FnOnce(&mut Stream<'_, H>),
+    ) -> Option<&mut Connection> {
+        let (conn, streams) = self.conns.get_mut(&id.0)?;
+        let Some(state) = streams.get_mut(&id.1) else {
+            return Some(conn);
+        };
+        let mut stream = Stream {
+            cx,
+            id,
+            conn,
+            state,
+            shared: &mut self.shared,
+        };
+        input(&mut stream);
+        stream.run_actions();
+        if stream.state.session.is_ended() {
+            stream.count_buffered(0);
+            if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
+                cancel_poll(cx, poll);
+            }
+        } else if let (false, Some(at)) = (state.has_timer, state.session.next_deadline()) {
+            state.has_timer = true;
+            let (conn, stream) = id;
+            cx.timers.push(at, Timer::ClientStream { conn, stream });
+        }
+        Some(conn)
+    }
+}
+
+/// A poll that nobody waits for must not claim records.
+fn cancel_poll(cx: &mut Context<impl Host>, id: u64) {
+    if let Some(Waiter::Group(poll)) = cx.waiter(id) {
+        cx.cancel(poll.core, &poll.shard.clone(), id);
+    }
+}

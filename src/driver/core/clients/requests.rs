@@ -1,0 +1,200 @@
+//! Which request goes where, questions about the cluster, and the way to a shard's owner.
+
+use std::sync::Arc;
+
+use super::auth::Identity;
+use super::stream::Stream;
+use super::Router;
+use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
+use crate::driver::core::context::{self, Waiter, Work};
+use crate::driver::core::forwarding::{ForwardBody, ForwardWork};
+use crate::driver::core::host::Host;
+use crate::proto::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
+use crate::proto::client_session::{Requested, Width};
+use crate::proto::convert::PeerReply;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
+use crate::proto::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use crate::wire::client::messages::{
+    BrokerAddress, CacheShardsView, OwnedKind, RoutingMode, ShardOwnerView, ShardOwnersView,
+    StreamShardsView, TopologyView,
+};
+use crate::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
+use crate::wire::routing::Routing;
+
+impl<H: Host> Stream<'_, H> {
+    /// Any request but a publish.
+    pub fn serve(
+        &mut self,
+        router: &mut Router<'_, H>,
+        identity: &Identity,
+        class: Requested,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let tenant = identity.grant.tenant.as_str();
+        if request.scope_tenant().is_some_and(|it| it != tenant) {
+            return Err(of_route_refusal(RouteRefusal::Forbidden));
+        }
+        let routes = &*Arc::clone(&self.cx.routes);
+        match request {
+            Request::Topology(_) => {
+                let brokers = routes.catalog().nodes().iter().map(|node| BrokerAddress {
+                    node_id: node.node_id.to_string(),
+                    addr: node.client_addr.to_string(),
+                });
+                let brokers = brokers.collect();
+                self.answer(TopologyView { brokers });
+            }
+            Request::StreamShards(m) => {
+                let route = routes.stream(&m.tenant_id, &m.namespace, &m.stream);
+                self.answer(StreamShardsView {
+                    shards: route.map_or(0, |route| route.shards.len() as u32),
+                    request_id: m.request_id,
+                    routing: route.and_then(route_mode),
+                });
+            }
+            Request::CacheShards(m) => {
+                let route = routes.cache(&m.tenant_id, &m.namespace, &m.cache);
+                self.answer(CacheShardsView {
+                    shards: route.map_or(0, |route| route.shards.len() as u32),
+                    request_id: m.request_id,
+                });
+            }
+            Request::ShardOwners(m) => {
+                let route = match m.kind {
+                    OwnedKind::Stream => routes.stream(&m.tenant_id, &m.namespace, &m.name),
+                    OwnedKind::Cache => routes.cache(&m.tenant_id, &m.namespace, &m.name),
+                };
+                let shards = route.map_or(&[][..], |route| &route.shards);
+                self.answer(ShardOwnersView {
+                    owners: shards.iter().map(|it| owner_view(routes, it)).collect(),
+                    request_id: m.request_id,
+                });
+            }
+            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m)?,
+            m if class == Requested::OneShotAtLeader => self.group(routes, identity, class, m)?,
+            m => self.cache(router, routes, identity, class, m)?,
+        }
+        Ok(())
+    }
+
+    /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.
+    pub fn declare(&mut self, identity: &Identity, request: Request) {
+        let Request::PublishWidth(m) = request else {
+            return self.cx.metrics.internal_faults.inc();
+        };
+        if m.tenant_id != identity.grant.tenant.as_str() {
+            return;
+        }
+        let width = Width {
+            shards: m.shards,
+            routing: m.routing.map_or(Routing::Modulo, Routing::from),
+        };
+        let widths = self.state.widths.get_or_insert_with(Box::default);
+        if let Err(error) = widths.declare(&m.namespace, &m.stream, width) {
+            let refusal = Refusal::new(ErrorCode::LimitExceeded, error.to_string());
+            self.state.session.give_up(refusal);
+        }
+    }
+
+    /// The broker to forward to; `None` if this one serves the shard.
+    pub fn remote_owner(
+        &self,
+        router: &Router<'_, H>,
+        shard: &ShardRoute,
+    ) -> Result<Option<Target>, Refusal> {
+        let view = router.leader.view(self.cx, &self.cx.routes, shard);
+        match route_local(Some(view), Load::Normal, true) {
+            LocalRoute::Serve { .. } => Ok(None),
+            LocalRoute::Remote(target) => Ok(Some(target)),
+            LocalRoute::Refuse(refusal) => Err(of_route_refusal(refusal)),
+        }
+    }
+
+    /// Sends work to the core of this broker that owns the shard.
+    pub fn submit(&mut self, shard: &ShardRoute, work: Work, waiter: Waiter) -> u64 {
+        let request = context::Request {
+            shard: Arc::clone(&shard.shard_id),
+            generation: shard.generation,
+            work,
+        };
+        self.cx.request(shard.core.0, request, waiter)
+    }
+
+    pub fn forward(
+        &mut self,
+        router: &mut Router<'_, H>,
+        identity: &Identity,
+        shard: &ShardRoute,
+        owner: Target,
+        work: ForwardWork,
+    ) {
+        let body = ForwardBody {
+            shard_id: Arc::clone(&shard.shard_id),
+            credential: identity.credential.clone(),
+            origin: self.id,
+            work,
+        };
+        router
+            .forwards
+            .start(self.cx, router.links, router.leader, owner, body);
+    }
+
+    /// Names the owner, for requests that are never forwarded.
+    pub fn redirect(&mut self, class: Requested, shard: &ShardRoute) {
+        let owner = owner_of(&self.cx.routes, shard);
+        self.state.session.redirect(class, owner);
+    }
+}
+
+pub(super) fn found(route: Option<&StreamRoute>) -> Result<&StreamRoute, Refusal> {
+    route.ok_or_else(|| of_route_refusal(RouteRefusal::NotFound))
+}
+
+pub(super) fn shard_at(route: &StreamRoute, shard: u32) -> Result<&ShardRoute, Refusal> {
+    let shard = route.shards.get(shard as usize);
+    shard.ok_or_else(|| invalid("the shard is out of range"))
+}
+
+/// A forward's outcome as its client is told. A reply that `read` rejects proves nothing.
+pub(super) fn forwarded<R>(
+    op: ForwardOp,
+    outcome: Outcome<PeerReply>,
+    read: impl FnOnce(PeerReply, Target) -> Option<R>,
+) -> Result<R, Refusal> {
+    let nonsense = IndeterminateCause::Unknown(UnknownCause::ProtocolViolation);
+    match outcome {
+        Outcome::Done { reply, owner } => {
+            read(reply, owner).ok_or_else(|| of_indeterminate(op, nonsense))
+        }
+        Outcome::Refused(refused) => Err(of_refused(&refused)),
+        Outcome::Indeterminate(cause) => Err(of_indeterminate(op, cause)),
+    }
+}
+
+pub(super) fn owner_of(routes: &RouteTable, shard: &ShardRoute) -> ShardOwner {
+    let node = routes.node(shard.leader);
+    ShardOwner {
+        node_id: node.node_id.to_string(),
+        addr: Some(node.client_addr.to_string()),
+        generation: shard.generation.0,
+    }
+}
+
+fn owner_view(routes: &RouteTable, shard: &ShardRoute) -> ShardOwnerView {
+    let owner = owner_of(routes, shard);
+    ShardOwnerView {
+        shard: shard.shard_id.shard,
+        node_id: Some(owner.node_id),
+        addr: owner.addr,
+        generation: owner.generation,
+        unavailable: None,
+    }
+}
+
+fn route_mode(route: &StreamRoute) -> Option<RoutingMode> {
+    match route.routing {
+        Routing::Modulo => None,
+        Routing::JumpHash => Some(RoutingMode::JumpHash),
+    }
+}

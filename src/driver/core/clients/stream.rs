@@ -1,0 +1,262 @@
+//! One client stream: frames in, answers out. [`StreamSession`] decides what it is owed and how it ends.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::auth::Identity;
+use super::publish::count_refused_frame;
+use super::{Connection, Router, Shared};
+use crate::driver::core::context::Context;
+use crate::driver::core::host::{Host, Network};
+use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::metrics::{ClientCode, FrameFault};
+use crate::proto::client_session::{
+    classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
+    StreamAction, StreamDirection, StreamSession, Verdict,
+};
+use crate::wire::client::{
+    Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HeaderError, ReadEvent,
+    ReadLimits, Refusal, ToBroker, WireCode,
+};
+
+/// Bytes of incomplete frames that a connection may hold whatever others hold.
+const ALWAYS_HELD_BYTES: usize = 128 << 10;
+/// Bytes of incomplete frames that a connection may hold before it has authenticated.
+const STRANGER_HELD_BYTES: usize = 1 << 20;
+
+pub(super) struct StreamState {
+    pub session: StreamSession,
+    pub identity: Option<Rc<Identity>>,
+    /// The shard counts that the client routes its keys by.
+    pub widths: Option<Box<DeclaredWidths>>,
+    /// The request id of a group poll that may be waiting.
+    pub poll: Option<u64>,
+    pub has_timer: bool,
+    reader: FrameReader,
+    /// Bytes of an incomplete frame, as last counted.
+    buffered_bytes: usize,
+    /// The client's end was read; frames before it may still wait.
+    end_seen: bool,
+}
+
+impl StreamState {
+    pub fn new(cx: &Context<impl Host>, bi: bool) -> Self {
+        let direction = match bi {
+            true => StreamDirection::Bidirectional,
+            false => StreamDirection::FromClient,
+        };
+        let mut session = StreamSession::new(direction, cx.settings.stream_limits);
+        if cx.is_draining {
+            session.begin_drain();
+        }
+        Self {
+            session,
+            identity: None,
+            widths: None,
+            poll: None,
+            has_timer: false,
+            reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
+            buffered_bytes: 0,
+            end_seen: false,
+        }
+    }
+}
+
+/// A stream with everything around it, looked up once for each input.
+pub(super) struct Stream<'a, H: Host> {
+    pub cx: &'a mut Context<H>,
+    pub id: (ConnId, StreamId),
+    pub conn: &'a mut Connection,
+    pub state: &'a mut StreamState,
+    pub shared: &'a mut Shared,
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub fn read(&mut self, router: &mut Router<'_, H>) {
+        if self.cx.has_unsent_backlog(self.id) {
+            self.shared.backlogged.insert(self.id);
+            return;
+        }
+        // Buffered frames first, or more would be read than is worked on.
+        if !self.take_frames(router) {
+            return;
+        }
+        if !self.state.end_seen {
+            let ((conn, stream), reader) = (self.id, &mut self.state.reader);
+            let (bytes, end) = self.cx.read_stream(conn, stream, |it| reader.push(it));
+            self.cx.metrics.client_bytes_in.add(bytes);
+            match end {
+                ReadEnd::Blocked | ReadEnd::Limit => {}
+                ReadEnd::Finished => self.state.end_seen = true,
+                ReadEnd::Reset(_) | ReadEnd::Closed => self.state.session.on_lost(),
+            }
+            if !self.take_frames(router) {
+                return;
+            }
+        }
+        if self.state.end_seen {
+            if self.state.reader.finish().is_err() {
+                self.count_fault(FrameFault::ClientTruncated);
+            }
+            self.state.session.on_client_finished();
+        }
+        self.limit_buffered();
+    }
+
+    /// True when no whole frame is left and there is room for more.
+    fn take_frames(&mut self, router: &mut Router<'_, H>) -> bool {
+        let limit = self.cx.settings.client_in_flight_bytes;
+        while self.conn.in_flight_bytes < limit && self.state.session.may_read() {
+            let Some(event) = self.state.reader.next() else {
+                return true;
+            };
+            self.handle_frame(router, event);
+            self.run_actions();
+        }
+        if !self.state.session.is_ended() && !self.conn.paused.contains(&self.id.1) {
+            self.conn.paused.push(self.id.1);
+        }
+        false
+    }
+
+    fn handle_frame(&mut self, router: &mut Router<'_, H>, event: ReadEvent) {
+        let decoded = match event {
+            ReadEvent::Frame(frame) => {
+                self.cx.metrics.client_frames_in.inc();
+                ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
+            }
+            ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),
+            ReadEvent::Fatal(reason) => {
+                let why = reason.to_string();
+                Err((fatal_fault(&reason), Incoming::Unreadable { why }))
+            }
+        };
+        let (incoming, message) = match decoded {
+            Ok(message) => (classify(&message), Some(message)),
+            Err((fault, incoming)) => {
+                self.count_fault(fault);
+                (incoming, None)
+            }
+        };
+        let class = match incoming {
+            Incoming::Request(class) => class,
+            _ => Requested::Repeated,
+        };
+        let verdict = self.state.session.on_frame(self.cx.mono, incoming);
+        match (verdict, message, self.state.identity.clone()) {
+            (Verdict::Dropped, ..) => {}
+            (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
+            (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
+            (Verdict::Publish(owed), Some(it), Some(who)) => self.publish(router, &who, owed, &it),
+            (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
+                if let Err(refusal) = self.serve(router, &who, class, it) {
+                    self.refuse(class, refusal);
+                }
+            }
+            (Verdict::Declare, Some(ToBroker::Request(it)), Some(who)) => self.declare(&who, it),
+            _ => self.cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    /// Ends a stream whose incomplete frame takes its connection or the core past a bound. Waiting
+    /// would make no room: the others may be waiting too.
+    fn limit_buffered(&mut self) {
+        let has_grown = self.state.reader.buffered_bytes() > self.state.buffered_bytes;
+        self.count_buffered(self.state.reader.buffered_bytes());
+        let limit = match self.conn.session.is_stranger() {
+            true => STRANGER_HELD_BYTES,
+            false => self.cx.settings.client_in_flight_bytes,
+        };
+        let is_core_full = self.shared.buffered_bytes > self.cx.settings.client_buffered_bytes;
+        let held = self.conn.buffered_bytes;
+        if has_grown && (held > limit || is_core_full && held > ALWAYS_HELD_BYTES) {
+            self.cx.metrics.requests_refused.inc(ClientCode::Overloaded);
+            let why = "too many bytes of unfinished frames are held already";
+            let refusal = Refusal::new(ErrorCode::Overloaded, why);
+            self.state.session.give_up(refusal);
+        }
+    }
+
+    pub fn count_buffered(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.state.buffered_bytes, bytes);
+        self.conn.buffered_bytes = self.conn.buffered_bytes - before + bytes;
+        self.shared.buffered_bytes = self.shared.buffered_bytes - before + bytes;
+    }
+
+    fn count_fault(&self, fault: FrameFault) {
+        self.cx.metrics.frames_refused.inc(fault);
+    }
+
+    pub fn run_actions(&mut self) {
+        let (cx, (conn, stream)) = (&mut *self.cx, self.id);
+        while let Some(action) = self.state.session.poll_action() {
+            match action {
+                StreamAction::Write(Reply::Answer(answer)) => send(cx, self.id, answer.encode()),
+                StreamAction::Write(Reply::Ack(ack)) => send(cx, self.id, ack.encode()),
+                StreamAction::RaiseFrameLimit => self.state.reader.set_limits(ReadLimits {
+                    frame_bytes: cx.settings.max_client_frame_bytes,
+                    ..ReadLimits::AUTHENTICATED
+                }),
+                // An error means the stream or its connection is gone, which ends it as well.
+                StreamAction::Finish => drop(cx.pump.finish(conn, stream)),
+                StreamAction::StopReading => drop(cx.pump.stop_sending(conn, stream, 0)),
+            }
+        }
+    }
+
+    pub fn answer(&mut self, answer: impl Into<Answer>) {
+        self.state.session.answer(answer.into());
+    }
+
+    pub fn refuse(&mut self, class: Requested, refusal: Refusal) {
+        if let Some(code) = client_code(&refusal) {
+            self.cx.metrics.requests_refused.inc(code);
+        }
+        self.state.session.refuse(class, refusal);
+    }
+}
+
+pub(super) fn send(
+    cx: &mut Context<impl Host>,
+    (conn, stream): (ConnId, StreamId),
+    frame: Result<Bytes, EncodeError>,
+) {
+    match frame {
+        Ok(frame) => {
+            cx.metrics.client_frames_out.inc();
+            cx.metrics.client_bytes_out.add(frame.len() as u64);
+            // A stream or connection that is gone takes its answers with it.
+            let _ = cx.pump.send(conn, stream, frame);
+        }
+        Err(error) => {
+            cx.metrics.internal_faults.inc();
+            tracing::error!(%error, "an answer to a client cannot be encoded");
+        }
+    }
+}
+
+/// The label a refusal is counted under.
+pub(super) fn client_code(refusal: &Refusal) -> Option<ClientCode> {
+    match refusal.code.as_ref()? {
+        WireCode::Known(code) => ClientCode::from_number(code.number()),
+        WireCode::Other(_) => None,
+    }
+}
+
+fn frame_fault(error: &FrameError) -> FrameFault {
+    match error {
+        FrameError::Flags(_) | FrameError::Direction(_) => FrameFault::ClientFlags,
+        FrameError::Publish(_) | FrameError::Body(_) => FrameFault::ClientBody,
+        FrameError::Json(_) => FrameFault::ClientJson,
+    }
+}
+
+fn fatal_fault(reason: &FatalReason) -> FrameFault {
+    match reason {
+        FatalReason::Header(HeaderError::Magic { .. }) => FrameFault::ClientMagic,
+        FatalReason::Header(HeaderError::Version { .. }) => FrameFault::ClientVersion,
+        FatalReason::Header(HeaderError::Flags(_)) => FrameFault::ClientFlags,
+        FatalReason::TooLarge { .. } => FrameFault::ClientTooLarge,
+    }
+}

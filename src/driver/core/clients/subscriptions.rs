@@ -1,0 +1,271 @@
+//! Running subscriptions: a cursor each, reading the log at the subscriber's own pace.
+//!
+//! A slow subscriber costs a bounded buffer, holds up nobody and loses nothing. Three bounds are checked
+//! before each read: the bytes queued on its stream, on its connection, and for all clients of the core.
+//! Past the last two it may still have one small batch in flight, so that clients that do not read take
+//! nothing from those that do.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::requests::owner_of;
+use super::stream::send;
+use crate::catalog::NameMap;
+use crate::driver::core::context::{
+    Context, EventRun, Failure, Read, ReadRequest, Request, Slots, Waiter, Work,
+};
+use crate::driver::core::host::{Host, Network};
+use crate::driver::quic::{ConnId, StreamId, StreamMap};
+use crate::ids::{Generation, Offset, ShardId};
+use crate::metrics::SubscriberEnd;
+use crate::proto::client_session::{event_stream_end, EventStreamEnd};
+use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
+use crate::wire::client::{ClientOffer, Flags};
+
+/// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
+/// rest of the broker's work is not to wait for all of them.
+const READS_PER_TURN: usize = 1024;
+/// Bytes queued on one connection past which no further events are read for it.
+const CONNECTION_QUEUED_BYTES: usize = 16 << 20;
+
+pub(super) struct Subscriber {
+    /// As the client knows it.
+    pub id: u64,
+    pub events: (ConnId, StreamId),
+    pub offer: ClientOffer,
+    pub shard: Arc<ShardId>,
+    pub core: u16,
+    pub cursor: Subscription,
+    /// The request id of the read in flight.
+    pub read: Option<u64>,
+    pub waits_for_room: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Subscriptions {
+    /// Subscribe requests that wait for the bounds of their log.
+    pub(super) starting: usize,
+    running: Slots<Subscriber>,
+    by_stream: NameMap<ConnId, StreamMap<u64>>,
+    reads: VecDeque<(u64, Result<Read, Failure>)>,
+    /// Those with something to read and no room for it.
+    waiting: Vec<u64>,
+    may_have_room: bool,
+}
+
+impl Subscriptions {
+    pub fn len(&self) -> usize {
+        self.starting + self.running.len()
+    }
+
+    pub fn waiting_for_room(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub fn has_work(&self) -> bool {
+        !self.reads.is_empty() || self.may_have_room && !self.waiting.is_empty()
+    }
+
+    pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, subscriber: Subscriber) {
+        let (conn, stream) = subscriber.events;
+        let token = self.running.insert(subscriber);
+        let streams = self.by_stream.entry(conn).or_default();
+        streams.insert(stream, token);
+        cx.metrics.subscriptions_opened.inc();
+        cx.metrics.subscriptions.add(1);
+        self.step(cx, token);
+    }
+
+    pub fn handle_read(&mut self, token: u64, read: Result<Read, Failure>) {
+        self.reads.push_back((token, read));
+    }
+
+    /// What was queued on a stream of any kind has left.
+    pub fn handle_drained(&mut self, cx: &mut Context<impl Host>, conn: ConnId, stream: StreamId) {
+        self.may_have_room = true;
+        if let Some(&token) = self.by_stream.get(&conn).and_then(|it| it.get(&stream)) {
+            self.step(cx, token);
+        }
+    }
+
+    pub(super) fn handle_stream_stopped(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: (ConnId, StreamId),
+    ) {
+        if let Some(&token) = self.by_stream.get(&id.0).and_then(|it| it.get(&id.1)) {
+            self.remove(cx, token, SubscriberEnd::StoppedByClient);
+        }
+    }
+
+    pub(super) fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        for (_, token) in self.by_stream.remove(&conn).unwrap_or_default() {
+            self.remove(cx, token, SubscriberEnd::ConnectionLost);
+        }
+    }
+
+    /// Room can appear without an event, as when a connection closes.
+    pub fn housekeep(&mut self) {
+        self.may_have_room = true;
+    }
+
+    /// Once a turn: sends what was read and starts the next reads.
+    pub fn run(&mut self, cx: &mut Context<impl Host>) {
+        if self.may_have_room {
+            for token in std::mem::take(&mut self.waiting) {
+                if let Some(subscriber) = self.running.get_mut(token) {
+                    subscriber.waits_for_room = false;
+                    self.step(cx, token);
+                }
+            }
+            self.may_have_room = false;
+        }
+        for _ in 0..READS_PER_TURN {
+            let Some((token, read)) = self.reads.pop_front() else {
+                break;
+            };
+            if let Some(subscriber) = self.running.get_mut(token) {
+                subscriber.handle_read(cx, read);
+                self.step(cx, token);
+            }
+        }
+    }
+
+    fn step(&mut self, cx: &mut Context<impl Host>, token: u64) {
+        let Some(subscriber) = self.running.get_mut(token) else {
+            return;
+        };
+        let ((conn, stream), cursor) = (subscriber.events, &mut subscriber.cursor);
+        let is_full = cx.pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
+            || cx.pump.all_queued_bytes() >= cx.settings.client_queued_bytes;
+        cursor.set_held_back(is_full);
+        cursor.on_untaken(cx.pump.queued_bytes(conn, stream));
+        let limits = cx.limits.subscriptions;
+        let (Offset(from), max_bytes) = match cursor.poll_step() {
+            SubscriptionStep::Fetch {
+                from, max_bytes, ..
+            } => (from, max_bytes),
+            // The read waits at the log until there is something to bring.
+            SubscriptionStep::AwaitRecords if is_full => {
+                (cursor.next_offset(), limits.held_back_batch_bytes)
+            }
+            SubscriptionStep::AwaitRecords => (cursor.next_offset(), limits.batch_bytes),
+            SubscriptionStep::AwaitRoom => {
+                if !std::mem::replace(&mut subscriber.waits_for_room, true) {
+                    self.waiting.push(token);
+                    // What this turn queued leaves at its end, without an event if nothing holds it back.
+                    self.may_have_room = true;
+                }
+                return;
+            }
+            SubscriptionStep::AwaitFetch | SubscriptionStep::Done => return,
+            SubscriptionStep::Ended(ended) => {
+                subscriber.finish(cx, &ended);
+                return self.remove(cx, token, counted_as(&ended.reason));
+            }
+        };
+        subscriber.read.get_or_insert_with(|| {
+            let request = Request {
+                shard: Arc::clone(&subscriber.shard),
+                generation: Generation(0),
+                work: Work::Read(ReadRequest::Records { from, max_bytes }),
+            };
+            cx.request(subscriber.core, request, Waiter::Subscription { token })
+        });
+    }
+
+    fn remove(&mut self, cx: &mut Context<impl Host>, token: u64, why: SubscriberEnd) {
+        let Some(subscriber) = self.running.remove(token) else {
+            return;
+        };
+        if let Some(streams) = self.by_stream.get_mut(&subscriber.events.0) {
+            streams.remove(&subscriber.events.1);
+        }
+        if let Some(id) = subscriber.read {
+            cx.cancel(subscriber.core, &subscriber.shard, id);
+        }
+        cx.metrics.subscriptions.sub(1);
+        cx.metrics.subscriptions_ended.inc(why);
+    }
+}
+
+impl Subscriber {
+    fn handle_read(&mut self, cx: &mut Context<impl Host>, read: Result<Read, Failure>) {
+        self.read = None;
+        match read {
+            Ok(Read::Run { run, readable_end }) => {
+                self.cursor.on_readable(Offset(readable_end));
+                // A read that had waited was not a fetch yet.
+                let _ = self.cursor.poll_step();
+                let range = Offset(run.first_offset())..Offset(run.next_offset());
+                match self.cursor.on_records(range, run.payload_bytes()) {
+                    Delivery::Send { skipped_before } => self.deliver(cx, &run, skipped_before),
+                    Delivery::Discard => cx.metrics.internal_faults.inc(),
+                }
+            }
+            Ok(Read::Trimmed { base }) => self.cursor.on_trimmed(Offset(base)),
+            Err(Failure::Moved) => self.cursor.end(match cx.routes.shard(&self.shard) {
+                Some(_) => EndReason::ShardMoved { owner: None },
+                None => EndReason::StreamDeleted,
+            }),
+            Ok(Read::Bounds { .. } | Read::Batch(_)) => self.cursor.end(EndReason::StorageFailed),
+            Err(why) => {
+                tracing::warn!(shard = %self.shard, ?why, "a subscription ends: its log cannot be read");
+                self.cursor.end(EndReason::StorageFailed);
+            }
+        }
+    }
+
+    fn deliver(&mut self, cx: &mut Context<impl Host>, run: &EventRun, skipped_before: u64) {
+        let ((conn, events), offer) = (self.events, self.offer);
+        cx.metrics.delivered_records.add(run.records());
+        cx.metrics.delivered_bytes.add(run.payload_bytes() as u64);
+        let tells_gap = skipped_before != 0
+            && offer.may_send(Flags::EVENT_SKIPPED)
+            && offer.may_send(Flags::EVENT_OFFSETS);
+        let frame = match tells_gap {
+            true => run.frame_after_gap(skipped_before),
+            false => run.frame(offer.may_send(Flags::EVENT_OFFSETS)),
+        };
+        let parts = match frame {
+            Ok(parts) => parts,
+            Err(error) => {
+                cx.metrics.internal_faults.inc();
+                tracing::error!(%error, "an event batch cannot be encoded");
+                return self.cursor.end(EndReason::StorageFailed);
+            }
+        };
+        let frame_bytes: usize = parts.iter().map(bytes::Bytes::len).sum();
+        cx.metrics.client_frames_out.inc();
+        cx.metrics.client_bytes_out.add(frame_bytes as u64);
+        // Fails when the stream or the connection has ended, which follows as an event of its own.
+        let _ = cx.pump.send_parts(conn, events, parts.iter().cloned());
+    }
+
+    /// Tells the client why the subscription ends, and ends its stream.
+    fn finish(&self, cx: &mut Context<impl Host>, ended: &Ended) {
+        let ((conn, stream), route) = (self.events, cx.routes.shard(&self.shard));
+        let generation = route.map_or(0, |route| route.generation.0);
+        let owner = route.map(|route| owner_of(&cx.routes, route));
+        // An error means that the stream or its connection is gone, which ends it as well.
+        match event_stream_end(self.id, ended, owner, generation, &self.offer) {
+            EventStreamEnd::Message(message) => {
+                send(cx, self.events, message.encode());
+                let _ = cx.pump.finish(conn, stream);
+            }
+            EventStreamEnd::Reset => drop(cx.pump.reset(conn, stream, 0)),
+            EventStreamEnd::WithConnection => {}
+        }
+    }
+}
+
+fn counted_as(reason: &EndReason) -> SubscriberEnd {
+    match reason {
+        EndReason::ShardMoved { .. } => SubscriberEnd::ShardMoved,
+        EndReason::StreamDeleted => SubscriberEnd::StreamDeleted,
+        EndReason::Lagged => SubscriberEnd::TooSlow,
+        EndReason::Draining => SubscriberEnd::Draining,
+        EndReason::StoppedByClient => SubscriberEnd::StoppedByClient,
+        EndReason::Revoked | EndReason::StorageFailed => SubscriberEnd::Storage,
+    }
+}

@@ -1,0 +1,48 @@
+//! Reading streams fairly, and no faster than their answers leave.
+
+use bytes::Bytes;
+
+use super::Context;
+use crate::catalog::NameSet;
+use crate::driver::core::host::{Host, Network};
+use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+
+/// Stream bytes read in one go before other streams get their turn.
+const READ_QUANTUM_BYTES: usize = 1 << 20;
+/// Bytes queued on a stream at which it is no longer read.
+const MAX_UNSENT_BYTES: usize = 1 << 20;
+
+impl<H: Host> Context<H> {
+    /// Reads one quantum and counts its bytes. A stream with more is read again later.
+    pub fn read_stream(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        mut each: impl FnMut(Bytes),
+    ) -> (u64, ReadEnd) {
+        let mut bytes = 0;
+        let end = self.pump.read_each(conn, stream, READ_QUANTUM_BYTES, |it| {
+            bytes += it.len() as u64;
+            each(it);
+        });
+        if end == ReadEnd::Limit {
+            self.read_again.push((conn, stream));
+        }
+        (bytes, end)
+    }
+
+    pub fn has_unsent_backlog(&self, (conn, stream): (ConnId, StreamId)) -> bool {
+        self.pump.queued_bytes(conn, stream) >= MAX_UNSENT_BYTES
+    }
+
+    /// Takes the streams without a backlog out of `paused`, to be read again.
+    pub fn resume_streams(&mut self, paused: &mut NameSet<(ConnId, StreamId)>) {
+        paused.retain(|&stream| {
+            let must_wait = self.has_unsent_backlog(stream);
+            if !must_wait {
+                self.read_again.push(stream);
+            }
+            must_wait
+        });
+    }
+}

@@ -1,0 +1,105 @@
+//! What a forward sends, whichever broker it is tried at.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::driver::core::context::{ClientCache, ClientPublish};
+use crate::driver::quic::{ConnId, StreamId};
+use crate::ids::{CorrelationId, ShardId};
+use crate::limits::MAX_STR_BYTES;
+use crate::proto::cache::CacheRequest;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::{ForwardKind, Target};
+use crate::wire::internal::{
+    encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Message,
+    Payloads, ShardRef, Text,
+};
+
+/// The fixed part of a frame, and more than its names usually take.
+const FRAME_HEAD_BYTES: usize = 256;
+
+pub(crate) struct ForwardBody {
+    pub shard_id: Arc<ShardId>,
+    pub credential: Credential,
+    /// The client stream it came on.
+    pub origin: (ConnId, StreamId),
+    pub work: ForwardWork,
+}
+
+/// What the owner is to do, and the client's request that waits for it.
+pub(crate) enum ForwardWork {
+    Publish(Payloads, ClientPublish),
+    Cache(CacheRequest, Box<ClientCache>),
+}
+
+impl ForwardBody {
+    pub(super) fn op(&self) -> ForwardOp {
+        match &self.work {
+            ForwardWork::Publish(..) => ForwardOp::Publish,
+            ForwardWork::Cache(request, _) => request.forward_op(),
+        }
+    }
+
+    /// About the size of the frame; `None` if a name or key is too long for the wire.
+    pub(super) fn frame_bytes(&self) -> Option<u32> {
+        let (key, bytes) = match &self.work {
+            ForwardWork::Publish(payloads, _) => ("", payloads.as_wire().len()),
+            ForwardWork::Cache(request, _) => (&*request.key, request.held_bytes()),
+        };
+        let id = &self.shard_id;
+        let texts = [
+            id.tenant.as_str(),
+            id.namespace.as_str(),
+            id.name.as_str(),
+            key,
+        ];
+        let fits = texts.iter().all(|text| text.len() <= MAX_STR_BYTES);
+        fits.then(|| u32::try_from(FRAME_HEAD_BYTES + bytes).unwrap_or(u32::MAX))
+    }
+
+    fn shard_ref(&self, target: &Target) -> Result<ShardRef, EncodeError> {
+        Ok(ShardRef {
+            tenant: Text::new(self.shard_id.tenant.as_str())?,
+            namespace: Text::new(self.shard_id.namespace.as_str())?,
+            stream: Text::new(self.shard_id.name.as_str())?,
+            shard: self.shard_id.shard,
+            generation: target.generation,
+        })
+    }
+
+    /// The frame for `target`, in pieces that are sent one behind the other.
+    pub(super) fn frame(
+        &self,
+        scratch: &mut BytesMut,
+        correlation: CorrelationId,
+        target: &Target,
+        kind: ForwardKind,
+    ) -> Result<[Bytes; 3], EncodeError> {
+        let shard = self.shard_ref(target)?;
+        let credential = match kind {
+            ForwardKind::Authorized => Some(&self.credential),
+            ForwardKind::Legacy => None,
+        };
+        match &self.work {
+            ForwardWork::Publish(payloads, _) => {
+                let ack = AckMode::OnCommit;
+                forward_publish_parts_in(scratch, correlation, &shard, ack, payloads, credential)
+            }
+            ForwardWork::Cache(request, _) => {
+                let (op, ttl_ms, value) = request.wire_parts();
+                let message = Message::CacheOp(CacheOp {
+                    correlation,
+                    shard,
+                    op,
+                    key: Text::new(&request.key)?,
+                    ttl_ms,
+                    value,
+                    credential: credential.cloned(),
+                });
+                encode_into(&message, scratch)?;
+                Ok([scratch.split().freeze(), Bytes::new(), Bytes::new()])
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! One stream of a peer: frames in, the greeting, answers out.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Connection, Load};
+use crate::driver::core::context::{peer_code, Context, Timer};
+use crate::driver::core::host::{Host, Network};
+use crate::driver::core::replication::Leader;
+use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::ids::{CorrelationId, Offset};
+use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
+use crate::proto::convert::greeting_of;
+use crate::proto::handshake::{Incoming, ListenerAction, StreamPlace};
+use crate::proto::outcome::PeerCode;
+use crate::wire::internal::{
+    encode, on_request_event, refusal, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
+    Text,
+};
+
+/// No DNS name is longer.
+const MAX_LOGGED_NAME_CHARS: usize = 253;
+/// How long a refused connection stays for its refusal to arrive.
+const REFUSAL_LINGER: Duration = Duration::from_millis(100);
+
+pub(super) struct StreamState {
+    reader: FrameReader,
+    /// A frame that waits for the greeting on another stream.
+    held: Option<Inbound>,
+    peer_finished: bool,
+    /// The reader may hold whole frames.
+    has_unread: bool,
+    pub in_flight: usize,
+}
+
+impl StreamState {
+    pub fn new() -> Self {
+        Self {
+            reader: FrameReader::with_extensions(),
+            held: None,
+            peer_finished: false,
+            has_unread: false,
+            in_flight: 0,
+        }
+    }
+}
+
+/// A stream with everything around it, looked up once for each input.
+pub(super) struct Stream<'a, H: Host> {
+    pub cx: &'a mut Context<H>,
+    pub id: (ConnId, StreamId),
+    pub conn: &'a mut Connection,
+    pub state: &'a mut StreamState,
+    pub load: &'a mut Load,
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub fn read(&mut self, leader: &Leader<H>) {
+        let awaits_greeting = self.state.held.is_some() && self.conn.handshake.peer().is_none();
+        // Buffered frames first, or more would be read than is worked on.
+        if awaits_greeting || !self.take_frames(leader) {
+            return;
+        }
+        let ((conn, stream), reader) = (self.id, &mut self.state.reader);
+        let (bytes, end) = self.cx.read_stream(conn, stream, |it| reader.push(it));
+        self.cx.metrics.peer_bytes_in.add(bytes);
+        if matches!(end, ReadEnd::Reset(_) | ReadEnd::Closed) {
+            *reader = FrameReader::new();
+        }
+        self.state.peer_finished |= !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
+        self.state.has_unread = true;
+        self.take_frames(leader);
+    }
+
+    /// True when no whole frame is left and there is room for more.
+    fn take_frames(&mut self, leader: &Leader<H>) -> bool {
+        loop {
+            let is_full = self.load.in_flight >= self.cx.settings.peer_inbound_in_flight;
+            if is_full || self.cx.has_unsent_backlog(self.id) {
+                self.load.paused.insert(self.id);
+                return false;
+            }
+            let StreamState { held, reader, .. } = self.state;
+            let Some(frame) = held.take().or_else(|| reader.next().map(on_request_event)) else {
+                self.state.has_unread = false;
+                return true;
+            };
+            if !self.handle_frame(leader, frame) || self.conn.fault.is_some() {
+                return false;
+            }
+        }
+    }
+
+    /// False when the stream must not be read on now.
+    fn handle_frame(&mut self, leader: &Leader<H>, frame: Inbound) -> bool {
+        let m = &self.cx.metrics;
+        let Some(incoming) = greeting_of(&frame) else {
+            if let Inbound::Close(reason) = frame {
+                m.frames_refused.inc(fatal_fault(reason));
+                self.conn.fault = Some(reason.name());
+            }
+            return false;
+        };
+        let (conn, stream) = self.id;
+        let place = match self.conn.first_stream == Some(stream) {
+            true => StreamPlace::First,
+            false => StreamPlace::Later,
+        };
+        match self.conn.handshake.on_frame(place, incoming) {
+            ListenerAction::Deliver => match frame {
+                Inbound::Request(message) => self.handle_request(leader, message),
+                Inbound::Refuse { answer, .. } => {
+                    m.frames_refused.inc(FrameFault::PeerBody);
+                    self.count_refusal(PeerCode::Malformed);
+                    self.answer(&answer);
+                }
+                Inbound::StrayAnswer { .. } | Inbound::Close(_) => {}
+            },
+            ListenerAction::Greet {
+                correlation,
+                node_id,
+            } => {
+                m.peer_requests.inc(InternalKind::Hello);
+                self.answer(&Message::HelloOk(Hello {
+                    correlation,
+                    node_id: Text::shortened(node_id.as_str()),
+                }));
+                let early = self.conn.early_streams.drain(..);
+                self.cx.read_again.extend(early.map(|it| (conn, it)));
+            }
+            ListenerAction::Refuse {
+                correlation,
+                code,
+                detail,
+            } => {
+                let peer = self.conn.handshake.peer();
+                if let Some(extension) = peer.and_then(|_| self.state.reader.take_extension()) {
+                    self.handle_extension(correlation, extension);
+                    return true;
+                }
+                m.frames_refused.inc(match code {
+                    PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
+                    _ => FrameFault::PeerBody,
+                });
+                self.refuse(Kind::Hello, correlation, (code, detail));
+            }
+            ListenerAction::RefuseAndClose {
+                correlation,
+                code,
+                reason,
+            } => {
+                let reason = reason.name();
+                if let Incoming::Hello { node_id, .. } = incoming {
+                    let claimed: String = node_id.chars().take(MAX_LOGGED_NAME_CHARS).collect();
+                    let proven = self.conn.holder.as_deref().unwrap_or_default();
+                    tracing::warn!(remote = %self.conn.remote, claimed, proven, "refused a peer's name: {reason}");
+                }
+                m.handshakes_failed
+                    .inc(HandshakeFault::HelloNameNotInCertificate);
+                self.answer(&refusal(Kind::Hello, correlation, code, Offset(0), reason));
+                let at = self.cx.mono + REFUSAL_LINGER;
+                self.cx.timers.push(at, Timer::ClosePeer { conn, reason });
+                return false;
+            }
+            ListenerAction::Hold => {
+                self.state.held = Some(frame);
+                self.conn.early_streams.push(stream);
+                return false;
+            }
+            ListenerAction::Drop => m.frames_refused.inc(FrameFault::PeerUnexpectedAnswer),
+            ListenerAction::Close { reason } => {
+                m.frames_refused.inc(FrameFault::PeerBeforeHello);
+                self.conn.fault = Some(reason.name());
+            }
+            ListenerAction::Ignore => return false,
+        }
+        true
+    }
+
+    /// Answers with an error in the shape that requests of this kind expect.
+    pub fn refuse(&mut self, kind: Kind, id: CorrelationId, (code, detail): (PeerCode, &str)) {
+        self.count_refusal(code);
+        self.answer(&refusal(kind, id, code, Offset(0), detail));
+    }
+
+    pub fn count_refusal(&self, code: PeerCode) {
+        self.cx.metrics.peer_requests_refused.inc(peer_code(code));
+    }
+
+    pub fn answer(&mut self, answer: &Message) {
+        match encode(answer) {
+            Ok(frame) => self.send(frame),
+            Err(error) => {
+                self.cx.metrics.internal_faults.inc();
+                tracing::error!(%error, "an answer to a peer cannot be encoded");
+                self.conn.fault = Some("answer cannot be encoded");
+            }
+        }
+    }
+
+    pub fn send(&mut self, frame: Bytes) {
+        self.cx.metrics.peer_bytes_out.add(frame.len() as u64);
+        if self.cx.pump.send(self.id.0, self.id.1, frame).is_err() {
+            self.cx.metrics.peer_answers_dropped.inc();
+        }
+    }
+
+    /// Finishes this side once the peer has finished and everything is answered.
+    pub fn try_finish(&mut self) -> bool {
+        if !self.state.peer_finished || self.state.in_flight > 0 || self.state.has_unread {
+            return false;
+        }
+        if self.state.reader.finish().is_err() {
+            self.cx
+                .metrics
+                .frames_refused
+                .inc(FrameFault::PeerTruncated);
+        }
+        let _ = self.cx.pump.finish(self.id.0, self.id.1);
+        true
+    }
+}
+
+fn fatal_fault(reason: FatalReason) -> FrameFault {
+    match reason {
+        FatalReason::WrongMagic { .. } => FrameFault::PeerMagic,
+        FatalReason::WrongVersion { .. } => FrameFault::PeerVersion,
+        FatalReason::LengthOverLimit { .. } => FrameFault::PeerTooLarge,
+        FatalReason::NoCorrelationId { .. } => FrameFault::PeerNoCorrelation,
+    }
+}
