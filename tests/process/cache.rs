@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::cluster::ShardedSpec;
+use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::ids::CorrelationId;
-use felix_uring::wire::client::{Answer, RetryClass};
+use felix_uring::wire::client::messages::CounterAdd;
+use felix_uring::wire::client::{encode_message, Answer, RetryClass};
 use felix_uring::wire::internal::{CacheOp, CacheOpKind, Credential, ErrorCode, Message, Text};
 
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, Refused, CACHE};
 use crate::support::dialler::{shard, PeerClient, PeerStream};
 use crate::support::owner::ScriptedOwner;
+use crate::support::replica_set::client;
 use crate::support::SOON;
 
 /// Eight shards over both nodes and both of their cores.
@@ -490,5 +492,32 @@ async fn compaction_gives_up_the_heads_of_logs_and_changes_nothing() {
         assert_eq!(client.sum(&cold).await, Some(-7));
         assert_eq!(client.add(&hot, 1).await, 301 + restarts);
         kill_and_restart(&mut brokers, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_requests_are_read_no_faster_than_they_are_served() {
+    let brokers = start(1);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    let add = CounterAdd {
+        tenant_id: TENANT.into(),
+        namespace: NAMESPACE.into(),
+        cache: CACHE.into(),
+        key: "k".into(),
+        delta: 1,
+        request_id: 1,
+    };
+    let frame = encode_message(&add).unwrap();
+    stream.send(frame.repeat(8_000_000 / frame.len())).await;
+    for _ in 0..10 {
+        for _ in 0..1000 {
+            assert!(matches!(
+                stream.answers.answer().await,
+                Answer::CounterValue(_)
+            ));
+        }
+        let read = brokers.metric(0, "felix_client_received_bytes_total");
+        let taken = brokers.metric(0, "felix_client_frames_received_total") * frame.len() as f64;
+        assert!(read - taken < 2e6, "{read} bytes read, {taken} taken");
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::ShardedSpec;
-use felix_uring::wire::client::messages::StartAt;
-use felix_uring::wire::client::RetryClass;
+use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::wire::client::messages::{GroupDescribe, StartAt};
+use felix_uring::wire::client::{encode_message, Answer, RetryClass};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
@@ -250,4 +250,30 @@ async fn attempts_are_counted_across_restarts() {
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(member.dead_letters().await, [0]);
     assert_eq!(member.poll(1, 0).await, [(1, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_pipelined_past_the_bound_of_a_stream_are_all_answered() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.cores_per_node = 2;
+        spec.streams = vec![ShardedSpec::new(WIDE, 4)];
+    });
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    let frames = (0..1000).flat_map(|request_id| {
+        let request = GroupDescribe {
+            tenant_id: TENANT.into(),
+            namespace: NAMESPACE.into(),
+            stream: WIDE.into(),
+            shard: request_id as u32 % 4,
+            group: "g".into(),
+            request_id,
+        };
+        encode_message(&request).unwrap()
+    });
+    stream.send(frames.collect::<Vec<u8>>()).await;
+    for _ in 0..1000 {
+        let answer = stream.answers.answer().await;
+        assert!(matches!(answer, Answer::GroupInfo(_)), "{answer:?}");
+    }
 }
