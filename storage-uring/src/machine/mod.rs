@@ -262,7 +262,8 @@ pub struct CommitMachine {
 impl CommitMachine {
     /// A machine that has no segment yet.
     pub fn new(config: MachineConfig) -> Self {
-        let slab_bytes = (config.commit_max_bytes * 2).clamp(256 * 1024, 8 << 20);
+        let least = config.segment_bytes.min(256 * 1024) as usize;
+        let slab_bytes = (config.commit_max_bytes * 2).clamp(least, 8 << 20);
         let keep = (config.max_queued_bytes + config.recent_bytes) / slab_bytes + 2;
         let mut pool = SlabPool::new(slab_bytes, keep);
         let writer = pool.take();
