@@ -95,14 +95,7 @@ impl TransportSettings {
         Self {
             idle_timeout: Duration::from_secs(4),
             keep_alive: Some(Duration::from_secs(1)),
-            stream_receive_window_bytes: 16 << 20,
-            connection_receive_window_bytes: 32 << 20,
-            // About what a UDP receive buffer of 4 MiB holds: more in flight overflows it.
-            send_window_bytes: 4 << 20,
-            max_bidi_streams: 1024,
-            max_uni_streams: 1024,
-            initial_mtu_bytes: 1200,
-            mtu_upper_bound_bytes: LARGEST_PROBED_UDP_PAYLOAD_BYTES,
+            ..Self::client_facing()
         }
     }
 

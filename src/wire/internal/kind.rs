@@ -52,31 +52,9 @@ pub enum Family {
 impl Kind {
     /// Whether this kind asks or answers.
     pub const fn role(self) -> Role {
-        match self {
-            Self::ForwardPublishOk
-            | Self::ForwardPublishError
-            | Self::NotLeader
-            | Self::HelloOk
-            | Self::ReplicateOk
-            | Self::ReplicateError
-            | Self::ForwardCacheOk
-            | Self::ForwardCacheError => Role::Answer,
-            Self::ForwardPublish
-            | Self::Hello
-            | Self::ReplicateRecords
-            | Self::ReplicateBootstrap
-            | Self::ForwardCacheOp
-            | Self::ReplicateCacheRecords
-            | Self::ReplicateCacheBootstrap
-            | Self::ReplicateGroupRecords
-            | Self::ReplicateGroupBootstrap
-            | Self::ReplicateDeadLetterRecords
-            | Self::ReplicateDeadLetterBootstrap
-            | Self::ReplicateCounterRecords
-            | Self::ReplicateCounterBootstrap
-            | Self::AuthorizedForwardPublish
-            | Self::AuthorizedForwardCacheOp
-            | Self::ReplicateRebuild => Role::Request,
+        match self.request_family() {
+            Some(_) => Role::Request,
+            None => Role::Answer,
         }
     }
 
