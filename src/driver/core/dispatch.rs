@@ -126,9 +126,11 @@ impl<H: Host> EventLoop<H> {
                 self.forwards.handle_reply(cx, &mut self.links, id, reply);
                 self.forwards.run(cx, &mut self.links, &mut self.leader);
             }
-            Waiter::GroupRead(key) => self.groups.handle_read(cx, &key, reply),
-            Waiter::GroupWrite(key, write) => self.groups.handle_written(cx, &key, write, reply),
-            Waiter::Compaction(log) => self.caches.handle_copied(cx, log, reply.is_ok()),
+            Waiter::GroupRead(key, serial) => self.groups.handle_read(cx, &key, serial, reply),
+            Waiter::GroupWrite(key, serial, write) => {
+                self.groups.handle_written(cx, &key, serial, write, reply)
+            }
+            Waiter::Compaction(pass) => self.caches.handle_copied(cx, pass, reply.is_ok()),
         }
     }
 
@@ -165,7 +167,7 @@ impl<H: Host> EventLoop<H> {
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)
             }
-            Writer::Trim => self.caches.handle_trimmed(cx, log, is_durable),
+            Writer::Trim(pass) => self.caches.handle_trimmed(cx, pass, is_durable),
             Writer::Replica { replica, work } => {
                 self.follower.handle_written(cx, replica, work, done)
             }

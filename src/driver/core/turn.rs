@@ -56,8 +56,9 @@ impl<H: Host> EventLoop<H> {
         }
         self.forwards
             .run(&mut self.cx, &mut self.links, &mut self.leader);
-        is_busy |= self.logs.append_piece(&mut self.leader.with(&mut self.cx));
+        self.logs.append_piece(&mut self.leader.with(&mut self.cx));
         self.dispatch();
+        is_busy |= self.logs.is_piece_due(&self.cx);
         self.logs.end_turn();
         self.cx.storage.kick();
         self.cx.send_backlog();

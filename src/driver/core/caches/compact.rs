@@ -44,6 +44,7 @@ impl Caches {
         if let Some((_, log, generation, limits, cache)) = candidates.max_by_key(|it| it.0) {
             let (base, cut) = (cx.storage.base(log), cache.index.begin_compaction());
             tracing::debug!(shard = %cache.shard, log = ?cache.kind, base, cut, "compacting");
+            self.pass_serial += 1;
             self.compaction = Some(Pass {
                 log,
                 generation,
@@ -61,7 +62,7 @@ impl Caches {
     pub fn compact(&mut self, cx: &mut Leading<impl Host>) {
         while let Some(pass) = &mut self.compaction {
             pass.is_due = false;
-            let (log, generation) = (pass.log, pass.generation);
+            let (log, generation, serial) = (pass.log, pass.generation, self.pass_serial);
             // Copies are appends: only under the generation the pass began at.
             let cache = self.caches.get_mut(&log).filter(|_| !cx.is_draining);
             let Some(cache) = cache.filter(|it| cx.check_leads(&it.shard, generation).is_ok())
@@ -83,24 +84,24 @@ impl Caches {
                     return cx.timers.push(until, Timer::Compaction)
                 }
                 Ok(CompactionStep::Read { from, max_bytes }) => {
-                    let read = self.reads.insert((log, Purpose::Compaction));
+                    let read = self.reads.insert((log, Purpose::Compaction(serial)));
                     return cx.read_disk(shard, log, from, max_bytes, Reader::Cache { read });
                 }
                 Ok(CompactionStep::Append(copies)) => {
                     for copy in copies {
-                        let ticket = cx.ticket(Waiter::Compaction(log));
+                        let ticket = cx.ticket(Waiter::Compaction(serial));
                         self.write(cx, log, generation, copy, Some(ticket));
                     }
                 }
                 // Whoever may lead next must hold the copies before the originals go.
                 Ok(CompactionStep::Raise { held, .. }) if held > cx.replicated_end(log) => {
-                    self.handle_trimmed(cx, log, false);
+                    self.handle_trimmed(cx, serial, false);
                 }
                 Ok(CompactionStep::Raise { base, .. }) => {
-                    if let Err(error) = cx.write_event(log, ControlEvent::Base(base), Writer::Trim)
-                    {
+                    let trim = ControlEvent::Base(base);
+                    if let Err(error) = cx.write_event(log, trim, Writer::Trim(serial)) {
                         tracing::warn!(%shard, %error, "the head of a compacted log is not given up yet");
-                        self.handle_trimmed(cx, log, false);
+                        self.handle_trimmed(cx, serial, false);
                     }
                 }
                 Ok(CompactionStep::Done { raised }) => self.end_compaction(cx, raised),
@@ -124,8 +125,8 @@ impl Caches {
         }
     }
 
-    fn feed_pass(&mut self, log: LogRef, input: impl FnOnce(&mut Compaction)) {
-        if let Some(pass) = self.compaction.as_mut().filter(|pass| pass.log == log) {
+    fn feed_pass(&mut self, serial: u64, input: impl FnOnce(&mut Compaction)) {
+        if let (Some(pass), true) = (&mut self.compaction, serial == self.pass_serial) {
             input(&mut pass.machine);
             pass.is_due = true;
         }
@@ -134,24 +135,24 @@ impl Caches {
     pub(super) fn handle_compaction_read(
         &mut self,
         cx: &Context<impl Host>,
-        log: LogRef,
+        serial: u64,
         read: ReadResult,
     ) {
-        self.feed_pass(log, |pass| match read {
+        self.feed_pass(serial, |pass| match read {
             Ok(batch) => pass.on_records(cx.mono, batch.first_offset, batch.records),
             Err(_) => pass.on_read_failed(),
         });
     }
 
-    pub fn handle_copied(&mut self, cx: &Context<impl Host>, log: LogRef, is_committed: bool) {
-        self.feed_pass(log, |pass| {
+    pub fn handle_copied(&mut self, cx: &Context<impl Host>, serial: u64, is_committed: bool) {
+        self.feed_pass(serial, |pass| {
             cx.metrics.cache_copied.add(u64::from(is_committed));
             pass.on_written(cx.mono, is_committed);
         });
     }
 
-    pub fn handle_trimmed(&mut self, cx: &Context<impl Host>, log: LogRef, is_durable: bool) {
-        self.feed_pass(log, |pass| match is_durable {
+    pub fn handle_trimmed(&mut self, cx: &Context<impl Host>, serial: u64, is_durable: bool) {
+        self.feed_pass(serial, |pass| match is_durable {
             true => pass.on_raised(),
             false if cx.storage.failure().is_some() => pass.on_read_failed(),
             false => pass.on_raise_refused(cx.mono),

@@ -33,7 +33,7 @@ pub(super) struct Loading {
 /// What a disk read is for.
 pub(super) enum Purpose {
     Load,
-    Compaction,
+    Compaction(u64),
     Value(ValueRead),
 }
 
@@ -179,7 +179,7 @@ impl Caches {
     pub fn handle_read(&mut self, cx: &mut Leading<impl Host>, id: u64, read: ReadResult) {
         match self.reads.remove(id) {
             Some((log, Purpose::Load)) => self.handle_chunk(cx, log, read),
-            Some((log, Purpose::Compaction)) => self.handle_compaction_read(cx, log, read),
+            Some((_, Purpose::Compaction(pass))) => self.handle_compaction_read(cx, pass, read),
             Some((_, Purpose::Value(of))) => self.handle_value(cx, of, read),
             None => {}
         }

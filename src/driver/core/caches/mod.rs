@@ -42,6 +42,8 @@ pub(crate) struct Caches {
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
     compaction: Option<compact::Pass>,
+    /// The serial number of the latest pass. Results for an earlier one are dropped.
+    pass_serial: u64,
 }
 
 struct Cache {

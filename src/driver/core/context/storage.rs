@@ -30,8 +30,8 @@ pub(crate) enum Writer {
     Cache {
         write: u64,
     },
-    /// Compaction trims the log.
-    Trim,
+    /// The compaction pass with this serial number trims the log.
+    Trim(u64),
     Replica {
         replica: u64,
         work: u64,

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use storage_uring::LogRef;
-
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::proto::client_session::{OwedId, Requested};
@@ -25,10 +23,11 @@ pub(crate) enum Waiter {
     Forward {
         token: u64,
     },
-    GroupRead(GroupKey),
-    GroupWrite(GroupKey, GroupWrite),
-    /// The compaction of a log, for one copied record.
-    Compaction(LogRef),
+    /// With the serial number of the group's machine.
+    GroupRead(GroupKey, u64),
+    GroupWrite(GroupKey, u64, GroupWrite),
+    /// The compaction pass with this serial number, for one copied record.
+    Compaction(u64),
 }
 
 impl Waiter {
@@ -36,7 +35,7 @@ impl Waiter {
     pub(super) fn is_read(&self) -> bool {
         matches!(
             self,
-            Self::Subscribe(_) | Self::Subscription { .. } | Self::GroupRead(_)
+            Self::Subscribe(_) | Self::Subscription { .. } | Self::GroupRead(..)
         )
     }
 }

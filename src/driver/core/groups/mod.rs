@@ -39,6 +39,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct Groups {
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     running: usize,
+    last_serial: u64,
     /// By the number the machines know a request by.
     requests: Slots<Ticket>,
     /// The group and number of each poll, to cancel it.
@@ -50,6 +51,8 @@ pub(crate) struct Groups {
 
 struct Running {
     machine: Group,
+    /// Tells it from earlier machines of the same group, whose replies may still come.
+    serial: u64,
     generation: Generation,
     timer_at: Option<MonoTime>,
 }
@@ -106,8 +109,10 @@ impl Groups {
         if self.running >= MAX_GROUPS_PER_CORE {
             return Err(Failure::Overloaded);
         }
+        self.last_serial += 1;
         let running = Running {
             machine: restore_group(cx, caches, key, log)?,
+            serial: self.last_serial,
             generation,
             timer_at: None,
         };

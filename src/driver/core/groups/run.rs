@@ -41,6 +41,7 @@ impl Groups {
                 generation,
                 action: &action,
             });
+            let serial = running.serial;
             let (work, waiter) = match action {
                 GroupAction::Answer { ticket, result } => {
                     self.answer(cx, ticket, result);
@@ -48,19 +49,22 @@ impl Groups {
                 }
                 GroupAction::Read { from, max_bytes } => {
                     let work = Work::Read(ReadRequest::Batch { from, max_bytes });
-                    (work, Waiter::GroupRead(key.clone()))
+                    (work, Waiter::GroupRead(key.clone(), serial))
                 }
                 GroupAction::WriteCursor { position } => {
                     let value = position.map(|position| machine.cursor_value(position, generation));
                     let work = write(CacheLog::Cursors, Arc::clone(group), value);
-                    (work, Waiter::GroupWrite(key.clone(), GroupWrite::Cursor))
+                    (
+                        work,
+                        Waiter::GroupWrite(key.clone(), serial, GroupWrite::Cursor),
+                    )
                 }
                 GroupAction::WriteEntry { offset, entry } => {
                     let value = entry.map(|entry| entry.value(generation));
                     let work = write(CacheLog::DeadLetters, dead_key(group, offset), value);
                     let is_dead = entry == Some(DeadEntry::Dead);
                     let written = GroupWrite::Entry { offset, is_dead };
-                    (work, Waiter::GroupWrite(key.clone(), written))
+                    (work, Waiter::GroupWrite(key.clone(), serial, written))
                 }
             };
             let request = Request {
@@ -89,7 +93,16 @@ impl Groups {
         }
     }
 
-    pub fn handle_read(&mut self, cx: &mut Context<impl Host>, key: &GroupKey, reply: Reply) {
+    pub fn handle_read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        key: &GroupKey,
+        serial: u64,
+        reply: Reply,
+    ) {
+        if self.get_mut(key).is_none_or(|it| it.serial != serial) {
+            return;
+        }
         self.drive(cx, key, |group, now| match reply {
             Ok(Response::Read(Read::Batch(batch))) => {
                 group.on_records(now, batch.first_offset, batch.records)
@@ -103,12 +116,16 @@ impl Groups {
         &mut self,
         cx: &mut Context<impl Host>,
         key: &GroupKey,
+        serial: u64,
         write: GroupWrite,
         reply: Reply,
     ) {
         let result = reply.map(drop);
         if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, result) {
             cx.metrics.group_dead_letters.inc();
+        }
+        if self.get_mut(key).is_none_or(|it| it.serial != serial) {
+            return;
         }
         self.drive(cx, key, |group, now| match write {
             GroupWrite::Cursor => group.on_cursor_written(now, result),

@@ -221,10 +221,10 @@ impl BulkAppend<Ticket> {
 }
 
 impl Logs {
-    /// Appends the next piece of a large batch, if one is due. True when another is due at once.
-    pub fn append_piece(&mut self, cx: &mut Leading<impl Host>) -> bool {
+    /// Appends the next piece of a large batch, if one is due.
+    pub fn append_piece(&mut self, cx: &mut Leading<impl Host>) {
         let Some(shard) = self.due_shard(cx) else {
-            return false;
+            return;
         };
         self.bulk.last_piece_at = Some(cx.now);
         if let Some(batch) = self.bulk.front(&shard) {
@@ -240,6 +240,9 @@ impl Logs {
             }
         }
         self.bulk.end_turn(&shard);
+    }
+
+    pub fn is_piece_due(&self, cx: &Context<impl Host>) -> bool {
         self.due_shard(cx).is_some()
     }
 

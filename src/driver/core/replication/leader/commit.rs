@@ -62,6 +62,10 @@ impl<H: Host> Leading<'_, H> {
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         writer: Writer,
     ) -> Result<Range<u64>, Failure> {
+        // A shard that was regained waits for its earlier writes: with new ones it would never settle.
+        if self.leader.lost.contains(log) {
+            return Err(Failure::NotReady);
+        }
         self.leader.begin(self.cx, log, generation)?;
         let queued = self.cx.write(log, generation, records, writer);
         queued.map_err(|error| refusal(&self.metrics, &error))
@@ -88,14 +92,18 @@ impl<H: Host> Leading<'_, H> {
         is_write: bool,
     ) {
         let Self { cx, leader } = self;
-        let id = leader.by_log.get(&log).map(|(id, _)| *id);
-        let Some((id, led)) = id.and_then(|id| Some((id, leader.shards.get_mut(id)?))) else {
-            return cx.reply(ticket, Ok(response));
-        };
         let reply = Uncommitted {
             ticket,
             response,
             is_write,
+        };
+        let id = leader.by_log.get(&log).map(|(id, _)| *id);
+        let Some((id, led)) = id.and_then(|id| Some((id, leader.shards.get_mut(id)?))) else {
+            // A shard this broker has refused to lead since has no commit offset to wait for.
+            if !leader.refused.is_empty() && cx.shard_of(log).is_some_and(|it| cx.is_quorum(it)) {
+                return reply.fail(cx, Failure::LeadershipLost, Failure::NotReady);
+            }
+            return cx.reply(ticket, Ok(reply.response));
         };
         if led.is_in(OpeningPhase::Fenced) {
             // Another leader may have written since: even a read would be stale.
