@@ -127,8 +127,9 @@ impl<H: Host> EventLoop<H> {
                 self.forwards.run(cx, &mut self.links, &mut self.leader);
             }
             Waiter::GroupRead(key, serial) => self.groups.handle_read(cx, &key, serial, reply),
-            Waiter::GroupWrite(key, serial, write) => {
-                self.groups.handle_written(cx, &key, serial, write, reply)
+            Waiter::GroupWrite(key, write) => {
+                let (cx, caches) = (&mut self.leader.with(cx), &mut self.caches);
+                self.groups.handle_written(cx, caches, &key, write, reply)
             }
             Waiter::Compaction(pass) => self.caches.handle_copied(cx, pass, reply.is_ok()),
         }

@@ -25,7 +25,7 @@ pub(crate) enum Waiter {
     },
     /// With the serial number of the group's machine.
     GroupRead(GroupKey, u64),
-    GroupWrite(GroupKey, u64, GroupWrite),
+    GroupWrite(GroupKey, GroupWrite),
     /// The compaction pass with this serial number, for one copied record.
     Compaction(u64),
 }

@@ -40,6 +40,8 @@ pub(crate) struct Groups {
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     running: usize,
     last_serial: u64,
+    /// Writes in flight of ended groups, which are not restored before their logs show them.
+    ending: NameMap<GroupKey, usize>,
     /// By the number the machines know a request by.
     requests: Slots<Ticket>,
     /// The group and number of each poll, to cancel it.
@@ -51,8 +53,9 @@ pub(crate) struct Groups {
 
 struct Running {
     machine: Group,
-    /// Tells it from earlier machines of the same group, whose replies may still come.
+    /// Tells it from earlier machines of the same group, whose reads may still return.
     serial: u64,
+    writes_in_flight: usize,
     generation: Generation,
     timer_at: Option<MonoTime>,
 }
@@ -80,7 +83,7 @@ impl Groups {
         }
     }
 
-    /// The stream's log once the group is in memory; `None` while the group's logs are loaded.
+    /// The stream's log once the group is in memory; `None` while the group's logs are not ready.
     fn open(
         &mut self,
         cx: &mut Leading<impl Host>,
@@ -103,7 +106,7 @@ impl Groups {
         for kind in [CacheLog::Cursors, CacheLog::DeadLetters] {
             is_loaded &= caches.load(cx, &(Arc::clone(shard), kind))?;
         }
-        if !is_loaded {
+        if !is_loaded || self.ending.contains_key(key) {
             return Ok(None);
         }
         if self.running >= MAX_GROUPS_PER_CORE {
@@ -113,6 +116,7 @@ impl Groups {
         let running = Running {
             machine: restore_group(cx, caches, key, log)?,
             serial: self.last_serial,
+            writes_in_flight: 0,
             generation,
             timer_at: None,
         };
@@ -207,11 +211,14 @@ impl Groups {
         self.retry_waiting(cx, caches);
     }
 
-    fn end(&mut self, cx: &mut Context<impl Host>, (shard, group): &GroupKey) {
+    fn end(&mut self, cx: &mut Context<impl Host>, key @ (shard, group): &GroupKey) {
         let Some(mut running) = self.shards.get_mut(shard).and_then(|it| it.remove(group)) else {
             return;
         };
         self.running -= 1;
+        if running.writes_in_flight > 0 {
+            self.ending.insert(key.clone(), running.writes_in_flight);
+        }
         running.machine.end(GroupRefusal::Log(Failure::Moved));
         while let Some(action) = running.machine.poll_action() {
             if let GroupAction::Answer { ticket, result } = action {

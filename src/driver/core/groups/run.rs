@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage_uring::LogRef;
 
-use super::Groups;
+use super::{Caches, Groups};
 use crate::driver::core::context::{
     Context, GroupKey, GroupWrite, Read, ReadRequest, Reply, Request, Response, Timer, Waiter, Work,
 };
@@ -41,7 +41,6 @@ impl Groups {
                 generation,
                 action: &action,
             });
-            let serial = running.serial;
             let (work, waiter) = match action {
                 GroupAction::Answer { ticket, result } => {
                     self.answer(cx, ticket, result);
@@ -49,24 +48,22 @@ impl Groups {
                 }
                 GroupAction::Read { from, max_bytes } => {
                     let work = Work::Read(ReadRequest::Batch { from, max_bytes });
-                    (work, Waiter::GroupRead(key.clone(), serial))
+                    (work, Waiter::GroupRead(key.clone(), running.serial))
                 }
                 GroupAction::WriteCursor { position } => {
                     let value = position.map(|position| machine.cursor_value(position, generation));
                     let work = write(CacheLog::Cursors, Arc::clone(group), value);
-                    (
-                        work,
-                        Waiter::GroupWrite(key.clone(), serial, GroupWrite::Cursor),
-                    )
+                    (work, Waiter::GroupWrite(key.clone(), GroupWrite::Cursor))
                 }
                 GroupAction::WriteEntry { offset, entry } => {
                     let value = entry.map(|entry| entry.value(generation));
                     let work = write(CacheLog::DeadLetters, dead_key(group, offset), value);
                     let is_dead = entry == Some(DeadEntry::Dead);
                     let written = GroupWrite::Entry { offset, is_dead };
-                    (work, Waiter::GroupWrite(key.clone(), serial, written))
+                    (work, Waiter::GroupWrite(key.clone(), written))
                 }
             };
+            running.writes_in_flight += usize::from(matches!(work, Work::GroupWrite(..)));
             let request = Request {
                 shard: Arc::clone(shard),
                 generation,
@@ -114,9 +111,9 @@ impl Groups {
 
     pub fn handle_written(
         &mut self,
-        cx: &mut Context<impl Host>,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
         key: &GroupKey,
-        serial: u64,
         write: GroupWrite,
         reply: Reply,
     ) {
@@ -124,9 +121,14 @@ impl Groups {
         if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, result) {
             cx.metrics.group_dead_letters.inc();
         }
-        if self.get_mut(key).is_none_or(|it| it.serial != serial) {
+        let Some(running) = self.get_mut(key) else {
+            match self.ending.remove(key) {
+                Some(writes @ 2..) => _ = self.ending.insert(key.clone(), writes - 1),
+                _ => self.retry_waiting(cx, caches),
+            }
             return;
-        }
+        };
+        running.writes_in_flight -= 1;
         self.drive(cx, key, |group, now| match write {
             GroupWrite::Cursor => group.on_cursor_written(now, result),
             GroupWrite::Entry { offset, .. } => group.on_entry_written(now, offset, result),
