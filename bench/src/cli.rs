@@ -17,6 +17,7 @@ use crate::lose::{run_lose, LoseArgs};
 use crate::plot::{run_plot, PlotArgs};
 use crate::relay::{run_ingress, run_owner, Facing, IngressArgs, OwnerArgs};
 use crate::replicate::{run_replicate, ReplicateArgs};
+use crate::run_args::failed;
 use crate::subscribe::{run_fanout, run_subscribe, SubscribeArgs};
 use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
 
@@ -82,28 +83,6 @@ enum Command {
     QuicServer(ServerArgs),
 }
 
-/// The commands by their names on the command line.
-const NAMES: &[&str] = &[
-    "forward",
-    "beside",
-    "lose",
-    "replicate",
-    "idle",
-    "cache",
-    "subscribe",
-    "append",
-    "quic",
-    "limits",
-    "compare",
-    "plot",
-    "generate",
-    "relay-owner",
-    "relay-ingress",
-    "fanout-probe",
-    "quic-server",
-    "help",
-];
-
 /// Runs the program with these arguments, the first being its own name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     // A broker of a cluster of our own is this very program.
@@ -140,7 +119,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
     let first = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
     let is_general = ["-h", "--help", "-V", "--version"].contains(&first);
-    if !NAMES.contains(&first) && !is_general && (first.is_empty() || first.starts_with('-')) {
+    if !is_general && (first.is_empty() || first.starts_with('-')) {
         let at = args.len().min(1);
         args.insert(at, "forward".into());
     }
@@ -148,7 +127,7 @@ fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
 }
 
 fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
+    let done = |ran: anyhow::Result<()>| ran.map(|()| Exit::Done).map_err(failed);
     match command {
         Command::Forward(args) => run_forward(args, out),
         Command::Generate(args) => args.run(Cli::command()),
@@ -159,20 +138,14 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::Cache(args) => run_cache(args, out),
         Command::Subscribe(args) => run_subscribe(args, out),
         Command::Append(args) => run_append(args, out).map(|()| Exit::Done),
-        Command::Quic(args) => run_quic(args, out).map(|()| Exit::Done).map_err(failed),
+        Command::Quic(args) => done(run_quic(args, out)),
         Command::Limits(args) => run_limits(args, out).map(|()| Exit::Done),
         Command::Compare(args) => run_compare(args, out).map(|()| Exit::Done),
         Command::Plot(args) => run_plot(args, out).map(|()| Exit::Done),
-        Command::RelayOwner(args) => run_owner(args.clone()).map(|()| Exit::Done).map_err(failed),
-        Command::RelayIngress(args) => run_ingress(args.clone())
-            .map(|()| Exit::Done)
-            .map_err(failed),
-        Command::FanoutProbe(args) => run_fanout(args.clone())
-            .map(|()| Exit::Done)
-            .map_err(failed),
-        Command::QuicServer(args) => run_server(args.clone())
-            .map(|()| Exit::Done)
-            .map_err(failed),
+        Command::RelayOwner(args) => done(run_owner(args.clone())),
+        Command::RelayIngress(args) => done(run_ingress(args.clone())),
+        Command::FanoutProbe(args) => done(run_fanout(args.clone())),
+        Command::QuicServer(args) => done(run_server(args.clone())),
     }
 }
 
@@ -188,9 +161,6 @@ mod tests {
     #[test]
     fn the_definitions_are_consistent() {
         Cli::command().debug_assert();
-        for sub in Cli::command().get_subcommands() {
-            assert!(NAMES.contains(&sub.get_name()), "{}", sub.get_name());
-        }
     }
 
     #[test]

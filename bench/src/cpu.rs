@@ -2,22 +2,16 @@
 
 use std::path::Path;
 
-fn usage(who: libc::c_int) -> (f64, f64, u64) {
+/// CPU seconds the calling thread has used.
+pub fn thread_cpu_seconds() -> f64 {
     // SAFETY: an all-zero `rusage` is a valid value, and the call only writes into it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(who, &mut usage);
+        libc::getrusage(libc::RUSAGE_THREAD, &mut usage);
         usage
     };
     let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;
-    let rss = u64::try_from(usage.ru_maxrss).unwrap_or(0) * 1024;
-    (seconds(usage.ru_utime), seconds(usage.ru_stime), rss)
-}
-
-/// CPU seconds the calling thread has used.
-pub fn thread_cpu_seconds() -> f64 {
-    let (user, system, _) = usage(libc::RUSAGE_THREAD);
-    user + system
+    seconds(usage.ru_utime) + seconds(usage.ru_stime)
 }
 
 /// What a thread asks of the scheduler when it has to share its CPU.

@@ -1,19 +1,19 @@
 //! `idle`: what brokers do when nobody asks for anything: their CPU and their bytes on the wire.
 
 use std::io::Write;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::Args;
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
+use felix_uring::cluster::{Cluster, ShardedSpec};
 use serde::Serialize;
 
 use crate::cpu::{plan_cpus, process_cpu_seconds_of, resident_bytes_of, usable_cpus};
+use crate::forward::{metric, spec_of_own};
 use crate::place::WorkDir;
 use crate::report::{describe_host, Host};
-use crate::run_args::OutputArgs;
+use crate::run_args::{failed, OutputArgs};
 use crate::units::parse_duration;
 
 /// How long all shards may take to open.
@@ -92,7 +92,6 @@ pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandErr
         ));
     }
     let dir = args.output.work_dir(1)?;
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let report = measure(args, &dir).map_err(failed)?;
     let mut text = format!(
         "shards        {} with {} holders each, all open after {:.1} s, left alone for {:.1} s\n",
@@ -116,13 +115,8 @@ pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandErr
 
 fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
     let plan = plan_cpus(&usable_cpus(), usize::from(args.brokers), 1);
-    let program = BrokerProgram {
-        path: std::env::current_exe()?,
-        args: vec!["broker".into()],
-    };
     let brokers = usize::from(args.brokers);
-    let mut spec = ClusterSpec::new(dir.path().join("cluster"), brokers, program);
-    spec.cpus.clone_from(&plan.brokers);
+    let (mut spec, _) = spec_of_own(dir.path(), &plan, brokers)?;
     let leaders: Vec<usize> = (0..brokers).collect();
     let mut stream = ShardedSpec::new("idle", args.shards).led_by(&leaders);
     stream.replicas = args.replicas;
@@ -134,19 +128,12 @@ fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
     wait_open(&cluster, u64::from(args.shards) * u64::from(is_replicated))?;
     let open_s = started.elapsed().as_secs_f64();
     std::thread::sleep(SETTLE);
-    let before = cluster
-        .nodes()
-        .iter()
-        .map(account)
-        .collect::<Result<Vec<_>>>()?;
+    let accounts = || -> Result<Vec<_>> { cluster.nodes().iter().map(account).collect() };
+    let before = accounts()?;
     let quiet = Instant::now();
     std::thread::sleep(args.duration);
     let quiet_s = quiet.elapsed().as_secs_f64();
-    let after = cluster
-        .nodes()
-        .iter()
-        .map(account)
-        .collect::<Result<Vec<_>>>()?;
+    let after = accounts()?;
     cluster.stop()?;
     let spent = before.into_iter().zip(after).map(|(before, after)| {
         let cpu_s = after.cpu_s - before.cpu_s;
@@ -171,14 +158,15 @@ fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
 
 fn account(node: &felix_uring::cluster::BrokerNode) -> Result<BrokerIdle> {
     let pid = node.pid().context("a broker has ended")?;
-    let sum = |name| metric(node.admin_addr(), name);
+    let metrics = node.metrics()?;
+    let sum = |name| metric(&metrics, name) as u64;
     Ok(BrokerIdle {
         node: node.node_id().to_string(),
         cpu_s: process_cpu_seconds_of(pid).context("a broker has ended")?,
         cpu_percent: 0.0,
-        sent_bytes: sum("felix_udp_sent_bytes_total")?,
-        sent_datagrams: sum("felix_udp_datagrams_sent_total")?,
-        shards_led: sum("felix_replicated_shards_led")?,
+        sent_bytes: sum("felix_udp_sent_bytes_total"),
+        sent_datagrams: sum("felix_udp_datagrams_sent_total"),
+        shards_led: sum("felix_replicated_shards_led"),
         resident_bytes: resident_bytes_of(pid).unwrap_or(0),
     })
 }
@@ -188,7 +176,7 @@ fn wait_open(cluster: &Cluster, shards: u64) -> Result<()> {
     loop {
         let mut open = 0;
         for node in cluster.nodes() {
-            open += metric(node.admin_addr(), "felix_replicated_shards_open")?;
+            open += metric(&node.metrics()?, "felix_replicated_shards_open") as u64;
         }
         if open >= shards {
             return Ok(());
@@ -198,15 +186,4 @@ fn wait_open(cluster: &Cluster, shards: u64) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-}
-
-/// A metric, summed over cores.
-fn metric(admin: SocketAddr, name: &str) -> Result<u64> {
-    let answer = felix_uring::admin::get(admin, "/metrics", Duration::from_secs(5))?;
-    let values = answer.body.lines().filter_map(|line| {
-        let rest = line.strip_prefix(name)?;
-        let is_it = rest.starts_with('{') || rest.starts_with(' ');
-        is_it.then(|| rest.rsplit(' ').next()?.parse::<f64>().ok())?
-    });
-    Ok(values.sum::<f64>() as u64)
 }

@@ -13,6 +13,7 @@ use crate::cpu::{plan_cpus, CpuPlan};
 use crate::disk::{measure_disk, DiskRate};
 use crate::place::WorkDir;
 use crate::report::{micros, write_json};
+use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 use crate::units::{parse_bytes, parse_duration};
 
@@ -117,11 +118,10 @@ pub fn bound_mb_per_s(disk_mb_per_s: f64, hop_cpu_s_per_gb: f64, hops: u32, cpus
 pub fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let plan = plan_cpus(&crate::cpu::usable_cpus(), 2, 1);
-    let report =
-        measure_limits(&dir, &plan, args).map_err(|e| CommandError::failed(format!("{e:#}")))?;
+    let report = measure_limits(&dir, &plan, args).map_err(failed)?;
     print(&report, out).map_err(CommandError::failed)?;
     if let Some(path) = &args.json {
-        write_json(path, &report).map_err(|e| CommandError::failed(format!("{e:#}")))?;
+        write_json(path, &report).map_err(failed)?;
     }
     Ok(())
 }

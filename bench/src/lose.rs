@@ -12,11 +12,11 @@ use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{run_load, LoadReport, LoadSpec, Progress};
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
+use crate::cpu::{plan_cpus, usable_cpus};
 use crate::forward::{metric, read_back_shard, Destination, ForwardArgs};
 use crate::meter::Spread;
 use crate::place::random_u64;
-use crate::run_args::{OutputArgs, ServeArgs};
+use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration};
 use crate::verify::Ledger;
 
@@ -106,7 +106,6 @@ pub struct LoseReport {
 
 /// Runs the command.
 pub fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let report = measure(args).map_err(failed)?;
     print(&report, out).map_err(CommandError::failed)?;
     args.output.save(&report).map_err(failed)?;
@@ -124,21 +123,26 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
     let dir = dir.map_err(|e| anyhow::anyhow!(e.message))?;
     let mut destination = Destination::start(&cluster_args, dir.path(), &plan)?;
     let run = random_u64();
-    let mut ledger: Option<Ledger> = None;
+    let mut ledger = Ledger::new(run, args.batch, destination.shards);
     let (mut losses, mut unknown, mut next_writer) = (Vec::new(), 0, 0);
     for _ in 0..args.rounds {
-        let spec = spec_of(args, &destination, &plan, run, next_writer);
+        let spec = LoadSpec {
+            connections: usize::from(args.connections),
+            in_flight: usize::from(args.in_flight),
+            batch: args.batch,
+            payload_bytes: args.payload_bytes as usize,
+            // Ended when the round is over.
+            duration: 4 * PATIENCE,
+            first_writer: next_writer,
+            ..destination.load_spec(run, &plan)
+        };
         let (loss, load) = lose_once(spec, args.after, &mut destination)?;
         losses.push(loss);
         unknown += load.tally.unknown;
         next_writer = load.next_writer;
-        match &mut ledger {
-            Some(ledger) => ledger.absorb(load.ledger),
-            none => *none = Some(load.ledger),
-        }
+        ledger.absorb(load.ledger);
     }
     destination.stop()?;
-    let ledger = ledger.context("no round")?;
     let counts = read_back_shard(&destination, &ledger, 0)?;
     Ok(LoseReport {
         schema: "felix-bench-lose/1".into(),
@@ -150,25 +154,6 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
         clean: counts.is_clean(),
         findings: counts.findings,
     })
-}
-
-fn spec_of(
-    args: &LoseArgs,
-    destination: &Destination,
-    plan: &CpuPlan,
-    run: u64,
-    first_writer: u32,
-) -> LoadSpec {
-    LoadSpec {
-        connections: usize::from(args.connections),
-        in_flight: usize::from(args.in_flight),
-        batch: args.batch,
-        payload_bytes: args.payload_bytes as usize,
-        // Ended when the round is over.
-        duration: 4 * PATIENCE,
-        first_writer,
-        ..destination.load_spec(run, plan)
-    }
 }
 
 /// Loads, kills the owner, starts it again, and says how the broker that forwards took it.

@@ -32,6 +32,13 @@ impl Latency {
         Self(histogram)
     }
 
+    /// Several together.
+    pub(crate) fn of_all<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+        let mut all = Self::new();
+        parts.for_each(|part| all.absorb(part));
+        all
+    }
+
     /// Adds one.
     pub fn record(&mut self, latency_ns: u64) {
         self.0.saturating_record(latency_ns.max(1));

@@ -37,10 +37,9 @@ impl WorkDir {
             if std::fs::create_dir_all(&base).is_err() {
                 continue;
             }
-            let mut input =
+            let cores = cores.clamp(1, crate::cpu::usable_cpus().len().max(1));
+            let input =
                 PreflightInput::new(Some(base.clone()), CoreRequest::Count(cores), queue_depth);
-            input.cores =
-                CoreRequest::Count(cores.clamp(1, crate::cpu::usable_cpus().len().max(1)));
             let report = preflight::run(&input);
             if report.ok {
                 return Self::make(&base).map_err(CommandError::failed);

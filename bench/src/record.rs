@@ -4,7 +4,7 @@
 //! repeated, moved or damaged one. Invariant: the checksum covers every other byte of the payload,
 //! its length included by way of them all.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 
 /// Bytes before the filler: run, writer, shard, sequence, checksum. The smallest payload.
 pub const RECORD_HEADER_BYTES: usize = 28;
@@ -98,17 +98,12 @@ pub fn parse_record(payload: &[u8]) -> Result<RecordId, RecordFault> {
     if crc.to_be_bytes() != header[CRC_AT..] {
         return Err(RecordFault::Checksum);
     }
-    let word = |at: usize| {
-        let mut bytes = [0; 4];
-        bytes.copy_from_slice(&header[at..at + 4]);
-        u32::from_be_bytes(bytes)
-    };
-    let long = |at: usize| u64::from(word(at)) << 32 | u64::from(word(at + 4));
+    let mut header = &header[..];
     Ok(RecordId {
-        run: long(0),
-        writer: word(8),
-        shard: word(12),
-        sequence: long(16),
+        run: header.get_u64(),
+        writer: header.get_u32(),
+        shard: header.get_u32(),
+        sequence: header.get_u64(),
     })
 }
 

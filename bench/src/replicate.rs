@@ -7,18 +7,19 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
+use anyhow::{bail, Context, Result};
 use clap::Args;
 use felix_uring::cli::{CommandError, Exit};
+use felix_uring::cluster::BrokerNode;
 use serde::Serialize;
 
-use crate::client::{LoadError, LoadReport, LoadSpec};
+use crate::client::LoadSpec;
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{compare_copies, drive, Destination, ForwardArgs};
 use crate::meter::LatencySummary;
 use crate::place::{random_u64, WorkDir};
 use crate::report::{describe_host, CopyCounts, Host};
-use crate::run_args::OutputArgs;
+use crate::run_args::{failed, OutputArgs};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
@@ -78,7 +79,6 @@ pub struct ReplicateReport {
 
 /// Runs the command.
 pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let plan = plan_cpus(&usable_cpus(), 3, 1);
     let dir = args.output.work_dir(1)?;
     let report = measure(args, &plan, &dir).map_err(failed)?;
@@ -115,10 +115,18 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
     let mut next_writer = 0;
     let run = random_u64();
     let mut load = |destination: &mut Destination, pace: Pace, duration: Duration| {
-        let mut spec = spec(args, plan, destination, run);
-        (spec.pace, spec.duration) = (pace, duration);
-        spec.first_writer = next_writer;
-        let report = publish(destination, spec)?;
+        let spec = LoadSpec {
+            connections: 4,
+            in_flight: 16,
+            batch: args.batch,
+            payload_bytes: args.payload_bytes as usize,
+            pace,
+            warmup: Duration::from_millis(200),
+            duration,
+            first_writer: next_writer,
+            ..destination.load_spec(run, plan)
+        };
+        let report = drive("publish", spec, |_| Ok(()), || destination.check_leader())?;
         next_writer = report.next_writer;
         anyhow::Ok(report)
     };
@@ -129,7 +137,7 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,
     };
-    stop_follower(&mut destination)?;
+    follower(&mut destination)?.stop()?;
     let mut behind_bytes = 0;
     while behind_bytes < args.behind {
         let report = load(&mut destination, Pace::Closed, Duration::from_secs(1))?;
@@ -139,13 +147,17 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
             bail!("nothing is acknowledged: {:?}", report.tally.reasons);
         }
     }
-    let ready = start_follower(&mut destination)?;
-    let watch = Watch::start(&destination, ready)?;
+    follower(&mut destination)?.restart()?;
+    let ready = Instant::now();
+    let (leader, away) = (destination.admins[1].1, destination.admins[AWAY].1);
+    let thread = std::thread::Builder::new().name("catch-up".into());
+    let watch = thread.spawn(move || watch(leader, away, ready))?;
     let beside = match open {
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,
     };
-    let (catch_up, mb_per_s) = watch.finish()?;
+    let watched = watch.join().ok();
+    let (catch_up, mb_per_s) = watched.context("the watch of the catch-up panicked")??;
     destination.wait_level(PATIENCE)?;
     destination.stop()?;
     Ok(ReplicateReport {
@@ -169,62 +181,12 @@ fn cluster_args(args: &ReplicateArgs) -> Result<ForwardArgs> {
     Ok(ForwardArgs::of(&flags)?)
 }
 
-fn spec(args: &ReplicateArgs, plan: &CpuPlan, destination: &Destination, run: u64) -> LoadSpec {
-    LoadSpec {
-        connections: 4,
-        in_flight: 16,
-        batch: args.batch,
-        payload_bytes: args.payload_bytes as usize,
-        warmup: Duration::from_millis(200),
-        duration: args.duration,
-        ..destination.load_spec(run, plan)
-    }
-}
-
-fn publish(destination: &mut Destination, spec: LoadSpec) -> Result<LoadReport> {
-    let done = drive("publish", spec, |_| Ok(()), || destination.check_leader());
-    done.map_err(|error: LoadError| anyhow::anyhow!("{error}"))
-}
-
-fn stop_follower(destination: &mut Destination) -> Result<()> {
-    let own = destination.own.as_mut();
-    if let Some(own) = own {
-        own.node_mut(AWAY).stop()?;
-    }
-    Ok(())
-}
-
-fn start_follower(destination: &mut Destination) -> Result<Instant> {
-    if let Some(own) = destination.own.as_mut() {
-        own.node_mut(AWAY).start()?;
-        own.node_mut(AWAY).wait_ready()?;
-    }
-    Ok(Instant::now())
+fn follower(destination: &mut Destination) -> Result<&mut BrokerNode> {
+    let own = destination.own.as_mut().context("no cluster of our own")?;
+    Ok(own.node_mut(AWAY))
 }
 
 /// Follows the follower's own account of what it has made durable, and the leader's of what it lacks.
-struct Watch {
-    thread: std::thread::JoinHandle<Result<(Duration, Option<f64>)>>,
-}
-
-impl Watch {
-    fn start(destination: &Destination, ready: Instant) -> Result<Self> {
-        let admin = |node: usize| destination.admins[node].1;
-        let (leader, away) = (admin(1), admin(AWAY));
-        let thread = std::thread::Builder::new()
-            .name("catch-up".into())
-            .spawn(move || watch(leader, away, ready))?;
-        Ok(Self { thread })
-    }
-
-    fn finish(self) -> Result<(Duration, Option<f64>)> {
-        match self.thread.join() {
-            Ok(result) => result,
-            Err(_) => bail!("the watch of the catch-up panicked"),
-        }
-    }
-}
-
 fn watch(
     leader: std::net::SocketAddr,
     away: std::net::SocketAddr,

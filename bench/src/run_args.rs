@@ -42,3 +42,8 @@ pub struct ServeArgs {
     #[arg(last = true, value_name = "SERVE FLAGS")]
     pub serve_flags: Vec<String>,
 }
+
+/// A failure with all its causes.
+pub(crate) fn failed(error: anyhow::Error) -> CommandError {
+    CommandError::failed(format!("{error:#}"))
+}

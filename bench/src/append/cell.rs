@@ -58,9 +58,9 @@ pub struct AppendCell {
 
 /// What all cells of a run share.
 pub(super) struct Bench {
-    dir: PathBuf,
+    pub dir: PathBuf,
     raw: RawFiles,
-    rounds: u32,
+    pub rounds: u32,
     duration: Duration,
     pub cpu: Option<usize>,
 }
@@ -80,14 +80,6 @@ impl Bench {
             duration: args.duration,
             cpu,
         })
-    }
-
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    pub fn rounds(&self) -> u32 {
-        self.rounds
     }
 
     /// One run of the storage.

@@ -21,6 +21,7 @@ pub use starts::StartCell;
 use crate::cpu::usable_cpus;
 use crate::place::WorkDir;
 use crate::report::write_json;
+use crate::run_args::failed;
 use cell::{Bench, FileState};
 
 /// Not measured, before each.
@@ -51,7 +52,6 @@ pub struct AppendReport {
 pub fn run_append(args: &AppendArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     args.check()?;
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let report = measure(args, &dir, out).map_err(failed)?;
     if let Some(path) = &args.json {
         write_json(path, &report).map_err(failed)?;

@@ -55,7 +55,7 @@ pub struct ReadCell {
 pub(super) fn measure_tail(bench: &mut Bench, shape: &AppendBench) -> Result<TailCell> {
     let (mut alone, mut read, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     let (mut written, mut taken) = (0u64, 0u64);
-    for _ in 0..bench.rounds() {
+    for _ in 0..bench.rounds {
         let without = bench.run(shape, FileState::Ready)?;
         let readers = AppendBench {
             tail_reads: true,
@@ -84,8 +84,8 @@ pub(super) fn measure_cold(bench: &Bench, shape: &ReadBench) -> Result<ReadCell>
         cpu: bench.cpu,
         ..shape.clone()
     };
-    let runs = (0..bench.rounds())
-        .map(|_| bench_read(bench.dir(), &shape))
+    let runs = (0..bench.rounds)
+        .map(|_| bench_read(&bench.dir, &shape))
         .collect::<Result<Vec<_>, _>>()?;
     let spread = |of: fn(&ReadReport) -> f64| Spread::of(runs.iter().map(of));
     Ok(ReadCell {

@@ -136,6 +136,7 @@ impl Worker {
     async fn operate(&mut self, session: &mut Session, op: Op, at: usize) -> Result<bool> {
         let key = at as u64;
         let low = self.shared.borrow().keys[at].low();
+        let mut delta = 0;
         let told = match op {
             Op::Get => session.get(key).await,
             Op::Put => {
@@ -149,9 +150,8 @@ impl Worker {
                 session.delete(key).await
             }
             Op::Add => {
-                let delta = self.dice.below(2001) as i64 - 1000;
-                let told = session.add(key, delta).await;
-                return self.judge_add(at, delta, told);
+                delta = self.dice.below(2001) as i64 - 1000;
+                session.add(key, delta).await
             }
         };
         let shared = &mut *self.shared.borrow_mut();
@@ -166,8 +166,19 @@ impl Worker {
                 Ok(true)
             }
             Ok(Told::Value(removed)) if op == Op::Delete => {
-                judge_removed(state, key, low, removed.as_deref(), &mut shared.verify);
+                // What it removed is what a read would have seen just before it.
+                let before = state.before_newest();
+                before.judge(key, low, removed.as_deref(), &mut shared.verify);
                 state.answer();
+                Ok(true)
+            }
+            Ok(Told::Sum(Some(sum))) if op == Op::Add => {
+                state.sum += delta;
+                state.has_sum = true;
+                if !state.is_tainted {
+                    shared.verify.checked += 1;
+                    shared.verify.wrong += u64::from(sum != state.sum);
+                }
                 Ok(true)
             }
             Ok(Told::Refused(why)) => {
@@ -184,46 +195,6 @@ impl Worker {
             }
         }
     }
-
-    fn judge_add(&self, at: usize, delta: i64, told: Result<Told>) -> Result<bool> {
-        let shared = &mut *self.shared.borrow_mut();
-        let state = &mut shared.keys[at];
-        match told {
-            Ok(Told::Sum(Some(sum))) => {
-                state.sum += delta;
-                state.has_sum = true;
-                if !state.is_tainted {
-                    shared.verify.checked += 1;
-                    shared.verify.wrong += u64::from(sum != state.sum);
-                }
-                Ok(true)
-            }
-            Ok(Told::Refused(why)) => {
-                state.is_tainted = true;
-                shared.measured.refused += 1;
-                shared.first_refusal.get_or_insert(why);
-                Ok(false)
-            }
-            Ok(_) => bail!("the answer to something else"),
-            Err(error) => {
-                state.is_tainted = true;
-                Err(error)
-            }
-        }
-    }
-}
-
-/// What a delete removed is the write before it.
-fn judge_removed(
-    state: &KeyState,
-    key: u64,
-    low: u64,
-    removed: Option<&[u8]>,
-    verify: &mut CacheVerify,
-) {
-    // Seen as a read that ended before the delete was sent.
-    let before = state.before_newest();
-    before.judge(key, low, removed, verify);
 }
 
 /// Every key, or about `most` of them evenly spread, as it must be now that nothing is on its way.
@@ -265,14 +236,10 @@ pub async fn read_back(
             Ok(())
         }));
     }
-    local
-        .run_until(async {
-            for reader in readers {
-                reader.await??;
-            }
-            Ok(())
-        })
-        .await
+    for reader in readers {
+        local.run_until(reader).await??;
+    }
+    Ok(())
 }
 
 /// The whole load: fills, runs, and leaves what came of it in `shared`.
@@ -289,7 +256,7 @@ pub async fn run(args: &CacheArgs, plan: &CachePlan, shared: &Rc<RefCell<Shared>
     }
     let local = tokio::task::LocalSet::new();
     let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight));
-    let begun = Rc::new(std::cell::Cell::new(None::<Instant>));
+    let begun = Rc::new(std::cell::OnceCell::new());
     let (warmup, duration) = (args.warmup, args.duration);
     let mut workers = Vec::new();
     for (index, mut session) in sessions.into_iter().enumerate() {
@@ -307,25 +274,16 @@ pub async fn run(args: &CacheArgs, plan: &CachePlan, shared: &Rc<RefCell<Shared>
         workers.push(local.spawn_local(async move {
             worker.fill(&mut session).await?;
             barrier.wait().await;
-            let started = begun.get().unwrap_or_else(|| {
-                let now = Instant::now();
-                begun.set(Some(now));
-                now
-            });
-            let measure_from = started + warmup;
+            let measure_from = *begun.get_or_init(Instant::now) + warmup;
             worker
                 .run(&mut session, measure_from, measure_from + duration)
                 .await
         }));
     }
-    local
-        .run_until(async {
-            for worker in workers {
-                worker.await??;
-            }
-            anyhow::Ok(())
-        })
-        .await
+    for worker in workers {
+        local.run_until(worker).await??;
+    }
+    Ok(())
 }
 
 /// Gets with nothing else on the way.

@@ -23,25 +23,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{Cluster, ShardedSpec, NAMESPACE, TENANT};
-use shard_executor::topology::pin_current_thread;
+use felix_uring::cluster::{Cluster, ShardedSpec};
 
-use crate::client::{trust, FelixNames};
 use crate::cpu::{plan_cpus, resident_bytes_of, thread_cpu_seconds, usable_cpus, CpuPlan};
-use crate::forward::spec_of_own;
+use crate::forward::{metric, spec_of_own, OWN_STREAM};
 use crate::meter::Latency;
-use crate::quic::tokio_side::block_on;
+use crate::quic::tokio_side::{block_on, block_on_cpu};
 use crate::report::describe_host;
+use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 use load::{Measured, Shared};
 use passes::{effect_of, CompactionEffect, PassWatch};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
 
-/// The cache of a cluster of our own.
-const CACHE: &str = "bench";
-/// Longer than any run.
-const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Echoes and lone gets, in turn, so that a drift of the machine meets both.
 const PROBE_ROUNDS: usize = 3;
 /// What a request and its answer carry beside the value.
@@ -50,7 +45,6 @@ const MESSAGE_BYTES: usize = 200;
 /// Runs the command.
 pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let plan = plan_cpus(
         &usable_cpus(),
         usize::from(args.brokers),
@@ -76,38 +70,13 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
 fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<CacheReport> {
     let mut cluster = start(args, plan, dir)?;
     let owner = cluster.nodes().len() - 1;
-    let names = FelixNames {
-        tenant: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: String::new(),
-        token: cluster.token(TOKEN_TTL)?,
-    };
-    let asked = match args.direct {
-        true => owner,
-        false => 0,
-    };
-    let tls = trust(cluster.ca())?;
-    let plan_of = |cluster: &Cluster, node: usize| CachePlan {
-        addr: cluster.node(node).client_addr(),
-        tls: tls.clone(),
-        names: names.clone(),
-        cache: CACHE.into(),
-    };
-    let (asked, other) = (plan_of(&cluster, asked), plan_of(&cluster, owner));
-    let (args_of, cpu) = (args.clone(), plan.client);
+    let asked = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
+    let other = CachePlan::of(&cluster, owner)?;
     let rss_before_bytes = resident_bytes(cluster.node(owner).pid());
-    let (ask_first, ask_owner) = (asked.clone(), other.clone());
     let watch = args
         .compaction
         .then(|| PassWatch::start(cluster.node(owner).admin_addr()));
-    // A thread of its own: the pinning ends with it.
-    let measured = std::thread::spawn(move || {
-        pin_current_thread(&[cpu])?;
-        block_on(drive(args_of, ask_first, ask_owner))
-    });
-    let mut driven = measured
-        .join()
-        .map_err(|_| anyhow::anyhow!("the load generator panicked"))??;
+    let mut driven = block_on_cpu(plan.client, async || drive(args, &asked, &other).await)?;
     if let Some(watch) = watch {
         let spans = watch.finish()?;
         driven.compaction = Some(effect_of(&driven.measured.timed, &spans));
@@ -132,22 +101,12 @@ fn resident_bytes(pid: Option<u32>) -> u64 {
     pid.and_then(resident_bytes_of).unwrap_or(0)
 }
 
-/// The sum of a metric over its cores; 0 when there is none.
-fn metric_of(metrics: &str, name: &str) -> u64 {
-    let values = metrics.lines().filter(|line| {
-        line.strip_prefix(name)
-            .is_some_and(|rest| rest.starts_with(['{', ' ']))
-    });
-    let values = values.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-    values.sum::<f64>() as u64
-}
-
 fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<CacheMemory> {
     // The gauges are told once a second.
     std::thread::sleep(Duration::from_millis(1500));
     let node = cluster.node(owner);
     let metrics = node.metrics()?;
-    let metric = |name: &str| metric_of(&metrics, name);
+    let metric = |name: &str| metric(&metrics, name) as u64;
     Ok(CacheMemory {
         rss_before_bytes,
         rss_after_bytes: resident_bytes(node.pid()),
@@ -171,10 +130,7 @@ fn reopen(
     node.start()?;
     node.wait_ready()?;
     let ready = Instant::now();
-    let answered = std::thread::spawn(move || block_on(load::first_answers(plan, shards)));
-    answered
-        .join()
-        .map_err(|_| anyhow::anyhow!("the load generator panicked"))??;
+    block_on(load::first_answers(plan, shards))?;
     Ok(CacheRecovery {
         ready_s: (ready - started).as_secs_f64(),
         first_answer_s: ready.elapsed().as_secs_f64(),
@@ -186,14 +142,15 @@ fn start(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
     let (mut spec, owners) = spec_of_own(dir, plan, usize::from(args.brokers))?;
     spec.cores_per_node = usize::from(args.cores_per_broker);
     spec.extra_args = args.serve.serve_flags.clone();
-    spec.caches = vec![ShardedSpec::new(CACHE, args.shards).led_by(&owners)];
+    spec.caches = vec![ShardedSpec::new(OWN_STREAM, args.shards).led_by(&owners)];
     if args.beside_publishes {
-        spec.streams = vec![ShardedSpec::new(CACHE, 1).led_by(&owners)];
+        spec.streams = vec![ShardedSpec::new(OWN_STREAM, 1).led_by(&owners)];
     }
     Ok(Cluster::start(&spec)?)
 }
 
 /// What came of a run.
+#[derive(Default)]
 pub(crate) struct Driven {
     pub measured: Measured,
     pub verify: CacheVerify,
@@ -208,7 +165,7 @@ pub(crate) struct Driven {
     pub echo_peer: Latency,
 }
 
-async fn drive(args: CacheArgs, asked: CachePlan, other: CachePlan) -> Result<Driven> {
+async fn drive(args: &CacheArgs, asked: &CachePlan, other: &CachePlan) -> Result<Driven> {
     let shared = Rc::new(RefCell::new(Shared {
         keys: vec![Default::default(); args.keys],
         verify: CacheVerify::default(),
@@ -216,23 +173,18 @@ async fn drive(args: CacheArgs, asked: CachePlan, other: CachePlan) -> Result<Dr
         first_refusal: None,
     }));
     let cpu_before = thread_cpu_seconds();
-    load::run(&args, &asked, &shared).await?;
+    load::run(args, asked, &shared).await?;
     let client_cpu_s = thread_cpu_seconds() - cpu_before;
     // At the owner, whoever was asked before: every broker must say the same.
-    let (_endpoint, connection) = connect(&other).await?;
-    load::read_back(&other, &connection, &shared, args.read_back).await?;
+    let (_endpoint, connection) = connect(other).await?;
+    load::read_back(other, &connection, &shared, args.read_back).await?;
     let shared = &mut *shared.borrow_mut();
     Ok(Driven {
         measured: std::mem::take(&mut shared.measured),
         verify: shared.verify,
         first_refusal: shared.first_refusal.take(),
         client_cpu_s,
-        memory: CacheMemory::default(),
-        recovery: None,
-        compaction: None,
-        lone_get: Latency::new(),
-        echo_client: Latency::new(),
-        echo_peer: Latency::new(),
+        ..Driven::default()
     })
 }
 
@@ -263,19 +215,9 @@ fn probe(
             let echo = measure(Side::Felix, &server, first, 0, shape, duration)?;
             driven.echo_peer.record(echo.latency_ns(0.5));
         }
-        let (args, asked, cpu) = (args.clone(), asked.clone(), plan.client);
-        let lone = std::thread::spawn(move || {
-            pin_current_thread(&[cpu])?;
-            block_on(async move {
-                let mut latency = Latency::new();
-                load::lone_gets(&args, &asked, &mut latency).await?;
-                Ok(latency)
-            })
-        });
-        let lone = lone
-            .join()
-            .map_err(|_| anyhow::anyhow!("the load generator panicked"))??;
-        driven.lone_get.absorb(&lone);
+        block_on_cpu(plan.client, async || {
+            load::lone_gets(args, asked, &mut driven.lone_get).await
+        })?;
     }
     Ok(())
 }

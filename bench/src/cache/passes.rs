@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use felix_uring::admin;
 use serde::{Deserialize, Serialize};
 
-use super::metric_of;
+use crate::forward::metric;
 use crate::meter::{Latency, LatencySummary};
 
 /// How often the owner is asked.
@@ -41,7 +41,7 @@ impl PassWatch {
             let mut seen = Vec::new();
             while !stop.load(Ordering::Relaxed) {
                 if let Ok(answer) = admin::get(admin, "/metrics", TIMEOUT) {
-                    let copied = metric_of(&answer.body, "felix_cache_copied_records_total");
+                    let copied = metric(&answer.body, "felix_cache_copied_records_total") as u64;
                     seen.push((Instant::now(), copied));
                 }
                 std::thread::sleep(STEP);

@@ -9,15 +9,15 @@ use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{bail, ensure, Result};
-use felix_uring::cluster::{Cluster, NAMESPACE, TENANT};
+use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::args::CacheArgs;
 use super::session::{connect, CachePlan, Session};
-use super::{start, CACHE, TOKEN_TTL};
-use crate::client::{key_of_put, trust, FelixNames, LoadSpec, Protocol, Target, KEYS_OF_A_WRITER};
+use super::start;
+use crate::client::{key_of_put, trust, LoadSpec, Protocol, Target, KEYS_OF_A_WRITER};
 use crate::cpu::{process_cpu_seconds_of, CpuPlan, CpuShare};
-use crate::forward::{drive, Edge};
+use crate::forward::{drive, own_names, Edge};
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::place::random_u64;
 use crate::quic::tokio_side::block_on;
@@ -69,12 +69,7 @@ struct Round {
 
 pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsReport> {
     let mut cluster = start(args, plan, dir)?;
-    let names = FelixNames {
-        tenant: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: CACHE.into(),
-        token: cluster.token(TOKEN_TTL)?,
-    };
+    let names = own_names(&cluster)?;
     let run = random_u64();
     let (mut puts, mut publishes) = (Vec::new(), Vec::new());
     let mut next_writer = 0;
@@ -95,15 +90,8 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
         }
     }
     let put: u64 = puts.iter().map(|round| round.acknowledged).sum();
-    let owner = CachePlan {
-        addr: cluster.node(cluster.nodes().len() - 1).client_addr(),
-        tls: trust(cluster.ca())?,
-        names,
-        cache: CACHE.into(),
-    };
-    let read_back = std::thread::spawn(move || block_on(read_back(owner, (run, next_writer), put)))
-        .join()
-        .map_err(|_| anyhow::anyhow!("the reader panicked"))??;
+    let owner = CachePlan::of(&cluster, cluster.nodes().len() - 1)?;
+    let read_back = block_on(read_back(owner, (run, next_writer), put))?;
     for exit in cluster.stop()? {
         ensure!(exit.is_clean(), "a broker did not stop in order: {exit}");
     }
@@ -190,10 +178,7 @@ fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result
 
 fn kind_of(rounds: Vec<Round>) -> OneKind {
     let cpu = |at: usize| Spread::of(rounds.iter().map(|round| round.cpu_us[at]));
-    let mut latency = Latency::new();
-    for round in &rounds {
-        latency.absorb(&round.latency);
-    }
+    let latency = Latency::of_all(rounds.iter().map(|round| &round.latency));
     OneKind {
         per_s: Spread::of(rounds.iter().map(|round| round.per_s)),
         latency_us: latency.summary(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{bail, Context, Result};
 use bytes::Bytes;
+use felix_uring::cluster::Cluster;
 use felix_uring::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet, Message,
 };
@@ -16,7 +17,8 @@ use felix_uring::wire::client::{
 };
 use quinn::crypto::rustls::QuicClientConfig;
 
-use crate::client::{auth_message, FelixNames};
+use crate::client::{auth_message, trust, FelixNames};
+use crate::forward::own_names;
 
 /// An answer that takes longer is given up, and with it the worker's stream.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -27,7 +29,17 @@ pub struct CachePlan {
     pub addr: SocketAddr,
     pub tls: Arc<rustls::ClientConfig>,
     pub names: FelixNames,
-    pub cache: String,
+}
+
+impl CachePlan {
+    /// For one broker of a cluster of our own.
+    pub fn of(cluster: &Cluster, node: usize) -> Result<Self> {
+        Ok(Self {
+            addr: cluster.node(node).client_addr(),
+            tls: trust(cluster.ca())?,
+            names: own_names(cluster)?,
+        })
+    }
 }
 
 /// A stream of cache requests.
@@ -61,15 +73,20 @@ pub async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connec
     Ok((endpoint, connection))
 }
 
+/// Sends a request about a key, with the session's names and its next request id.
 macro_rules! request {
-    ($self:ident, $name:ident { $($field:ident: $value:expr),* $(,)? }) => {
-        $name {
+    ($self:ident, $name:ident, $key:expr $(, $field:ident: $value:expr)*) => {{
+        $self.next_request += 1;
+        let request = $name {
             tenant_id: $self.plan.names.tenant.clone(),
             namespace: $self.plan.names.namespace.clone(),
-            cache: $self.plan.cache.clone(),
+            cache: $self.plan.names.stream.clone(),
+            key: $key,
+            request_id: $self.next_request.into(),
             $($field: $value,)*
-        }
-    };
+        };
+        $self.told(&request).await
+    }};
 }
 
 impl Session {
@@ -127,34 +144,13 @@ impl Session {
         })
     }
 
-    fn id(&mut self) -> u64 {
-        self.next_request += 1;
-        self.next_request
-    }
-
     pub async fn get(&mut self, key: u64) -> Result<Told> {
-        let request_id = Some(self.id());
-        let get = request!(
-            self,
-            CacheGet {
-                key: name_of(key),
-                request_id: request_id
-            }
-        );
-        self.told(&get).await
+        request!(self, CacheGet, name_of(key))
     }
 
     /// What a key holds; an error when that is refused.
     pub async fn value_of(&mut self, key: &str) -> Result<Option<Bytes>> {
-        let request_id = Some(self.id());
-        let get = request!(
-            self,
-            CacheGet {
-                key: key.to_owned(),
-                request_id: request_id
-            }
-        );
-        match self.told(&get).await? {
+        match request!(self, CacheGet, key.to_owned())? {
             Told::Value(value) => Ok(value),
             Told::Refused(why) => bail!("{key} cannot be read: {why}"),
             Told::Done | Told::Sum(_) => bail!("the answer to something else"),
@@ -162,54 +158,19 @@ impl Session {
     }
 
     pub async fn sum(&mut self, key: u64) -> Result<Told> {
-        let request_id = self.id();
-        let get = request!(
-            self,
-            CounterGet {
-                key: name_of(key),
-                request_id: request_id
-            }
-        );
-        self.told(&get).await
+        request!(self, CounterGet, name_of(key))
     }
 
     pub async fn put(&mut self, key: u64, value: Bytes) -> Result<Told> {
-        let request_id = Some(self.id());
-        let put = request!(
-            self,
-            CachePut {
-                key: name_of(key),
-                value: Blob(value),
-                request_id: request_id,
-                ttl_ms: None,
-            }
-        );
-        self.told(&put).await
+        request!(self, CachePut, name_of(key), value: Blob(value), ttl_ms: None)
     }
 
     pub async fn delete(&mut self, key: u64) -> Result<Told> {
-        let request_id = Some(self.id());
-        let delete = request!(
-            self,
-            CacheDelete {
-                key: name_of(key),
-                request_id: request_id
-            }
-        );
-        self.told(&delete).await
+        request!(self, CacheDelete, name_of(key))
     }
 
     pub async fn add(&mut self, key: u64, delta: i64) -> Result<Told> {
-        let request_id = self.id();
-        let add = request!(
-            self,
-            CounterAdd {
-                key: name_of(key),
-                delta: delta,
-                request_id: request_id,
-            }
-        );
-        self.told(&add).await
+        request!(self, CounterAdd, name_of(key), delta: delta)
     }
 }
 

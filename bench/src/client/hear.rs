@@ -237,7 +237,7 @@ impl Load {
         };
         let now_ns = self.at_ns(now);
         let lost = self.conns[index].on_end(now_ns, why.to_string());
-        self.tally.unknown += lost.len() as u64;
+        self.tally.unknown += lost as u64;
         if self.started.is_some() {
             self.tally.connections_lost += 1;
             self.tally.note(why);

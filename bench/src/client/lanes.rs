@@ -96,8 +96,8 @@ impl Conn {
         self.backoff = BACKOFF_MIN;
     }
 
-    /// Forgets the connection; gives back what was outstanding.
-    pub fn on_end(&mut self, now_ns: u64, why: String) -> Vec<(u32, Pending)> {
+    /// Forgets the connection; returns how many batches were outstanding.
+    pub fn on_end(&mut self, now_ns: u64, why: String) -> usize {
         self.id = None;
         self.life += 1;
         self.last_end = Some(why);
@@ -106,13 +106,7 @@ impl Conn {
         };
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.next_lane = 0;
-        self.lanes
-            .drain(..)
-            .flat_map(|lane| {
-                let writer = lane.writer;
-                lane.pending.into_values().map(move |p| (writer, p))
-            })
-            .collect()
+        self.lanes.drain(..).map(|lane| lane.pending.len()).sum()
     }
 
     pub fn lane_of(&self, stream: StreamId) -> Option<usize> {

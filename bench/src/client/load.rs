@@ -8,7 +8,6 @@
 //! found later.
 
 use std::collections::{HashMap, VecDeque};
-use std::future::poll_fn;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
@@ -40,20 +39,23 @@ pub fn run_load(
     progress: Arc<Progress>,
     stop: Arc<AtomicBool>,
 ) -> Result<LoadReport, LoadError> {
-    let mut core = rt::CoreSpec::new(0);
-    core.cpu = spec.cpu;
-    core.name = "load".into();
-    let setup = |error: &dyn std::fmt::Display| LoadError::Setup(error.to_string());
-    let handle = rt::spawn_core(core, move || async move {
-        let shared = spec.share.apply();
-        shared.map_err(|error| LoadError::Setup(error.to_string()))?;
-        match Load::new(spec, progress) {
-            Ok(load) => load.run(&stop).await,
-            Err(error) => Err(error),
-        }
+    on_core("load", spec.cpu, async move || {
+        spec.share.apply().map_err(LoadError::setup)?;
+        Load::new(spec, progress)?.run(&stop).await
     })
-    .map_err(|error| setup(&error))?;
-    handle.join().map_err(|error| setup(&error))?
+}
+
+/// Runs `work` on a core of its own and waits for it.
+pub(crate) fn on_core<T: Send + 'static>(
+    name: &str,
+    cpu: Option<usize>,
+    work: impl AsyncFnOnce() -> Result<T, LoadError> + Send + 'static,
+) -> Result<T, LoadError> {
+    let mut core = rt::CoreSpec::new(0);
+    core.cpu = cpu;
+    core.name = name.into();
+    let handle = rt::spawn_core(core, || async { work().await }).map_err(LoadError::setup)?;
+    handle.join().map_err(LoadError::setup)?
 }
 
 /// An operation that was refused and is tried again.
@@ -313,23 +315,27 @@ pub fn load_pump(
     tls: &Arc<rustls::ClientConfig>,
     is_v4: impl Iterator<Item = bool>,
 ) -> Result<(Pump, quinn_proto::ClientConfig, Vec<EndpointId>), LoadError> {
-    let setup = |error: &dyn std::fmt::Display| LoadError::Setup(error.to_string());
-    let transport = transport_settings().build().map_err(|e| setup(&e))?;
-    let dial = client_config(Arc::clone(tls), transport).map_err(|e| setup(&e))?;
+    let transport = transport_settings().build().map_err(LoadError::setup)?;
+    let dial = client_config(Arc::clone(tls), transport).map_err(LoadError::setup)?;
     let mut pump =
-        Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).map_err(|e| setup(&e))?;
+        Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).map_err(LoadError::setup)?;
     let endpoints = is_v4
         .map(|is_v4| add_socket(&mut pump, is_v4))
         .collect::<Result<_, _>>()?;
     Ok((pump, dial, endpoints))
 }
 
-fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<EndpointId, LoadError> {
-    let local = match is_v4 {
+/// Any port of every interface.
+pub(crate) fn any_local(is_v4: bool) -> SocketAddr {
+    match is_v4 {
         true => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         false => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-    };
-    let io = UdpIo::bind(local).map_err(|e| LoadError::Setup(format!("UDP socket: {e}")))?;
+    }
+}
+
+fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<EndpointId, LoadError> {
+    let io =
+        UdpIo::bind(any_local(is_v4)).map_err(|e| LoadError::Setup(format!("UDP socket: {e}")))?;
     pump.add_endpoint(EndpointSpec {
         role: 0,
         io: Box::new(io),
@@ -343,13 +349,5 @@ fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<EndpointId, LoadError> {
 
 /// Waits for input or the moment.
 pub async fn wait(pump: &mut Pump, alarm: &mut rt::Alarm, until: Instant) {
-    alarm.set(Some(until));
-    poll_fn(|cx| {
-        let ready = pump.poll_wait(cx, Instant::now());
-        match alarm.poll_expired(cx) {
-            Poll::Ready(()) => Poll::Ready(()),
-            Poll::Pending => ready,
-        }
-    })
-    .await;
+    crate::relay::net::wait(pump, alarm, until, |_| Poll::Pending).await;
 }

@@ -9,6 +9,7 @@ mod speak;
 mod spec;
 mod trust;
 
+pub(crate) use load::{any_local, on_core};
 pub use load::{load_pump, run_load, transport_settings, wait};
 pub use reader::{ask_owners, ask_width, read_shard, ReadPlan, StreamWidth};
 pub use speak::{auth_message, key_of_put, FelixNames, Heard, Protocol, Speaker, KEYS_OF_A_WRITER};

@@ -8,10 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::driver::quic::{
-    client_config, ConnId, EndpointSpec, Pump, PumpConfig, PumpEvent, ReadEnd, SharedKeys,
-    StreamId, UdpIo,
-};
+use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use felix_uring::wire::client::messages::{
     Answer, OwnedKind, ShardOwners, StartAt, StreamShards, Subscribe,
 };
@@ -21,7 +18,7 @@ use felix_uring::wire::client::{
 use felix_uring::wire::routing::Routing;
 use shard_executor::rt;
 
-use super::load::{transport_settings, wait};
+use super::load::{load_pump, on_core, wait};
 use super::speak::{auth_message, FelixNames};
 use super::spec::LoadError;
 
@@ -55,7 +52,7 @@ pub struct StreamWidth {
 /// Asks a broker how many shards the stream has.
 pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     let plan = plan.clone();
-    on_core(move || async move {
+    on_core("reader", None, async move || {
         let names = plan.names.clone();
         let mut session = Session::connect(&plan, plan.addr).await?;
         let question = encode_message(&StreamShards {
@@ -81,7 +78,7 @@ pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
 /// Asks a broker at which address each shard's owner takes clients.
 pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
     let plan = plan.clone();
-    on_core(move || async move {
+    on_core("reader", None, async move || {
         let names = plan.names.clone();
         let mut session = Session::connect(&plan, plan.addr).await?;
         let question = encode_message(&ShardOwners {
@@ -111,24 +108,13 @@ pub fn read_shard<S: Send + 'static>(
     each: fn(&mut S, u64, &[u8]),
 ) -> Result<S, LoadError> {
     let plan = plan.clone();
-    on_core(move || async move {
+    on_core("reader", None, async move || {
         read_on_core(plan, shard, from, |offset, payload| {
             each(&mut state, offset, payload);
         })
         .await?;
         Ok(state)
     })
-}
-
-fn on_core<T, Fut>(make: impl FnOnce() -> Fut + Send + 'static) -> Result<T, LoadError>
-where
-    T: Send + 'static,
-    Fut: std::future::Future<Output = Result<T, LoadError>> + 'static,
-{
-    let mut core = rt::CoreSpec::new(0);
-    core.name = "reader".into();
-    let handle = rt::spawn_core(core, make).map_err(|e| LoadError::Setup(e.to_string()))?;
-    handle.join().map_err(|e| LoadError::Setup(e.to_string()))?
 }
 
 async fn read_on_core(
@@ -200,31 +186,11 @@ struct Session {
 
 impl Session {
     async fn connect(plan: &ReadPlan, addr: SocketAddr) -> Result<Self, LoadError> {
-        let setup = |e: &dyn std::fmt::Display| LoadError::Setup(e.to_string());
-        let local = match addr.is_ipv4() {
-            true => "0.0.0.0:0",
-            false => "[::]:0",
-        };
-        let local: SocketAddr = local.parse().map_err(|e| setup(&e))?;
-        let io = UdpIo::bind(local).map_err(|e| setup(&e))?;
-        let mut pump =
-            Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).map_err(|e| setup(&e))?;
-        let endpoint = pump
-            .add_endpoint(EndpointSpec {
-                role: 0,
-                io: Box::new(io),
-                server: None,
-                shared_port: false,
-                max_connections: 1,
-                max_handshakes: 1,
-            })
-            .map_err(|e| setup(&e))?;
-        let transport = transport_settings().build().map_err(|e| setup(&e))?;
-        let dial = client_config(plan.tls.clone(), transport).map_err(|e| setup(&e))?;
+        let (mut pump, dial, endpoints) = load_pump(&plan.tls, [addr.is_ipv4()].into_iter())?;
         let now = Instant::now();
         let conn = pump
-            .connect(endpoint, addr, &plan.server_name, dial, now)
-            .map_err(|e| setup(&e))?;
+            .connect(endpoints[0], addr, &plan.server_name, dial, now)
+            .map_err(LoadError::setup)?;
         pump.flush(now);
         let mut session = Self {
             pump,
@@ -238,7 +204,7 @@ impl Session {
             last_heard: now,
         };
         while !session.turn().await? {}
-        session.request = session.pump.open_bi(conn).map_err(|e| setup(&e))?;
+        session.request = session.pump.open_bi(conn).map_err(LoadError::setup)?;
         let features = Features::ERROR_CODES | Features::REDIRECT;
         let hello = encode_message(&auth_message(&plan.names, features));
         match session.ask(hello).await? {

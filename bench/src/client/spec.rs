@@ -165,6 +165,12 @@ pub enum LoadError {
     Stopped,
 }
 
+impl LoadError {
+    pub(crate) fn setup(error: impl std::fmt::Display) -> Self {
+        Self::Setup(error.to_string())
+    }
+}
+
 /// What can be seen of a run while it runs.
 #[derive(Debug, Default)]
 pub struct Progress {

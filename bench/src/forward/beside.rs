@@ -20,7 +20,7 @@ use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
 use crate::meter::{LatencySummary, Spread};
 use crate::place::random_u64;
 use crate::report::percentiles;
-use crate::run_args::{OutputArgs, ServeArgs};
+use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::parse_duration;
 use crate::verify::Ledger;
 
@@ -100,10 +100,10 @@ pub struct BesideReport {
 
 /// Runs the command.
 pub fn run_beside(args: &BesideArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let report = measure(args).map_err(|error| CommandError::failed(format!("{error:#}")))?;
+    let report = measure(args).map_err(failed)?;
     print(&report, out).map_err(CommandError::failed)?;
     let saved = args.output.save(&report);
-    saved.map_err(|e| CommandError::failed(format!("{e:#}")))?;
+    saved.map_err(failed)?;
     Ok(match report.clean {
         true => Exit::Done,
         false => Exit::Damaged,
@@ -122,9 +122,9 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
         plan: &plan,
         run: random_u64(),
         next_writer: 0,
-        small: None,
-        large: None,
     };
+    let mut small_ledger = Ledger::new(run.run, 1, destination.shards);
+    let mut large_ledger = Ledger::new(run.run, LARGE_BATCH, destination.shards);
     let mut rounds = Vec::new();
     for _ in 0..args.rounds {
         let cluster = destination.own.as_ref().context("no cluster of our own")?;
@@ -143,16 +143,14 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
             large_records: large.tally.acked * u64::from(LARGE_BATCH),
             large_mb_per_s: large.meter.bytes() as f64 / large.meter.seconds() / 1e6,
         });
-        run.keep_small(alone);
-        run.keep_small(beside);
-        run.keep_large(large);
+        small_ledger.absorb(alone.ledger);
+        small_ledger.absorb(beside.ledger);
+        large_ledger.absorb(large.ledger);
         destination.check_alive()?;
     }
     destination.stop()?;
     let (mut checked, mut clean) = (0, true);
-    let ledgers = [(run.small, SMALL_SHARD), (run.large, LARGE_SHARD)];
-    for (ledger, shard) in ledgers {
-        let Some(ledger) = ledger else { continue };
+    for (ledger, shard) in [(small_ledger, SMALL_SHARD), (large_ledger, LARGE_SHARD)] {
         let counts = read_back_shard(&destination, &ledger, shard)?;
         checked += counts.checked;
         clean &= counts.is_clean();
@@ -174,16 +172,10 @@ struct Run<'a> {
     plan: &'a CpuPlan,
     run: u64,
     next_writer: u32,
-    small: Option<Ledger>,
-    large: Option<Ledger>,
 }
 
 impl Run<'_> {
-    fn spec(&mut self, destination: &Destination, is_large: bool) -> LoadSpec {
-        let shard = match is_large {
-            true => LARGE_SHARD,
-            false => SMALL_SHARD,
-        };
+    fn spec(&mut self, destination: &Destination, shard: u32) -> LoadSpec {
         let mut target = destination.targets[0].clone();
         target.shards = vec![shard];
         // Writers of one run are told apart by their number, whichever load they belong to.
@@ -191,35 +183,32 @@ impl Run<'_> {
         self.next_writer += 16;
         LoadSpec {
             targets: vec![target],
-            connections: 1,
-            in_flight: usize::from(match is_large {
-                true => self.args.large_in_flight,
-                false => self.args.small_in_flight,
-            }),
-            batch: if is_large { LARGE_BATCH } else { 1 },
-            payload_bytes: match is_large {
-                true => LARGE_RECORD_BYTES,
-                false => self.args.small_bytes as usize,
-            },
             warmup: LEAD,
-            duration: self.args.duration + if is_large { 2 * LEAD } else { Duration::ZERO },
             first_writer,
-            share: match is_large {
-                true => CpuShare::GivesWay,
-                false => CpuShare::ComesSoon,
-            },
             ..destination.load_spec(self.run, self.plan)
         }
     }
 
     fn small(&mut self, destination: &Destination) -> anyhow::Result<LoadReport> {
-        let spec = self.spec(destination, false);
-        let progress = Arc::new(Progress::default());
-        Ok(run_load(spec, progress, Arc::default())?)
+        let spec = LoadSpec {
+            in_flight: self.args.small_in_flight.into(),
+            payload_bytes: self.args.small_bytes as usize,
+            duration: self.args.duration,
+            share: CpuShare::ComesSoon,
+            ..self.spec(destination, SMALL_SHARD)
+        };
+        Ok(run_load(spec, Arc::default(), Arc::default())?)
     }
 
     fn beside(&mut self, destination: &Destination) -> anyhow::Result<(LoadReport, LoadReport)> {
-        let large = self.spec(destination, true);
+        let large = LoadSpec {
+            in_flight: self.args.large_in_flight.into(),
+            batch: LARGE_BATCH,
+            payload_bytes: LARGE_RECORD_BYTES,
+            duration: self.args.duration + 2 * LEAD,
+            share: CpuShare::GivesWay,
+            ..self.spec(destination, LARGE_SHARD)
+        };
         let (progress, stop) = (
             Arc::new(Progress::default()),
             Arc::new(AtomicBool::new(false)),
@@ -239,21 +228,6 @@ impl Run<'_> {
             .join()
             .map_err(|_| anyhow::anyhow!("the load generator panicked"))?;
         Ok((small?, large?))
-    }
-
-    fn keep_small(&mut self, report: LoadReport) {
-        keep(&mut self.small, report);
-    }
-
-    fn keep_large(&mut self, report: LoadReport) {
-        keep(&mut self.large, report);
-    }
-}
-
-fn keep(kept: &mut Option<Ledger>, report: LoadReport) {
-    match kept {
-        Some(ledger) => ledger.absorb(report.ledger),
-        none => *none = Some(report.ledger),
     }
 }
 

@@ -19,8 +19,8 @@ use crate::client::{
 use crate::cpu::{CpuPlan, CpuShare};
 use crate::schedule::Pace;
 
-/// The stream of a cluster of our own.
-const OWN_STREAM: &str = "bench";
+/// The stream or cache of a cluster of our own.
+pub(crate) const OWN_STREAM: &str = "bench";
 /// Longer than any run.
 const TOKEN_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -66,6 +66,16 @@ pub fn spec_of_own(
     Ok((spec, owners))
 }
 
+/// The names and a token for a cluster of our own.
+pub(crate) fn own_names(cluster: &Cluster) -> Result<FelixNames> {
+    Ok(FelixNames {
+        tenant: TENANT.into(),
+        namespace: NAMESPACE.into(),
+        stream: OWN_STREAM.into(),
+        token: cluster.token(TOKEN_TTL)?,
+    })
+}
+
 impl Destination {
     /// Starts brokers: the shards live on all but the first, which forwards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
@@ -102,12 +112,7 @@ impl Destination {
         Ok(Self {
             tls: trust(cluster.ca())?,
             server_name: "localhost".into(),
-            names: FelixNames {
-                tenant: TENANT.into(),
-                namespace: NAMESPACE.into(),
-                stream: OWN_STREAM.into(),
-                token: cluster.token(TOKEN_TTL)?,
-            },
+            names: own_names(&cluster)?,
             targets,
             shards: args.shards,
             keys: keys_for(args.shards, Routing::Modulo),

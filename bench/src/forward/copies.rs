@@ -2,15 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
-use storage_uring::name::{LogKind, LogName};
+use anyhow::{bail, Result};
+use storage_uring::name::LogName;
 use storage_uring::offline::Reader;
 
 use super::cluster::Destination;
+use super::readback::{log_name, open_reader, READ_BYTES};
 use crate::report::CopyCounts;
 
-/// Bytes of payload read at once.
-const READ_BYTES: usize = 4 << 20;
 const POLL: Duration = Duration::from_millis(50);
 
 impl Destination {
@@ -57,22 +56,12 @@ pub fn compare_copies(destination: &Destination) -> Result<CopyCounts> {
     let Some(own) = &destination.own else {
         return Ok(counts);
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut readers = Vec::new();
     for node in own.nodes() {
-        let dir = node.data_dir();
-        let reader = Reader::open(dir, threads)
-            .with_context(|| format!("the log in {} cannot be read", dir.display()))?;
-        readers.push((node.node_id().to_string(), reader));
+        readers.push((node.node_id().to_string(), open_reader(node.data_dir())?));
     }
     for shard in 0..destination.shards {
-        let name = LogName {
-            kind: LogKind::Stream,
-            tenant: destination.names.tenant.clone(),
-            namespace: destination.names.namespace.clone(),
-            name: destination.names.stream.clone(),
-            shard,
-        };
+        let name = log_name(destination, shard);
         let leader = destination.owner_of[shard as usize];
         for follower in (0..readers.len()).filter(|node| *node != leader) {
             // A broker that holds no copy of the shard has no such log.

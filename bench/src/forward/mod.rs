@@ -15,6 +15,7 @@ pub use accounts::metric;
 pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
 pub use beside::{run_beside, BesideArgs, BesideReport};
 pub use cluster::{keys_for, spec_of_own, Destination};
+pub(crate) use cluster::{own_names, OWN_STREAM};
 pub use copies::compare_copies;
 pub use drive::{drive, Edge};
 pub use path::{one_outstanding, PathProbe, PathSample};
@@ -31,6 +32,7 @@ use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::limits;
 use crate::place::WorkDir;
 use crate::report::{self, describe_host, CopyCounts, RunReport, Workload, SCHEMA};
+use crate::run_args::failed;
 use readback::read_back;
 use rounds::Rounds;
 
@@ -58,7 +60,7 @@ pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, Comm
     };
     write!(out, "{}", report::render(&report)).map_err(CommandError::failed)?;
     for path in files(args) {
-        report::write_json(&path, &report).map_err(|e| CommandError::failed(format!("{e:#}")))?;
+        report::write_json(&path, &report).map_err(failed)?;
     }
     Ok(verdict(args, &report))
 }
@@ -102,19 +104,15 @@ fn on_own_cluster(args: &ForwardArgs, plan: &CpuPlan) -> Result<RunReport, Comma
         destination.wait_level(LEVEL_PATIENCE).map_err(failed)?;
     }
     let mode = args.verify_mode();
-    let mut ledger = Some(rounds.take_ledger());
-    let mut verify = None;
-    if mode == Verify::Subscribe {
-        if let Some(ledger) = ledger.take() {
-            verify = Some(read_back(&destination, ledger, mode).map_err(failed)?);
-        }
+    // Subscribers need running brokers; the files need stopped ones.
+    if mode != Verify::Subscribe {
+        destination.stop().map_err(failed)?;
     }
+    let ledger = rounds.ledger(destination.shards);
+    let verify = read_back(&destination, ledger, mode).map_err(failed)?;
     destination.stop().map_err(failed)?;
-    if let Some(ledger) = ledger {
-        verify = Some(read_back(&destination, ledger, mode).map_err(failed)?);
-    }
     let mut report = rounds.report(&destination);
-    report.verify = verify.unwrap_or_default();
+    report.verify = verify;
     if args.replicas > 1 {
         report.copies = Some(compare_copies(&destination).map_err(failed)?);
     }
@@ -131,9 +129,8 @@ fn on_running_cluster(args: &ForwardArgs, plan: &CpuPlan) -> Result<RunReport, C
     let mut rounds = Rounds::new(args, plan, None).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
     let mut report = rounds.report(&destination);
-    report.verify =
-        read_back(&destination, rounds.take_ledger(), args.verify_mode()).map_err(failed)?;
-    report.workload.brokers = 0;
+    let ledger = rounds.ledger(destination.shards);
+    report.verify = read_back(&destination, ledger, args.verify_mode()).map_err(failed)?;
     complete(args, plan, &mut report, PathBuf::new());
     Ok(report)
 }
@@ -193,10 +190,6 @@ fn complete(args: &ForwardArgs, plan: &CpuPlan, report: &mut RunReport, data_dir
         rounds: u64::from(args.rounds),
         broker_flags: args.serve.serve_flags.clone(),
     };
-}
-
-fn failed(error: anyhow::Error) -> CommandError {
-    CommandError::failed(format!("{error:#}"))
 }
 
 fn load_failed(error: LoadError) -> CommandError {

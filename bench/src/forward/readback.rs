@@ -1,7 +1,7 @@
 //! Getting every record back after the run.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{bail, Context, Result};
@@ -14,7 +14,7 @@ use crate::client::read_shard;
 use crate::verify::{Ledger, ShardCheck, VerifyCounts};
 
 /// Bytes of payload read at once.
-const READ_BYTES: usize = 4 << 20;
+pub(super) const READ_BYTES: usize = 4 << 20;
 
 /// Reads every shard back and checks it. The brokers must be stopped for [`Verify::Log`] and running for
 /// [`Verify::Subscribe`].
@@ -34,11 +34,9 @@ fn from_files(destination: &Destination, ledger: &Ledger) -> Result<VerifyCounts
             .context("the files of this cluster are not ours to read")?;
         by_dir.entry(dir).or_default().push(shard);
     }
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut counts = VerifyCounts::default();
     for (dir, shards) in by_dir {
-        let mut reader = Reader::open(&dir, threads)
-            .with_context(|| format!("the log in {} cannot be read", dir.display()))?;
+        let mut reader = open_reader(&dir)?;
         for shard in shards {
             counts.absorb(check_log(&mut reader, destination, ledger, shard)?);
         }
@@ -55,8 +53,7 @@ pub fn read_back_shard(
     let dir = destination
         .data_dir_of(shard)
         .context("the files of this cluster are not ours to read")?;
-    let mut reader = Reader::open(&dir, 1)
-        .with_context(|| format!("the log in {} cannot be read", dir.display()))?;
+    let mut reader = open_reader(&dir)?;
     check_log(&mut reader, destination, ledger, shard)
 }
 
@@ -66,16 +63,9 @@ fn check_log(
     ledger: &Ledger,
     shard: u32,
 ) -> Result<VerifyCounts> {
-    let name = LogName {
-        kind: LogKind::Stream,
-        tenant: destination.names.tenant.clone(),
-        namespace: destination.names.namespace.clone(),
-        name: destination.names.stream.clone(),
-        shard,
-    };
     let mut check = ShardCheck::new(ledger, shard, false);
     // A shard nothing was published to has no log.
-    if let Some(log) = reader.log(&name) {
+    if let Some(log) = reader.log(&log_name(destination, shard)) {
         let mut next = log.base;
         while next < log.tail {
             let batch = reader
@@ -114,4 +104,20 @@ fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCou
         counts.absorb(check.finish());
     }
     Ok(counts)
+}
+
+pub(super) fn open_reader(dir: &Path) -> Result<Reader> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    Reader::open(dir, threads)
+        .with_context(|| format!("the log in {} cannot be read", dir.display()))
+}
+
+pub(super) fn log_name(destination: &Destination, shard: u32) -> LogName {
+    LogName {
+        kind: LogKind::Stream,
+        tenant: destination.names.tenant.clone(),
+        namespace: destination.names.namespace.clone(),
+        name: destination.names.stream.clone(),
+        shard,
+    }
 }

@@ -30,10 +30,6 @@ struct RelayRound {
     cpu_s_per_gb: [f64; 2],
 }
 
-struct BrokerRound {
-    load: LoadReport,
-}
-
 /// All rounds of one run.
 pub struct Rounds<'a> {
     args: &'a ForwardArgs,
@@ -43,9 +39,8 @@ pub struct Rounds<'a> {
     path: Option<PathProbe>,
     path_samples: Vec<PathSample>,
     relay_rounds: Vec<RelayRound>,
-    broker_rounds: Vec<BrokerRound>,
+    broker_rounds: Vec<LoadReport>,
     accounts: Vec<Account>,
-    ledger: Option<Ledger>,
     next_writer: u32,
 }
 
@@ -84,14 +79,12 @@ impl<'a> Rounds<'a> {
             relay_rounds: Vec::new(),
             broker_rounds: Vec::new(),
             accounts: Vec::new(),
-            ledger: None,
             next_writer: 0,
         })
     }
 
     /// Runs them all.
     pub fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
-        self.ledger = Some(Ledger::new(self.run, self.args.batch, destination.shards));
         self.accounts = vec![Account::default(); destination.admins.len()];
         self.relay_round()?;
         for _ in 0..self.args.rounds {
@@ -197,7 +190,7 @@ impl<'a> Rounds<'a> {
         spec.first_writer = self.next_writer;
         let admins = destination.admins.clone();
         let mut snapshots: [Vec<Snapshot>; 2] = Default::default();
-        let mut load = drive(
+        let load = drive(
             self.args.mode(),
             spec,
             |edge| {
@@ -215,22 +208,17 @@ impl<'a> Rounds<'a> {
             account.add(from, to);
         }
         self.next_writer = load.next_writer;
-        let told = std::mem::replace(
-            &mut load.ledger,
-            Ledger::new(self.run, self.args.batch, destination.shards),
-        );
-        if let Some(ledger) = &mut self.ledger {
-            ledger.absorb(told);
-        }
-        self.broker_rounds.push(BrokerRound { load });
+        self.broker_rounds.push(load);
         Ok(())
     }
 
     /// What the run was told of its records.
-    pub fn take_ledger(&mut self) -> Ledger {
-        self.ledger
-            .take()
-            .unwrap_or_else(|| Ledger::new(self.run, self.args.batch, 0))
+    pub fn ledger(&self, shards: u32) -> Ledger {
+        let mut all = Ledger::new(self.run, self.args.batch, shards);
+        for round in &self.broker_rounds {
+            all.absorb(round.ledger.clone());
+        }
+        all
     }
 
     /// Bytes of a commit group of the busiest owner.
@@ -264,7 +252,7 @@ impl<'a> Rounds<'a> {
     fn round_reports(&self) -> Vec<Round> {
         let mut rounds = Vec::new();
         for (index, round) in self.broker_rounds.iter().enumerate() {
-            let meter = &round.load.meter;
+            let meter = &round.meter;
             let mb_per_s = meter.bytes() as f64 / meter.seconds() / 1e6;
             let around: Vec<f64> = self
                 .relay_rounds
@@ -286,17 +274,13 @@ impl<'a> Rounds<'a> {
     }
 
     fn latency(&self) -> Latency {
-        let mut all = Latency::new();
-        for round in &self.broker_rounds {
-            all.absorb(round.load.meter.latency());
-        }
-        all
+        Latency::of_all(self.broker_rounds.iter().map(|round| round.meter.latency()))
     }
 
     fn series(&self) -> Vec<SeriesPoint> {
         self.broker_rounds
             .last()
-            .map(|round| round.load.meter.series())
+            .map(|round| round.meter.series())
             .unwrap_or_default()
     }
 
@@ -309,7 +293,7 @@ impl<'a> Rounds<'a> {
             ..RunResult::default()
         };
         let mut offered = 0u64;
-        for BrokerRound { load } in &self.broker_rounds {
+        for load in &self.broker_rounds {
             tally.absorb(&load.tally);
             result.records += load.meter.records();
             result.bytes += load.meter.bytes();
@@ -351,10 +335,7 @@ impl<'a> Rounds<'a> {
             return Limits::default();
         }
         let p50s: Vec<f64> = rounds.iter().map(|r| r.latency_us.p50).collect();
-        let mut latency = Latency::new();
-        self.relay_rounds
-            .iter()
-            .for_each(|r| latency.absorb(&r.latency));
+        let latency = Latency::of_all(self.relay_rounds.iter().map(|r| &r.latency));
         let median =
             |of: fn(&RelayRound) -> f64| Spread::of(self.relay_rounds.iter().map(of)).median;
         let ratios = Spread::of(rounds.iter().filter_map(|r| r.ratio));

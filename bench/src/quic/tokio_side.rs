@@ -26,6 +26,19 @@ pub fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Resu
         .block_on(future)
 }
 
+/// The same on a thread of its own, so that the pinning to `cpu` ends with it.
+pub(crate) fn block_on_cpu<T: Send>(
+    cpu: usize,
+    work: impl AsyncFnOnce() -> Result<T> + Send,
+) -> Result<T> {
+    let pinned = || {
+        shard_executor::topology::pin_current_thread(&[cpu])?;
+        block_on(work())
+    };
+    std::thread::scope(|scope| scope.spawn(pinned).join())
+        .map_err(|_| anyhow::anyhow!("the load generator panicked"))?
+}
+
 /// quinn offers to receive 1472 bytes unless told otherwise, which would keep it from larger packets.
 fn endpoint_config(settings: &TransportSettings) -> Result<quinn::EndpointConfig> {
     let mut config = quinn::EndpointConfig::default();

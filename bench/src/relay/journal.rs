@@ -14,7 +14,7 @@ use glommio::io::BufferedFile;
 use shard_executor::rt::{spawn_local, Task};
 use shard_executor::Signal;
 
-use crate::disk::{create_written_file, AlignedBuffer, WriteDone, WriteRing, ALIGN_BYTES};
+use crate::disk::{create_written_file, AlignedBuffer, WriteRing, ALIGN_BYTES};
 
 struct Group<A> {
     buffer: AlignedBuffer,
@@ -141,19 +141,13 @@ impl<A: 'static> Journal<A> {
         self.bell.take();
         let mut failed = None;
         let (flights, spare) = (&mut self.flights, &mut self.spare);
-        self.ring.reap(
-            |WriteDone {
-                 tag,
-                 buffer,
-                 result,
-             }| {
-                failed = result.err();
-                spare.push(buffer);
-                if let Some(flight) = flights.iter_mut().find(|f| f.tag == tag) {
-                    flight.is_durable = true;
-                }
-            },
-        );
+        self.ring.reap(|done| {
+            failed = done.result.err();
+            spare.push(done.buffer);
+            if let Some(flight) = flights.iter_mut().find(|f| f.tag == done.tag) {
+                flight.is_durable = true;
+            }
+        });
         if let Some(error) = failed {
             return Err(error);
         }

@@ -44,19 +44,20 @@ impl RelayPair {
     pub fn start(dir: &Path, plan: RelayPlan) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let authority = Authority::open_or_create(dir, 30)?;
+        let starter = |home, id, cpu, takes_clients| Starter {
+            authority: &authority,
+            home,
+            id,
+            cpu,
+            spin_us: plan.spin_us,
+            takes_clients,
+        };
         let mut replicas = Vec::new();
         let mut owner_flags = vec![("--dir", Some(OsString::from(dir)))];
         for (nth, cpu) in plan.replicas.iter().enumerate() {
             let home = dir.join(format!("replica-{nth}"));
             std::fs::create_dir_all(&home)?;
-            let replica = Starter {
-                authority: &authority,
-                home: home.clone(),
-                id: OWNER_ID,
-                cpu: *cpu,
-                spin_us: plan.spin_us,
-                takes_clients: false,
-            };
+            let replica = starter(home.clone(), OWNER_ID, *cpu, false);
             let flags = [("--dir", Some(home.into()))];
             let (child, addr) = replica.start("relay-owner", &flags)?;
             replicas.push(child);
@@ -65,27 +66,14 @@ impl RelayPair {
         if plan.await_replica && !replicas.is_empty() {
             owner_flags.push(("--await-replica", None));
         }
-        let owner = Starter {
-            authority: &authority,
-            home: dir.join(OWNER_ID),
-            id: OWNER_ID,
-            cpu: plan.owner,
-            spin_us: plan.spin_us,
-            takes_clients: plan.ingress.is_none(),
-        };
+        let is_direct = plan.ingress.is_none();
+        let owner = starter(dir.join(OWNER_ID), OWNER_ID, plan.owner, is_direct);
         let (owner, owner_addr) = owner.start("relay-owner", &owner_flags)?;
         let (ingress, addr) = match plan.ingress {
             None => (None, owner_addr),
             Some(cpu) => {
                 let to_owner = [("--owner", Some(OsString::from(owner_addr.to_string())))];
-                let ingress = Starter {
-                    authority: &authority,
-                    home: dir.join(INGRESS_ID),
-                    id: INGRESS_ID,
-                    cpu,
-                    spin_us: plan.spin_us,
-                    takes_clients: true,
-                };
+                let ingress = starter(dir.join(INGRESS_ID), INGRESS_ID, cpu, true);
                 let (child, addr) = ingress.start("relay-ingress", &to_owner)?;
                 (Some(child), addr)
             }

@@ -21,7 +21,9 @@ use super::check::Follower;
 use super::listen::Listener;
 use super::probe::{PUBLISHER, SUBSCRIBER};
 use super::spec::{FanReport, FanSpec};
-use crate::client::{auth_message, load_pump, wait, FelixNames, LoadError, Protocol, Speaker};
+use crate::client::{
+    auth_message, load_pump, on_core, wait, FelixNames, LoadError, Protocol, Speaker,
+};
 use crate::cpu::{process_cpu_seconds_of, resident_bytes_of, thread_cpu_seconds};
 use crate::record::RecordMaker;
 
@@ -39,13 +41,9 @@ const MAX_SOCKETS: usize = 64;
 
 /// Runs it on a core of its own and blocks until it is over.
 pub fn run_fan(spec: FanSpec) -> Result<FanReport, LoadError> {
-    let mut core = rt::CoreSpec::new(0);
-    core.cpu = Some(spec.cpu);
-    core.name = "fan".into();
-    let setup = |error: &dyn std::fmt::Display| LoadError::Setup(error.to_string());
-    let handle = rt::spawn_core(core, move || async move { Fan::new(spec)?.run().await })
-        .map_err(|error| setup(&error))?;
-    handle.join().map_err(|error| setup(&error))?
+    on_core("fan", Some(spec.cpu), async move || {
+        Fan::new(spec)?.run().await
+    })
 }
 
 pub(super) type End = (ConnId, StreamId);

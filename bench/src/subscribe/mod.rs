@@ -24,26 +24,21 @@ use std::time::Duration;
 
 use anyhow::{bail, Result};
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{Cluster, ShardedSpec};
 
-use crate::client::{trust, FelixNames, Protocol};
+use crate::client::{trust, Protocol};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{broker_spin_us, PathProbe, PathSample};
+use crate::forward::{broker_spin_us, own_names, spec_of_own, PathProbe, PathSample, OWN_STREAM};
 use crate::place::random_u64;
 use crate::report::describe_host;
+use crate::run_args::failed;
 use fan::run_fan;
 use probe::FanoutProcess;
 use spec::{FanReport, FanSpec};
 
-/// The stream of a broker of our own.
-const STREAM: &str = "bench";
-/// Longer than any run.
-const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
-
 /// Runs the command.
 pub fn run_subscribe(args: &SubscribeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
-    let failed = |error: anyhow::Error| CommandError::failed(format!("{error:#}"));
     let cores = usize::from(args.cores_per_broker);
     let plan = plan_cpus(&usable_cpus(), 1, cores);
     let dir = args.output.work_dir(cores)?;
@@ -75,27 +70,16 @@ struct Broker {
 
 impl Broker {
     fn start(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path, flags: &[&str]) -> Result<Self> {
-        let program = BrokerProgram {
-            path: std::env::current_exe()?,
-            args: vec!["broker".into()],
-        };
-        let mut spec = ClusterSpec::new(dir.join("cluster"), 1, program);
+        let (mut spec, _) = spec_of_own(dir, plan, 1)?;
         spec.cores_per_node = usize::from(args.cores_per_broker);
-        spec.cpus = plan.brokers.clone();
         spec.extra_args = flags.iter().map(ToString::to_string).collect();
         spec.extra_args
             .extend(args.serve.serve_flags.iter().cloned());
-        spec.streams = vec![ShardedSpec::new(STREAM, 1).led_by(&[0])];
+        spec.streams = vec![ShardedSpec::new(OWN_STREAM, 1).led_by(&[0])];
         let cluster = Cluster::start(&spec)?;
-        let names = FelixNames {
-            tenant: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            stream: STREAM.into(),
-            token: cluster.token(TOKEN_TTL)?,
-        };
         let node = cluster.node(0);
         let spec = FanSpec {
-            protocol: Protocol::Felix(names),
+            protocol: Protocol::Felix(own_names(&cluster)?),
             pid: node.pid(),
             ..spec_of(args, plan, node.client_addr(), cluster.ca())?
         };
@@ -173,8 +157,8 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Subscribe
         false => {
             let bare = FanoutProcess::start(&dir.join("fanout"), plan.brokers[0][0], spin_us)?;
             let spec = FanSpec {
-                pid: Some(bare.pid()),
-                ..spec_of(args, plan, bare.addr(), bare.ca())?
+                pid: Some(bare.child.pid()),
+                ..spec_of(args, plan, bare.addr, &bare.ca)?
             };
             let path = PathProbe::start(dir, plan, args.payload_bytes as usize)?;
             Some((bare, spec, path))

@@ -133,9 +133,10 @@ impl Fanout {
 
 /// The running process; ends when it is dropped.
 pub struct FanoutProcess {
-    child: ChildProcess,
-    ca: PathBuf,
-    addr: SocketAddr,
+    pub child: ChildProcess,
+    /// The authority of its certificate.
+    pub ca: PathBuf,
+    pub addr: SocketAddr,
 }
 
 impl FanoutProcess {
@@ -157,20 +158,5 @@ impl FanoutProcess {
             ca: authority.ca_path(),
             addr,
         })
-    }
-
-    /// Where it listens.
-    pub fn addr(&self) -> SocketAddr {
-        self.addr
-    }
-
-    /// The authority of its certificate.
-    pub fn ca(&self) -> &Path {
-        &self.ca
-    }
-
-    /// Its process.
-    pub fn pid(&self) -> u32 {
-        self.child.pid()
     }
 }

@@ -95,9 +95,7 @@ fn cpu_us_per_delivery(reports: &[FanReport]) -> f64 {
 }
 
 fn latency(reports: &[FanReport]) -> LatencySummary {
-    let mut all = Latency::new();
-    reports.iter().for_each(|r| all.absorb(&r.latency));
-    all.summary()
+    Latency::of_all(reports.iter().map(|r| &r.latency)).summary()
 }
 
 pub(super) fn make(args: &SubscribeArgs, all: &Rounds, host: Host) -> SubscribeReport {

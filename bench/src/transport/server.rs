@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, Write};
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ use shard_executor::rt;
 use shard_executor::topology::pin_current_thread;
 
 use crate::quic::tokio_side;
+use crate::relay::net::announce;
 
 const START_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -76,7 +77,8 @@ pub fn run_server(args: ServerArgs) -> Result<()> {
     let identity = ProbeIdentity::generate()?;
     let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let socket = bind_reuseport(addr, 1)?.pop().context("no socket")?;
-    announce(&args.dir, &identity, &socket)?;
+    std::fs::write(args.dir.join("certificate"), identity.certificate())?;
+    announce(&args.dir.join("ready"), socket.local_addr()?)?;
     let settings = TransportSettings::peer_link();
     match args.side {
         Side::Felix => {
@@ -96,14 +98,6 @@ pub fn run_server(args: ServerArgs) -> Result<()> {
             tokio_side::block_on(serve)
         }
     }
-}
-
-fn announce(dir: &Path, identity: &ProbeIdentity, socket: &UdpSocket) -> Result<()> {
-    std::fs::write(dir.join("certificate"), identity.certificate())?;
-    let staged = dir.join("ready.tmp");
-    std::fs::write(&staged, socket.local_addr()?.to_string())?;
-    std::fs::rename(&staged, dir.join("ready"))?;
-    Ok(())
 }
 
 fn tell(report: &ProbeReport) {

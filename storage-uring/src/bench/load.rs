@@ -10,7 +10,7 @@ use shard_executor::rt::{
 };
 use shard_executor::Signal;
 
-use super::{open_logs, thread_cpu, Percentiles};
+use super::{failed, open_logs, thread_cpu, Percentiles};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::driver::Storage;
 use crate::error::StorageError;
@@ -160,10 +160,7 @@ fn run(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
         storage.close().await?;
         Ok(report)
     });
-    let failed = |error: &dyn std::fmt::Display| StorageError::Failed(error.to_string());
-    core.map_err(|error| failed(&error))?
-        .join()
-        .map_err(|error| failed(&error))?
+    core.map_err(failed)?.join().map_err(failed)?
 }
 
 /// Appends made at the same time.
@@ -297,7 +294,7 @@ impl<'a> Load<'a> {
             }
             self.storage
                 .append(log, 1, time_us, batch.iter().copied(), self.next_token)
-                .map_err(|error| StorageError::Failed(error.to_string()))?;
+                .map_err(failed)?;
             self.next_token += 1;
         }
         if missing > 0 {
@@ -312,8 +309,8 @@ impl<'a> Load<'a> {
 
     fn take(&mut self, done: &[Completion]) -> Result<(), StorageError> {
         let now = Instant::now();
-        if let Some(failed) = done.iter().find_map(|done| done.result.err()) {
-            return Err(StorageError::Failed(failed.to_string()));
+        if let Some(error) = done.iter().find_map(|done| done.result.err()) {
+            return Err(failed(error));
         }
         let mut left = done.len() as u32;
         self.outstanding -= left;

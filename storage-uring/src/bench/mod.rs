@@ -99,6 +99,9 @@ pub(crate) fn log_name(shard: u32) -> LogName {
 /// Opens the logs of `shards` shards, at least one.
 pub(crate) fn open_logs(storage: &Storage, shards: u32) -> Result<Vec<LogRef>, StorageError> {
     let opened = (0..shards.max(1)).map(|shard| storage.open_log(&log_name(shard)));
-    let failed = |error: crate::error::LogError| StorageError::Failed(error.to_string());
     opened.map(|log| log.map_err(failed)).collect()
+}
+
+fn failed(error: impl std::fmt::Display) -> StorageError {
+    StorageError::Failed(error.to_string())
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use shard_executor::topology::pin_current_thread;
 use std::os::fd::AsRawFd;
 
-use super::{thread_cpu, Percentiles};
+use super::{failed, thread_cpu, Percentiles};
 use crate::error::StorageError;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::group::GROUP_HEADER_BYTES;
@@ -161,9 +161,7 @@ impl Writer {
             .collect();
         for (tag, result) in done {
             if !on_done(tag, usize::try_from(result).unwrap_or(0)) {
-                return Err(StorageError::Failed(format!(
-                    "a probe's operation answered {result}"
-                )));
+                return Err(failed(format!("a probe's operation answered {result}")));
             }
         }
         Ok(())
@@ -219,28 +217,22 @@ impl RawFiles {
         depth: usize,
         duration: Duration,
     ) -> Result<RawReport, StorageError> {
-        let cpu = self.cpu;
-        on_cpu(cpu, move || self.write_here(sizes, depth, duration))
-    }
-
-    fn write_here(
-        &mut self,
-        sizes: &[u32],
-        depth: usize,
-        duration: Duration,
-    ) -> Result<RawReport, StorageError> {
-        let sizes = Sizes::new(sizes)?;
-        if sizes.largest as u64 > self.file_bytes {
-            return Err(StorageError::Failed(
-                "a write larger than a file".to_owned(),
-            ));
+        let aligned = |size: &u32| align_up(u64::from(*size).max(1)) as usize;
+        let sizes: Vec<usize> = sizes.iter().map(aligned).collect();
+        let Some(&largest) = sizes.iter().max() else {
+            return Err(failed("no sizes to write"));
+        };
+        if largest as u64 > self.file_bytes {
+            return Err(failed("a write larger than a file"));
         }
-        let mut writer = Writer::new(256, sizes.largest)?;
-        run(&mut writer, depth, duration, |writer, nth, tag| {
-            let len = sizes.get(nth);
-            let (file, position) = self.place(len as u64);
-            writer.push(&self.files[file], position, len, tag)?;
-            Ok(len)
+        on_cpu(self.cpu, || {
+            let mut writer = Writer::new(256, largest)?;
+            run(&mut writer, depth, duration, |writer, nth, tag| {
+                let len = sizes[nth % sizes.len()];
+                let (file, position) = self.place(len as u64);
+                writer.push(&self.files[file], position, len, tag)?;
+                Ok(len)
+            })
         })
     }
 
@@ -260,16 +252,15 @@ fn on_cpu<T: Send>(
     cpu: Option<usize>,
     work: impl FnOnce() -> Result<T, StorageError> + Send,
 ) -> Result<T, StorageError> {
-    let failed = |what: &dyn std::fmt::Display| StorageError::Failed(what.to_string());
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             if let Some(cpu) = cpu {
-                pin_current_thread(&[cpu]).map_err(|error| failed(&error))?;
+                pin_current_thread(&[cpu]).map_err(failed)?;
             }
             work()
         });
         let ended = thread.join();
-        ended.map_err(|_| failed(&"a probe's thread panicked"))?
+        ended.map_err(|_| failed("a probe's thread panicked"))?
     })
 }
 
@@ -298,32 +289,6 @@ fn raw_read_here(files: &[Arc<File>], len: usize, depth: usize) -> Result<RawRep
         reader.pull(&file, position, len, tag)?;
         Ok(len)
     })
-}
-
-/// Sizes of writes, repeated for ever.
-struct Sizes {
-    bytes: Vec<usize>,
-    largest: usize,
-}
-
-impl Sizes {
-    fn new(sizes: &[u32]) -> Result<Self, StorageError> {
-        let bytes: Vec<usize> = sizes
-            .iter()
-            .map(|size| align_up(u64::from(*size).max(1)) as usize)
-            .collect();
-        match bytes.iter().max() {
-            Some(largest) => Ok(Self {
-                largest: *largest,
-                bytes,
-            }),
-            None => Err(StorageError::Failed("no sizes to write".to_owned())),
-        }
-    }
-
-    fn get(&self, nth: usize) -> usize {
-        self.bytes[nth % self.bytes.len()]
-    }
 }
 
 /// Keeps `depth` operations under way; `start` starts the nth one and says its length, 0 at the end.
@@ -364,15 +329,7 @@ fn run(
         })?;
         outstanding -= free.len();
     }
-    let seconds = started.elapsed().as_secs_f64();
-    Ok(RawReport {
-        writes: operations,
-        writes_per_s: operations as f64 / seconds,
-        mb_per_s: bytes as f64 / seconds / 1e6,
-        records_per_s: 0.0,
-        latency_us: Percentiles::of(&samples),
-        cpu_share: (thread_cpu() - cpu).as_secs_f64() / seconds,
-    })
+    Ok(report(started, cpu, bytes, operations, &samples))
 }
 
 /// The layout not chosen: one pre-written O_DSYNC file a shard, and in every round one write for every
@@ -423,14 +380,9 @@ pub fn per_shard_probe(
         };
         samples.push(u32::try_from(round.elapsed().as_micros()).unwrap_or(u32::MAX));
     }
-    Ok(report(
-        started,
-        cpu,
-        writes,
-        len,
-        per_shard as u64,
-        &samples,
-    ))
+    let mut report = report(started, cpu, writes * len as u64, writes, &samples);
+    report.records_per_s = report.writes_per_s * per_shard as f64;
+    Ok(report)
 }
 
 /// The CPU work of a shard's group: copy and checksum each record.
@@ -449,20 +401,13 @@ fn fill(buffer: &mut SlabWriter, records: usize, payload: &[u8]) {
     debug_assert!(at <= bytes.len() && bytes.len() % ALIGN == 0);
 }
 
-fn report(
-    started: Instant,
-    cpu: Duration,
-    writes: u64,
-    len: usize,
-    records: u64,
-    samples: &[u32],
-) -> RawReport {
+fn report(started: Instant, cpu: Duration, bytes: u64, writes: u64, samples: &[u32]) -> RawReport {
     let seconds = started.elapsed().as_secs_f64();
     RawReport {
         writes,
         writes_per_s: writes as f64 / seconds,
-        mb_per_s: writes as f64 * len as f64 / seconds / 1e6,
-        records_per_s: (writes * records) as f64 / seconds,
+        mb_per_s: bytes as f64 / seconds / 1e6,
+        records_per_s: 0.0,
         latency_us: Percentiles::of(samples),
         cpu_share: (thread_cpu() - cpu).as_secs_f64() / seconds,
     }

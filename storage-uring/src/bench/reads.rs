@@ -10,7 +10,7 @@ use serde::Serialize;
 use shard_executor::rt::{spawn_core, yield_if_needed, CoreSpec};
 
 use super::probes::raw_read;
-use super::{open_logs, thread_cpu, RawReport};
+use super::{failed, open_logs, thread_cpu, RawReport};
 use crate::config::StorageConfig;
 use crate::datadir::Layout;
 use crate::driver::Storage;
@@ -74,10 +74,6 @@ pub fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageEr
     let report = run(&dir, bench);
     std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
     report
-}
-
-pub(super) fn failed(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Failed(error.to_string())
 }
 
 fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use super::reads::{failed, on_core, segments, write};
-use super::ReadBench;
+use super::reads::{on_core, segments, write};
+use super::{failed, ReadBench};
 use crate::error::StorageError;
 use crate::recovery::recover;
 
