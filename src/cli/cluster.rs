@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::exit::{output_error, CommandError, Exit};
+use super::status::fill;
 use crate::cluster::{
     BrokerProgram, Cluster, ClusterError, ClusterSpec, NodeExit, PkiError, ShardedSpec,
 };
@@ -77,12 +78,7 @@ struct UpArgs {
 
 /// Runs until a signal arrives or a broker dies.
 pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    match &args.command {
-        ClusterCommand::Up(args) => up(args, out),
-    }
-}
-
-fn up(args: &UpArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let ClusterCommand::Up(args) = &args.command;
     if args.replicas > args.nodes {
         return Err(CommandError::usage(format!(
             "--replicas {} needs as many brokers; --nodes is {}",
@@ -103,10 +99,7 @@ fn up(args: &UpArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     out.flush().map_err(output_error)?;
     let died = wait_for_end(&mut cluster, &stops);
     stop(&mut cluster, &stops)?;
-    match died {
-        Some(error) => Err(cluster_error(error)),
-        None => Ok(Exit::Done),
-    }
+    died.map_or(Ok(Exit::Done), |error| Err(cluster_error(error)))
 }
 
 fn spec_of(args: &UpArgs) -> Result<ClusterSpec, CommandError> {
@@ -118,14 +111,10 @@ fn spec_of(args: &UpArgs) -> Result<ClusterSpec, CommandError> {
     spec.extra_args = args.serve_flags.clone();
     spec.ready_timeout = Duration::from_secs(args.ready_timeout_s);
     spec.stop_timeout = Duration::from_secs(args.stop_timeout_s);
-    spec.streams = args
-        .shards
-        .map(|shards| ShardedSpec {
-            replicas: args.replicas,
-            ..ShardedSpec::new("sharded", shards)
-        })
-        .into_iter()
-        .collect();
+    spec.streams.extend(args.shards.map(|shards| ShardedSpec {
+        replicas: args.replicas,
+        ..ShardedSpec::new("sharded", shards)
+    }));
     Ok(spec)
 }
 
@@ -193,37 +182,24 @@ fn cluster_error(error: ClusterError) -> CommandError {
 
 /// What a person needs next.
 fn page(report: &Value) -> String {
-    let text = |key: &str| report[key].as_str().unwrap_or_default().to_string();
     let mut page = String::new();
     for node in report["nodes"].as_array().into_iter().flatten() {
-        page.push_str(&format!(
-            "{:<10} clients {}  brokers {}  admin http://{}  pid {}\n",
-            node["node_id"].as_str().unwrap_or_default(),
-            node["client"].as_str().unwrap_or_default(),
-            node["internal"].as_str().unwrap_or_default(),
-            node["admin"].as_str().unwrap_or_default(),
-            node["pid"]
-        ));
+        let form = "clients <client>  brokers <internal>  admin http://<admin>  pid <pid>";
+        page += &format!("{:<10} {}\n", fill(node, "<node_id>"), fill(node, form));
     }
-    let first = report["nodes"][0]["client"].as_str().unwrap_or_default();
-    page.push_str(&format!(
-        "\nCA           {ca}\nsigning key  {key}\ntenant       {tenant}\n\n\
+    let first = fill(&report["nodes"][0], "<client>");
+    let form = format!(
+        "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\n\n\
          A first publish (pip install felix-client):\n\n\
          import felix\n\
-         token = \"{token}\"\n\
-         with felix.Client(\"{first}\", tenant_id=\"{tenant}\", token=token,\n\
-         {pad}server_name=\"localhost\", ca_file=\"{ca}\") as client:\n\
-         {pad}print(client.publish(\"{tenant}\", \"{namespace}\", \"{stream}\", b\"hello\"))\n\n\
+         token = \"<token>\"\n\
+         with felix.Client(\"{first}\", tenant_id=\"<tenant>\", token=token,\n\
+         {pad}server_name=\"localhost\", ca_file=\"<ca>\") as client:\n\
+         {pad}print(client.publish(\"<tenant>\", \"<namespace>\", \"<stream>\", b\"hello\"))\n\n\
          Ctrl-C stops the cluster.\n",
-        ca = text("ca"),
-        key = text("signing_key"),
-        tenant = text("tenant"),
-        namespace = text("namespace"),
-        stream = text("stream"),
-        token = text("token"),
-        pad = "    ",
-    ));
-    page
+        pad = "    "
+    );
+    page + &fill(report, &form)
 }
 
 #[cfg(test)]

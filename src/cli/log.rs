@@ -131,22 +131,15 @@ pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
 }
 
 fn check_data_dir(dir: &Path) -> Result<(), CommandError> {
-    if !dir.is_dir() {
-        return Err(CommandError::usage(format!(
-            "{} is not a directory",
-            dir.display()
-        )));
-    }
-    if Meta::read(&Layout::new(dir))
-        .map_err(storage_error)?
-        .is_none()
-    {
-        return Err(CommandError::usage(format!(
-            "{} holds no data of a broker; name the directory given to `serve --data-dir`",
-            dir.display()
-        )));
-    }
-    Ok(())
+    let meta = || Meta::read(&Layout::new(dir)).map_err(storage_error);
+    let fault = if !dir.is_dir() {
+        "is not a directory"
+    } else if meta()?.is_none() {
+        "holds no data of a broker; name the directory given to `serve --data-dir`"
+    } else {
+        return Ok(());
+    };
+    Err(CommandError::usage(format!("{} {fault}", dir.display())))
 }
 
 fn open(dir: &Path) -> Result<Reader, CommandError> {
@@ -464,12 +457,8 @@ fn verify(args: &DirArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
 fn dump(args: &DumpArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let mut reader = open(&args.dir.dir)?;
     let all = reader.logs();
-    let unknown: Vec<&String> = args
-        .logs
-        .iter()
-        .filter(|wanted| !all.iter().any(|log| title(log) == **wanted))
-        .collect();
-    if let Some(name) = unknown.first() {
+    let is_known = |name: &String| all.iter().any(|log| title(log) == *name);
+    if let Some(name) = args.logs.iter().find(|name| !is_known(name)) {
         return Err(CommandError::usage(format!(
             "there is no log {name:?}; `felix-uring log inspect {}` lists them",
             args.dir.dir.display()

@@ -136,6 +136,15 @@ fn mebibytes(value: &Value) -> String {
     )
 }
 
+/// The template with each `<key>` replaced by that field of the object.
+pub(super) fn fill(object: &Value, template: &str) -> String {
+    let part = |part: &str| match part.split_once('>') {
+        Some((key, rest)) => text(&object[key]) + rest,
+        None => part.to_owned(),
+    };
+    template.split('<').map(part).collect()
+}
+
 /// A page a person can read; scripts use `--json`.
 fn status_text(status: &Value) -> String {
     let mut page = String::new();
@@ -143,109 +152,51 @@ fn status_text(status: &Value) -> String {
     let mut line = |name: &str, value: String| {
         let _ = writeln!(page, "{name:<12}{value}");
     };
-    line(
-        "node",
-        format!(
-            "{}  {}  pid {}  up {:.0} s  version {}",
-            text(&status["node_id"]),
-            text(&status["state"]),
-            text(&status["pid"]),
-            status["uptime_s"].as_f64().unwrap_or(0.0),
-            text(&status["version"])
-        ),
-    );
-    for reason in status["reasons"].as_array().into_iter().flatten() {
+    let list = |key: &str| status[key].as_array().into_iter().flatten();
+    let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
+
+    let uptime = status["uptime_s"].as_f64().unwrap_or(0.0);
+    let form = format!("<node_id>  <state>  pid <pid>  up {uptime:.0} s  version <version>");
+    line("node", fill(status, &form));
+    for reason in list("reasons") {
         line("  reason", text(reason));
     }
-    line(
-        "listening",
-        format!(
-            "clients {}  brokers {}",
-            text(&status["client_addr"]),
-            text(&status["internal_addr"])
-        ),
+    let form = "clients <client_addr>  brokers <internal_addr>";
+    line("listening", fill(status, form));
+    let cpu = process["cpu_s"].as_f64().unwrap_or(0.0);
+    let rss = mebibytes(&process["max_rss_bytes"]);
+    line("process", format!("{cpu:.1} s CPU  {rss} resident at most"));
+    let form = format!(
+        "<records> records in <fsyncs> commits  {} appended  {} free  <failed_logs> logs halted",
+        mebibytes(&storage["appended_bytes"]),
+        mebibytes(&storage["free_bytes"])
     );
-    let process = &status["process"];
-    line(
-        "process",
-        format!(
-            "{:.1} s CPU  {} resident at most",
-            process["cpu_s"].as_f64().unwrap_or(0.0),
-            mebibytes(&process["max_rss_bytes"])
-        ),
-    );
-    let storage = &status["storage"];
-    line(
-        "storage",
-        format!(
-            "{} records in {} commits  {} appended  {} free  {} logs halted",
-            text(&storage["records"]),
-            text(&storage["fsyncs"]),
-            mebibytes(&storage["appended_bytes"]),
-            mebibytes(&storage["free_bytes"]),
-            text(&storage["failed_logs"])
-        ),
-    );
-    let catalog = &status["catalog"];
+    line("storage", fill(storage, &form));
     if !catalog.is_null() {
-        line(
-            "catalog",
-            format!(
-                "version {}  {} nodes  {} streams  {} caches  {} shards led here",
-                text(&catalog["version"]),
-                text(&catalog["nodes"]),
-                text(&catalog["streams"]),
-                text(&catalog["caches"]),
-                text(&catalog["shards_led"])
-            ),
-        );
+        let form = "version <version>  <nodes> nodes  <streams> streams  <caches> caches  \
+                    <shards_led> shards led here";
+        line("catalog", fill(catalog, form));
         if let Some(error) = catalog["error"].as_str() {
             line("  not taken", error.to_string());
         }
     }
-    for core in status["cores"].as_array().into_iter().flatten() {
-        line(
-            &format!("core {}", text(&core["core"])),
-            format!(
-                "{}  clients {}  brokers {}  publishes in flight {}  shards {}",
-                text(&core["phase"]),
-                text(&core["client_connections"]),
-                text(&core["peer_connections"]),
-                text(&core["publishes_in_flight"]),
-                core["shards"].as_array().map_or(0, Vec::len)
-            ),
+    for core in list("cores") {
+        let shards = core["shards"].as_array().map_or(0, Vec::len);
+        let form = format!(
+            "<phase>  clients <client_connections>  brokers <peer_connections>  \
+             publishes in flight <publishes_in_flight>  shards {shards}"
         );
+        line(&fill(core, "core <core>"), fill(core, &form));
     }
-    for peer in status["peers"].as_array().into_iter().flatten() {
-        line(
-            "peer",
-            format!(
-                "{} ({}) from core {}: {}{}{}",
-                text(&peer["node_id"]),
-                text(&peer["address"]),
-                text(&peer["core"]),
-                text(&peer["state"]),
-                peer["path"]["mtu_bytes"]
-                    .as_u64()
-                    .map(|bytes| format!(", packets of {bytes} bytes"))
-                    .unwrap_or_default(),
-                peer["last_error"]
-                    .as_str()
-                    .map(|e| format!(", {e}"))
-                    .unwrap_or_default()
-            ),
-        );
+    for peer in list("peers") {
+        let mut value = fill(peer, "<node_id> (<address>) from core <core>: <state>");
+        let mtu = peer["path"]["mtu_bytes"].as_u64();
+        value.extend(mtu.map(|bytes| format!(", packets of {bytes} bytes")));
+        value.extend(peer["last_error"].as_str().map(|e| format!(", {e}")));
+        line("peer", value);
     }
-    for failure in status["failures"].as_array().into_iter().flatten() {
-        line(
-            "FAILED",
-            format!(
-                "{}: {}; {}",
-                text(&failure["shard"]),
-                text(&failure["error"]),
-                text(&failure["remedy"])
-            ),
-        );
+    for failure in list("failures") {
+        line("FAILED", fill(failure, "<shard>: <error>; <remedy>"));
     }
     page.trim_end().to_string()
 }

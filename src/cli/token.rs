@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::exit::{output_error, CommandError, Exit};
 use crate::auth::{mint, AuthError, MintError, MintRequest, SigningKey};
+use crate::cluster::data_permissions;
 use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
@@ -85,19 +86,6 @@ pub fn run(args: &TokenArgs, out: &mut dyn Write) -> Result<Exit, CommandError> 
     };
     writeln!(out, "{line}").map_err(output_error)?;
     Ok(Exit::Done)
-}
-
-/// Everything a client may do with a tenant's streams and caches.
-fn data_permissions(tenant: &str) -> Vec<String> {
-    [
-        ("stream.publish", "stream"),
-        ("stream.subscribe", "stream"),
-        ("group.manage", "stream"),
-        ("cache.read", "cache"),
-        ("cache.write", "cache"),
-    ]
-    .map(|(action, kind)| format!("{action}:{kind}:{tenant}/*/*"))
-    .to_vec()
 }
 
 /// No broker has a tenant of another form: a token for one is refused everywhere.

@@ -91,15 +91,7 @@ impl Cluster {
 
     /// A token that allows everything a client of the tenant may do with data.
     pub fn token(&self, ttl: Duration) -> Result<String, ClusterError> {
-        // Reading a stream includes its groups, changing a group does not come with it.
-        let perms = ["stream.publish", "stream.subscribe", "group.manage"]
-            .map(|action| format!("{action}:stream:{TENANT}/*/*"))
-            .into_iter()
-            .chain(
-                ["cache.read", "cache.write"].map(|action| format!("{action}:cache:{TENANT}/*/*")),
-            )
-            .collect();
-        self.token_with(perms, ttl)
+        self.token_with(data_permissions(TENANT), ttl)
     }
 
     /// A token with these permissions.
@@ -192,19 +184,20 @@ impl Drop for Cluster {
     }
 }
 
+/// Everything a client may do with a tenant's streams and caches.
+pub(crate) fn data_permissions(tenant: &str) -> Vec<String> {
+    // Reading a stream includes its groups, changing a group does not come with it.
+    let streams = ["stream.publish", "stream.subscribe", "group.manage"]
+        .map(|action| format!("{action}:stream:{tenant}/*/*"));
+    let caches = ["cache.read", "cache.write"].map(|action| format!("{action}:cache:{tenant}/*/*"));
+    streams.into_iter().chain(caches).collect()
+}
+
 fn child_spec(spec: &ClusterSpec, plan: &ClusterPlan, index: usize, node: &NodePlan) -> ChildSpec {
     let site = spec.sites.get(index);
-    let launcher = site.and_then(|site| site.launcher.split_first());
-    let (program, mut args) = match launcher {
-        None => (spec.program.path.clone(), Vec::new()),
-        Some((program, launch)) => {
-            let broker = OsString::from(&spec.program.path);
-            (
-                program.into(),
-                launch.iter().cloned().chain([broker]).collect(),
-            )
-        }
-    };
+    let mut args = site.map(|site| site.launcher.clone()).unwrap_or_default();
+    args.push(spec.program.path.clone().into());
+    let program = args.remove(0).into();
     args.extend(spec.program.args.iter().cloned());
     let mut flag = |name: &str, value: OsString| {
         args.push(name.into());
@@ -235,18 +228,12 @@ fn child_spec(spec: &ClusterSpec, plan: &ClusterPlan, index: usize, node: &NodeP
         flag("--queue-depth", depth.to_string().into());
     }
     args.extend(spec.extra_args.iter().map(OsString::from));
-    let path = |p: &Path| p.display().to_string();
-    let mut env = vec![
-        (
-            "FELIX_INTERNAL_TLS_CERT".to_string(),
-            path(&node.certificates.peer_cert),
-        ),
-        (
-            "FELIX_INTERNAL_TLS_KEY".to_string(),
-            path(&node.certificates.peer_key),
-        ),
-        ("FELIX_INTERNAL_TLS_CA".to_string(), path(&plan.ca)),
+    let files = [
+        ("FELIX_INTERNAL_TLS_CERT", &node.certificates.peer_cert),
+        ("FELIX_INTERNAL_TLS_KEY", &node.certificates.peer_key),
+        ("FELIX_INTERNAL_TLS_CA", &plan.ca),
     ];
+    let mut env = Vec::from(files.map(|(name, path)| (name.into(), path.display().to_string())));
     env.extend(spec.env.iter().cloned());
     ChildSpec {
         program,

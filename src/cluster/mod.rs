@@ -15,6 +15,7 @@ mod resume;
 mod spec;
 
 pub use error::ClusterError;
+pub(crate) use launch::data_permissions;
 pub use launch::Cluster;
 pub use node::{BrokerNode, NodeExit};
 pub use pki::{open_or_create_signing_key, Authority, NodeCertificates, PkiError};

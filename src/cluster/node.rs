@@ -118,14 +118,9 @@ impl BrokerNode {
     /// Starts the broker if it is not running; it may not be ready yet.
     pub fn start(&mut self) -> Result<(), ClusterError> {
         if self.child.is_none() {
-            let child =
-                ChildProcess::start_on(&self.child_spec, self.cpus.clone()).map_err(|source| {
-                    ClusterError::Spawn {
-                        node: self.node_id().to_string(),
-                        source,
-                    }
-                })?;
-            self.child = Some(child);
+            let node = self.node_id().to_string();
+            let child = ChildProcess::start_on(&self.child_spec, self.cpus.clone());
+            self.child = Some(child.map_err(|source| ClusterError::Spawn { node, source })?);
         }
         Ok(())
     }
@@ -237,13 +232,10 @@ impl BrokerNode {
         let Some(child) = &mut self.child else {
             return Err(ClusterError::NotRunning { node });
         };
-        let ended = child.poll_exit().map_err(|source| ClusterError::Signal {
-            node: node.clone(),
-            source,
-        })?;
-        match ended {
-            None => Ok(()),
-            Some(status) => {
+        match child.poll_exit() {
+            Err(source) => Err(ClusterError::Signal { node, source }),
+            Ok(None) => Ok(()),
+            Ok(Some(status)) => {
                 let log = child.log_tail();
                 self.child = None;
                 Err(ClusterError::Died {
@@ -274,20 +266,16 @@ impl BrokerNode {
             node: node_id.clone(),
             source,
         };
-        let Some(mut child) = self.child.take() else {
-            return Ok(NodeExit {
-                node_id,
-                status: None,
-                killed: false,
-            });
-        };
-        let (status, killed) = match child.wait_until(deadline, hurry).map_err(failed)? {
-            Some(status) => (status, false),
-            None => (child.kill().map_err(failed)?, true),
+        let (status, killed) = match self.child.take() {
+            None => (None, false),
+            Some(mut child) => match child.wait_until(deadline, hurry).map_err(failed)? {
+                None => (Some(child.kill().map_err(failed)?), true),
+                status => (status, false),
+            },
         };
         Ok(NodeExit {
             node_id,
-            status: Some(status),
+            status,
             killed,
         })
     }

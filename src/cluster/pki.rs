@@ -65,18 +65,8 @@ impl Authority {
                 write_public(&cert_path, ca.cert_pem())?;
                 ca
             }
-            (Some(_), None) => {
-                return Err(PkiError::Unusable {
-                    path: cert_path,
-                    why: "ca-key.pem is missing beside it".into(),
-                })
-            }
-            (None, Some(_)) => {
-                return Err(PkiError::Unusable {
-                    path: key_path,
-                    why: "ca.pem is missing beside it".into(),
-                })
-            }
+            (Some(_), None) => return Err(unusable(&cert_path, "ca-key.pem is missing beside it")),
+            (None, Some(_)) => return Err(unusable(&key_path, "ca.pem is missing beside it")),
         };
         Ok(Self {
             dir: dir.to_path_buf(),
@@ -105,18 +95,9 @@ impl Authority {
             peer_cert: dir.join("peer-cert.pem"),
             peer_key: dir.join("peer-key.pem"),
         };
-        let mut names = vec![
-            "localhost".to_string(),
-            node_id.as_str().to_string(),
-            "127.0.0.1".to_string(),
-        ];
-        names.extend(
-            more_names
-                .iter()
-                .filter(|n| !names.contains(n))
-                .cloned()
-                .collect::<Vec<_>>(),
-        );
+        let usual = ["localhost", node_id.as_str(), "127.0.0.1"].map(String::from);
+        let more = more_names.iter().filter(|name| !usual.contains(name));
+        let names = usual.iter().chain(more).cloned().collect();
         self.issue(names, &files.client_cert, &files.client_key)?;
         self.issue(
             vec![node_id.as_str().to_string()],

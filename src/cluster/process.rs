@@ -29,7 +29,6 @@ pub struct ChildSpec {
 pub struct ChildProcess {
     child: Child,
     log: PathBuf,
-    ended: Option<ExitStatus>,
 }
 
 impl ChildProcess {
@@ -83,7 +82,6 @@ impl ChildProcess {
         Ok(Self {
             child: spawn_from_lasting_thread(command)?,
             log: spec.log.clone(),
-            ended: None,
         })
     }
 
@@ -107,10 +105,7 @@ impl ChildProcess {
 
     /// The exit status if the child has ended.
     pub fn poll_exit(&mut self) -> std::io::Result<Option<ExitStatus>> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait()?;
-        }
-        Ok(self.ended)
+        self.child.try_wait()
     }
 
     /// Waits until the child ends, `deadline` passes or `hurry` says to wait no longer.
@@ -131,12 +126,7 @@ impl ChildProcess {
     /// SIGKILL, and waits for the end.
     pub fn kill(&mut self) -> std::io::Result<ExitStatus> {
         self.signal(libc::SIGKILL)?;
-        let status = match self.ended {
-            Some(status) => status,
-            None => self.child.wait()?,
-        };
-        self.ended = Some(status);
-        Ok(status)
+        self.child.wait()
     }
 
     /// The last lines of the child's output.
@@ -147,10 +137,8 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        if !matches!(self.poll_exit(), Ok(Some(_))) {
-            // Nobody is left to tell; the kernel kills it at our end in any case.
-            let _ = self.kill();
-        }
+        // Nobody is left to tell; the kernel kills it at our end in any case.
+        let _ = self.kill();
     }
 }
 
@@ -185,7 +173,7 @@ type Job = (Command, Sender<std::io::Result<Child>>);
 /// Spawns on a thread that lives as long as the process. The death signal of a child is tied to
 /// the thread that forked it, and the caller's thread may end long before the cluster does.
 fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
-    static SPAWNER: OnceLock<std::sync::Mutex<Sender<Job>>> = OnceLock::new();
+    static SPAWNER: OnceLock<Sender<Job>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
         let (jobs, inbox) = channel::<Job>();
         std::thread::spawn(move || {
@@ -194,15 +182,11 @@ fn spawn_from_lasting_thread(command: Command) -> std::io::Result<Child> {
                 let _ = answer.send(command.spawn());
             }
         });
-        std::sync::Mutex::new(jobs)
+        jobs
     });
     let gone = || std::io::Error::other("the thread that starts processes has ended");
     let (answer, result) = channel();
-    spawner
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-        .send((command, answer))
-        .map_err(|_| gone())?;
+    spawner.send((command, answer)).map_err(|_| gone())?;
     result.recv().map_err(|_| gone())?
 }
 

@@ -46,11 +46,7 @@ fn notes(setting: &Setting) -> String {
         Kind::Text | Kind::Path | Kind::Address | Kind::Switch | Kind::Cores => {}
     }
     notes.push(format!("env: {}", setting.variable()));
-    notes
-        .iter()
-        .map(|note| format!("[{note}]"))
-        .collect::<Vec<_>>()
-        .join(" ")
+    format!("[{}]", notes.join("] ["))
 }
 
 fn value_name(kind: Kind) -> &'static str {
@@ -102,10 +98,9 @@ impl Args for ServeArgs {
             .long("print-config")
             .help("Print the effective configuration as TOML, then exit")
             .action(ArgAction::SetTrue);
-        let command = command.arg(config).arg(check).arg(print);
-        SETTINGS
-            .iter()
-            .fold(command, |command, setting| command.arg(flag(setting)))
+        command
+            .args([config, check, print])
+            .args(SETTINGS.iter().map(flag))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

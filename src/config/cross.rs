@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 
-use super::error::{shown, ConfigError};
-use super::gather::Values;
+use super::error::ConfigError;
+use super::gather::{about, Values};
 use super::model::Config;
 
 /// What precedes a frame's body, on both protocols.
@@ -23,17 +23,10 @@ struct Rules<'a> {
 
 impl Rules<'_> {
     fn require(&mut self, holds: bool, key: &str, rule: String, remedy: impl Into<String>) {
-        if holds {
-            return;
+        if !holds {
+            self.errors
+                .push(about(self.values, key, &rule, &remedy.into()));
         }
-        let found = self.values.get(key);
-        self.errors.push(ConfigError {
-            key: key.to_string(),
-            value: found.map_or_else(|| "(unset)".to_string(), |found| shown(&found.text)),
-            origin: found.map_or_else(String::new, |found| found.origin.to_string()),
-            rule,
-            remedy: remedy.into(),
-        });
     }
 }
 
@@ -128,7 +121,7 @@ fn check_storage(config: &Config, rules: &mut Rules) {
 }
 
 /// What works and may not in need.
-pub(super) fn warnings(config: &Config) -> Vec<String> {
+pub(super) fn warnings(config: &Config) -> Option<String> {
     let storage = &config.storage;
     let cores = config.executor.cores.count() as u64;
     let wanted = storage.segment_bytes.saturating_mul(cores);
@@ -142,8 +135,6 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
                 storage.reserve_bytes
             )
         })
-        .into_iter()
-        .collect()
 }
 
 /// The path itself or a parent of it that exists and is no directory.
@@ -185,7 +176,7 @@ fn check_peer(config: &Config, rules: &mut Rules) {
     let largest = u64::from(MAX_INTERNAL_BODY_BYTES) + FRAME_HEADER_BYTES;
     window(
         rules,
-        "peer-receive-window-bytes",
+        "peer",
         peer.stream_window_bytes,
         largest,
         "between brokers",
@@ -197,28 +188,23 @@ fn check_peer(config: &Config, rules: &mut Rules) {
         "lower it, or raise peer-connections",
     );
     let (stream, connection) = (peer.stream_window_bytes, peer.connection_window_bytes);
-    nested(
-        rules,
-        ["peer-receive-window-bytes", "peer-connection-window-bytes"],
-        stream,
-        connection,
-    );
+    nested(rules, "peer", stream, connection);
 }
 
-fn window(rules: &mut Rules, key: &str, bytes: u32, largest: u64, whose: &str) {
+fn window(rules: &mut Rules, side: &str, bytes: u32, largest: u64, whose: &str) {
     rules.require(
         u64::from(bytes) >= largest,
-        key,
+        &format!("{side}-receive-window-bytes"),
         format!("must hold the largest frame {whose}, {largest} bytes"),
         format!("raise it to {largest} or more"),
     );
 }
 
-fn nested(rules: &mut Rules, [inner, outer]: [&str; 2], stream: u32, connection: u32) {
+fn nested(rules: &mut Rules, side: &str, stream: u32, connection: u32) {
     rules.require(
         connection >= stream,
-        outer,
-        format!("must be at least {inner} = {stream}"),
+        &format!("{side}-connection-window-bytes"),
+        format!("must be at least {side}-receive-window-bytes = {stream}"),
         format!("raise it to {stream} or more"),
     );
 }
@@ -227,22 +213,8 @@ fn check_client(config: &Config, rules: &mut Rules) {
     let client = &config.client;
     let largest = u64::from(client.max_frame_bytes) + FRAME_HEADER_BYTES;
     let (stream, connection) = (client.stream_window_bytes, client.connection_window_bytes);
-    window(
-        rules,
-        "client-receive-window-bytes",
-        stream,
-        largest,
-        "of a client",
-    );
-    nested(
-        rules,
-        [
-            "client-receive-window-bytes",
-            "client-connection-window-bytes",
-        ],
-        stream,
-        connection,
-    );
+    window(rules, "client", stream, largest, "of a client");
+    nested(rules, "client", stream, connection);
     let least = config.peer.request_timeout + config.forward.budget;
     rules.require(
         client.publish_answer_timeout >= least,

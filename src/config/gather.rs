@@ -47,6 +47,18 @@ pub(super) struct Found {
 /// The text of every setting that has one.
 pub(super) type Values = BTreeMap<&'static str, Found>;
 
+/// A mistake about a setting, quoting its value and origin.
+pub(super) fn about(values: &Values, key: &str, rule: &str, remedy: &str) -> ConfigError {
+    let found = values.get(key);
+    ConfigError {
+        key: key.to_string(),
+        value: found.map_or_else(|| "(unset)".to_string(), |found| shown(&found.text)),
+        origin: found.map_or_else(String::new, |found| found.origin.to_string()),
+        rule: rule.to_string(),
+        remedy: remedy.to_string(),
+    }
+}
+
 /// Variable with faults of the disk, for tests of whole brokers. A release build does not know it and
 /// ignores it with a warning, like every other unknown one.
 pub const FAULTS_VARIABLE: Option<&str> = if cfg!(debug_assertions) {

@@ -2,12 +2,12 @@
 //! and nothing else.
 
 use crate::catalog::{Catalog, CatalogFile};
-use crate::tls::{ClientCertSource, ClientTls, PeerTls, TlsFault};
+use crate::tls::{ClientCertSource, ClientTls, PeerTls};
 
 use super::args::ServeArgs;
 use super::cross;
-use super::error::{from_catalog, from_tls, shown, ConfigError, ConfigErrors};
-use super::gather::gather;
+use super::error::{from_catalog, from_tls, ConfigError, ConfigErrors};
+use super::gather::{about, gather};
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
@@ -121,17 +121,6 @@ pub fn load(
     }
 }
 
-fn about(key: &str, config: &Config, rule: String, remedy: &str) -> ConfigError {
-    let found = config.values.get(key);
-    ConfigError {
-        key: key.to_string(),
-        value: found.map_or_else(|| "(unset)".to_string(), |found| shown(&found.text)),
-        origin: found.map_or_else(String::new, |found| found.origin.to_string()),
-        rule,
-        remedy: remedy.to_string(),
-    }
-}
-
 fn check_against_catalog(
     draft: &Draft,
     catalog: &Catalog,
@@ -145,7 +134,7 @@ fn check_against_catalog(
             let file = config.catalog.display();
             let rule = format!("must be a [[node]] of {file}");
             let remedy = "add it to the catalog, or correct the name";
-            errors.push(about("node-id", config, rule, remedy));
+            errors.push(about(&config.values, "node-id", &rule, remedy));
         }
         Some(index) => {
             let declared = catalog.node(index).internal_addr.as_socket_addr();
@@ -171,9 +160,9 @@ fn check_against_catalog(
             .find(|spec| spec.assignments.iter().any(|a| a.replicas.len() > 1));
         let title = many.map_or_else(String::new, |spec| spec.title());
         errors.push(about(
+            &config.values,
             "internal-tls-cert",
-            config,
-            format!("must be set for replication, and {title} has replicas"),
+            &format!("must be set for replication, and {title} has replicas"),
             "set internal-tls-cert, internal-tls-key and internal-tls-ca, or use replicas = 1: without them whoever reaches the internal port can rewrite the logs",
         ));
     } else {
@@ -182,16 +171,6 @@ fn check_against_catalog(
             config.internal_listen
         ));
     }
-}
-
-/// The setting that names the file of a fault.
-fn key_of(
-    fault: &TlsFault,
-    named: &[(&'static str, &std::path::Path)],
-    default: &'static str,
-) -> &'static str {
-    let hit = named.iter().find(|(_, path)| *path == fault.file);
-    hit.map_or(default, |(key, _)| key)
 }
 
 fn load_peer_tls(
@@ -209,11 +188,6 @@ fn load_peer_tls(
             }
         };
     };
-    let named = [
-        ("internal-tls-cert", paths.cert.as_path()),
-        ("internal-tls-key", paths.key.as_path()),
-        ("internal-tls-ca", paths.ca.as_path()),
-    ];
     match PeerTls::load(paths, &config.node_id, now_s) {
         Ok(tls) => {
             warnings.extend(tls.warnings().iter().map(ToString::to_string));
@@ -224,7 +198,12 @@ fn load_peer_tls(
                 if fault.is_warning() {
                     warnings.push(fault.to_string());
                 } else {
-                    let key = key_of(&fault, &named, "internal-tls-cert");
+                    let key = match &fault.file {
+                        file if *file == paths.cert => "internal-tls-cert",
+                        file if *file == paths.key => "internal-tls-key",
+                        file if *file == paths.ca => "internal-tls-ca",
+                        _ => "internal-tls-cert",
+                    };
                     errors.push(from_tls(key, fault));
                 }
             }
@@ -250,15 +229,6 @@ fn load_client_tls(
             names: own_names(config, catalog),
         },
     };
-    let files = config.client.cert_and_key.as_ref();
-    let named: Vec<(&'static str, &std::path::Path)> = files
-        .map(|(cert, key)| {
-            vec![
-                ("client-cert", cert.as_path()),
-                ("client-key", key.as_path()),
-            ]
-        })
-        .unwrap_or_default();
     match ClientTls::load_beside(&source, peer_tls, now_s) {
         Ok(tls) => {
             warnings.extend(tls.warnings().iter().map(ToString::to_string));
@@ -266,7 +236,10 @@ fn load_client_tls(
         }
         Err(faults) => {
             for fault in faults {
-                let key = key_of(&fault, &named, "client-cert");
+                let key = match &config.client.cert_and_key {
+                    Some((cert, key)) if fault.file == *key && cert != key => "client-key",
+                    _ => "client-cert",
+                };
                 errors.push(from_tls(key, fault));
             }
             None

@@ -10,8 +10,8 @@ use crate::ids::NodeId;
 use crate::tls::PeerTlsPaths;
 
 use super::cores::CoreSelection;
-use super::error::{shown, ConfigError};
-use super::gather::{Found, Values};
+use super::error::ConfigError;
+use super::gather::{about, Found, Values};
 use super::model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,
@@ -42,10 +42,9 @@ impl<'a> ValueReader<'a> {
     fn find(&self, name: &'static str) -> Option<&'a Found> {
         self.asked.borrow_mut().insert(name);
         let found = self.values.get(name);
-        if let Some(empty) = found.filter(|found| found.text.trim().is_empty()) {
+        if found.is_some_and(|found| found.text.trim().is_empty()) {
             self.wrong(
                 name,
-                empty,
                 "must not be empty",
                 "give it a value, or leave it out",
             );
@@ -54,25 +53,15 @@ impl<'a> ValueReader<'a> {
         if let (None, Some(Absent::Required(example))) =
             (found, Setting::find(name).map(|setting| setting.absent))
         {
-            self.errors.borrow_mut().push(ConfigError {
-                key: name.to_string(),
-                value: "(unset)".to_string(),
-                origin: String::new(),
-                rule: "must be set".to_string(),
-                remedy: format!("give --{name}, for example --{name} {example}"),
-            });
+            let remedy = format!("give --{name}, for example --{name} {example}");
+            self.wrong(name, "must be set", &remedy);
         }
         found
     }
 
-    fn wrong(&self, name: &str, found: &Found, rule: impl Into<String>, remedy: impl Into<String>) {
-        self.errors.borrow_mut().push(ConfigError {
-            key: name.to_string(),
-            value: shown(&found.text),
-            origin: found.origin.to_string(),
-            rule: rule.into(),
-            remedy: remedy.into(),
-        });
+    fn wrong(&self, name: &str, rule: &str, remedy: &str) {
+        let error = about(self.values, name, rule, remedy);
+        self.errors.borrow_mut().push(error);
     }
 
     /// A number in its declared range. A wrong one is reported and the default stands in for
@@ -91,7 +80,7 @@ impl<'a> ValueReader<'a> {
         let in_range = whole(&found.text).filter(|n| (min..=max).contains(n));
         in_range.unwrap_or_else(|| {
             let rule = format!("must be a whole number from {min} to {max}");
-            self.wrong(name, found, rule, "choose a number in this range");
+            self.wrong(name, &rule, "choose a number in this range");
             stand_in
         })
     }
@@ -118,7 +107,6 @@ impl<'a> ValueReader<'a> {
         if found.text.contains('\n') || found.text.contains("-----BEGIN") {
             self.wrong(
                 name,
-                found,
                 "must be the path of a file",
                 "write the text into a file and name that",
             );
@@ -128,7 +116,6 @@ impl<'a> ValueReader<'a> {
         if path.is_none() {
             self.wrong(
                 name,
-                found,
                 "must not begin with ~ while HOME is not set",
                 "write the absolute path",
             );
@@ -143,12 +130,7 @@ impl<'a> ValueReader<'a> {
         };
         found.text.trim().parse().unwrap_or_else(|_| {
             let rule = "must be an IP address and a port";
-            self.wrong(
-                name,
-                found,
-                rule,
-                "write it like 127.0.0.1:5000 or [::1]:5000",
-            );
+            self.wrong(name, rule, "write it like 127.0.0.1:5000 or [::1]:5000");
             nowhere
         })
     }
@@ -158,7 +140,7 @@ impl<'a> ValueReader<'a> {
             return false;
         };
         found.text.trim().parse().unwrap_or_else(|_| {
-            self.wrong(name, found, "must be true or false", "write one of the two");
+            self.wrong(name, "must be true or false", "write one of the two");
             false
         })
     }
@@ -171,7 +153,7 @@ impl<'a> ValueReader<'a> {
         let word = words.iter().find(|word| **word == found.text.trim());
         if word.is_none() {
             let rule = format!("must be one of: {}", words.join(", "));
-            self.wrong(name, found, rule, "write one of these words");
+            self.wrong(name, &rule, "write one of these words");
         }
         word.copied()
     }
@@ -185,7 +167,7 @@ impl<'a> ValueReader<'a> {
             .parse()
             .unwrap_or_else(|error: super::CoreSelectionError| {
                 let remedy = "write a number like 4, or a list of CPUs like 0-3,6 (one CPU: 6-6)";
-                self.wrong(name, found, error.to_string(), remedy);
+                self.wrong(name, &error.to_string(), remedy);
                 CoreSelection::Count(1)
             })
     }
@@ -199,7 +181,7 @@ impl<'a> ValueReader<'a> {
             Ok(_) | Err(_) => {
                 let rule = "must be a DNS name: the broker's certificate carries it";
                 let remedy = "use letters, digits, '-' and '.', for example broker-1";
-                self.wrong(name, found, rule, remedy);
+                self.wrong(name, rule, remedy);
                 None
             }
         }
@@ -211,22 +193,13 @@ impl<'a> ValueReader<'a> {
         if found.iter().all(Option::is_none) {
             return None;
         }
-        for (name, _) in names.iter().zip(&found).filter(|(_, path)| path.is_none()) {
-            if self.values.contains_key(name) {
-                continue;
-            }
-            let others: Vec<&str> = names
-                .iter()
-                .filter(|n| self.values.contains_key(*n))
-                .copied()
-                .collect();
-            self.errors.borrow_mut().push(ConfigError {
-                key: (*name).to_string(),
-                value: "(unset)".to_string(),
-                origin: String::new(),
-                rule: format!("must be set when {} is", others.join(" and ")),
-                remedy: format!("set all of {}, or none of them", names.join(", ")),
-            });
+        let (given, missing): (Vec<&str>, Vec<&str>) = names
+            .iter()
+            .partition(|name| self.values.contains_key(*name));
+        for name in missing {
+            let rule = format!("must be set when {} is", given.join(" and "));
+            let remedy = format!("set all of {}, or none of them", names.join(", "));
+            self.wrong(name, &rule, &remedy);
         }
         let paths: Vec<PathBuf> = found.into_iter().flatten().collect();
         paths.try_into().ok()
@@ -248,34 +221,25 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     let node_id = reader.node_id("node-id");
     let data_dir = reader.path("data-dir");
     let catalog = reader.path("catalog");
-    let shutdown_deadline = reader.ms("shutdown-deadline-ms");
-    let client_listen = reader.address("client-listen");
-    let internal_listen = reader.address("internal-listen");
-    let admin_listen = reader.address("admin-listen");
-    let executor = read_executor(reader);
-    let storage = read_storage(reader);
-    let peer = read_peer(reader);
-    let forward = ForwardSettings {
-        attempts: reader.small("forward-attempts") as u8,
-        budget: reader.ms("forward-budget-ms"),
-    };
-    let client = read_client(reader);
     let (has_node_id, has_catalog) = (node_id.is_some(), catalog.is_some());
     let stand_in = || NodeId::new("unset").expect("a DNS name");
     let config = Config {
         node_id: node_id.unwrap_or_else(stand_in),
         data_dir: data_dir.unwrap_or_default(),
         catalog: catalog.unwrap_or_default(),
+        shutdown_deadline: reader.ms("shutdown-deadline-ms"),
+        client_listen: reader.address("client-listen"),
+        internal_listen: reader.address("internal-listen"),
+        admin_listen: reader.address("admin-listen"),
+        executor: read_executor(reader),
+        storage: read_storage(reader),
+        peer: read_peer(reader),
+        forward: ForwardSettings {
+            attempts: reader.small("forward-attempts") as u8,
+            budget: reader.ms("forward-budget-ms"),
+        },
+        client: read_client(reader),
         retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
-        shutdown_deadline,
-        client_listen,
-        internal_listen,
-        admin_listen,
-        executor,
-        storage,
-        peer,
-        forward,
-        client,
         tls_cert_export: reader.path("tls-cert-export"),
         values: values.clone(),
     };

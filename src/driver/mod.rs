@@ -1,5 +1,15 @@
 //! The broker on glommio: the event loop of a core, QUIC, storage, and what starts and stops them.
 
+/// Implements methods by calling those of the same name on a field.
+macro_rules! delegate {
+    (to $field:ident; $(fn $name:ident(&self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
+        $(fn $name(&self $(, $arg: $ty)*) $(-> $ret)? { self.$field.$name($($arg),*) })+
+    };
+    (to $field:ident; $(fn $name:ident(&mut self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
+        $(fn $name(&mut self $(, $arg: $ty)*) $(-> $ret)? { self.$field.$name($($arg),*) })+
+    };
+}
+
 pub mod core;
 #[cfg(feature = "runtime")]
 mod data_dir;

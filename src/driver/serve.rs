@@ -247,15 +247,9 @@ impl Broker {
             cores.push(core);
         }
         for _ in 0..core_count {
-            match ready.recv() {
-                Ok(Ok(())) => {}
-                Ok(Err(why)) => return Err(ServeError::Start(why)),
-                Err(_) => {
-                    return Err(ServeError::Start(
-                        "a core ended before it was ready".to_owned(),
-                    ))
-                }
-            }
+            let ended = |_| Err("a core ended before it was ready".to_owned());
+            let outcome = ready.recv().unwrap_or_else(ended);
+            outcome.map_err(ServeError::Start)?;
         }
         let watched = cores
             .iter()
@@ -323,16 +317,8 @@ async fn run_core(
         Ok(storage) => Core::new(parts, storage).map_err(|error| format!("core {index}: {error}")),
         Err(error) => Err(format!("core {index}: {error}")),
     };
-    match opened {
-        Ok(core) => {
-            let _ = ready.send(Ok(()));
-            Ok(core.run().await)
-        }
-        Err(why) => {
-            let _ = ready.send(Err(why.clone()));
-            Err(why)
-        }
-    }
+    let _ = ready.send(opened.as_ref().map(drop).map_err(String::clone));
+    Ok(opened?.run().await)
 }
 
 fn placement(config: &Config) -> Result<Placement, ServeError> {

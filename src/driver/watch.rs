@@ -22,10 +22,7 @@ impl Broker {
         mut self,
         signals: &Signals,
     ) -> Result<ServeSummary, ServeError> {
-        loop {
-            if signals.received() > 0 {
-                break;
-            }
+        while signals.received() == 0 {
             if let Ok(core) = self.ended.try_recv() {
                 return Err(ServeError::Start(format!("core {core} ended by itself")));
             }

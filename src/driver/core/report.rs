@@ -154,30 +154,20 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> {
-        let known = self
-            .cx
-            .storage
-            .damaged_logs()
-            .into_iter()
+        let damaged = self.cx.storage.damaged_logs().into_iter();
+        let known = damaged
             .take(MAX_LISTED_SHARDS)
-            .map(|(log, detail)| {
-                let shard = shard_of(&log).map_or_else(|| log.to_string(), |it| it.to_string());
-                (
-                    shard,
-                    format!("its {} log is damaged: {detail}", log.kind.word()),
-                )
+            .map(|(log, detail)| ShardFailure {
+                shard: shard_of(&log).map_or_else(|| log.to_string(), |it| it.to_string()),
+                error: format!("its {} log is damaged: {detail}", log.kind.word()),
+                remedy: DAMAGE_REMEDY.to_owned(),
             });
-        let unknown = self.cx.storage.unattributed_loss().map(|detail| {
-            (
-                format!("any shard of core {} with no log on disk", self.cx.index),
-                detail,
-            )
-        });
-        known.chain(unknown).map(|(shard, error)| ShardFailure {
-            shard,
+        let unattributed = self.cx.storage.unattributed_loss();
+        known.chain(unattributed.map(|error| ShardFailure {
+            shard: format!("any shard of core {} with no log on disk", self.cx.index),
             error,
             remedy: DAMAGE_REMEDY.to_owned(),
-        })
+        }))
     }
 
     fn failures(&self) -> Vec<ShardFailure> {

@@ -43,56 +43,11 @@ struct Gate {
 }
 
 impl Controller for Gate {
-    fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
-        self.inner.on_sent(now, bytes, last_packet_number);
-    }
-
-    fn on_ack(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        bytes: u64,
-        app_limited: bool,
-        rtt: &RttEstimator,
-    ) {
-        self.inner.on_ack(now, sent, bytes, app_limited, rtt);
-    }
-
-    fn on_end_acks(
-        &mut self,
-        now: Instant,
-        in_flight: u64,
-        app_limited: bool,
-        largest_packet_num_acked: Option<u64>,
-    ) {
-        self.inner
-            .on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
-    }
-
-    fn on_congestion_event(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        is_persistent_congestion: bool,
-        lost_bytes: u64,
-    ) {
-        self.inner
-            .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
-    }
-
-    fn on_mtu_update(&mut self, new_mtu: u16) {
-        self.inner.on_mtu_update(new_mtu);
-    }
-
     fn window(&self) -> u64 {
         match self.is_open.load(Ordering::Relaxed) {
             true => u64::MAX,
             false => self.inner.window(),
         }
-    }
-
-    fn metrics(&self) -> ControllerMetrics {
-        self.inner.metrics()
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -102,11 +57,29 @@ impl Controller for Gate {
         })
     }
 
-    fn initial_window(&self) -> u64 {
-        self.inner.initial_window()
-    }
-
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
+    }
+
+    delegate! {
+        to inner;
+        fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64);
+        fn on_ack(
+            &mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool,
+            rtt: &RttEstimator
+        );
+        fn on_end_acks(
+            &mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>
+        );
+        fn on_congestion_event(
+            &mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64
+        );
+        fn on_mtu_update(&mut self, new_mtu: u16);
+    }
+
+    delegate! {
+        to inner;
+        fn metrics(&self) -> ControllerMetrics;
+        fn initial_window(&self) -> u64;
     }
 }

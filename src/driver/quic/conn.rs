@@ -180,10 +180,8 @@ impl Conn {
     }
 
     pub(super) fn deadline(&mut self) -> Option<Instant> {
-        match (self.proto.poll_timeout(), self.handshake_deadline) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        let of_proto = self.proto.poll_timeout();
+        of_proto.into_iter().chain(self.handshake_deadline).min()
     }
 }
 

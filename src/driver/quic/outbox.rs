@@ -162,22 +162,12 @@ impl Outbox {
 
     /// Tries again what was held back; true when nothing is any more.
     pub(super) fn retry(&mut self) -> bool {
-        let Some(mut held) = self.held_back.take() else {
-            return true;
-        };
-        match self.send_from(
-            &held.contents,
-            held.sent_bytes,
-            held.address,
-            held.segment_bytes,
-        ) {
-            None => true,
-            Some(sent_bytes) => {
-                held.sent_bytes = sent_bytes;
-                self.held_back = Some(held);
-                false
-            }
+        if let Some(held) = self.held_back.take() {
+            let (contents, from) = (&held.contents, held.sent_bytes);
+            let stopped_at = self.send_from(contents, from, held.address, held.segment_bytes);
+            self.held_back = stopped_at.map(|sent_bytes| HeldBack { sent_bytes, ..held });
         }
+        !self.is_blocked()
     }
 
     /// Sends `contents[from..]`; `Some(offset)` when the kernel took only up to there.

@@ -272,14 +272,7 @@ impl Pump {
     pub fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant) {
         self.counters.strays_in += 1;
         if endpoint.index() < self.endpoints.len() {
-            self.feed(
-                endpoint,
-                now,
-                datagram.remote,
-                datagram.local_ip,
-                datagram.ecn,
-                datagram.data,
-            );
+            self.feed(endpoint, now, datagram);
         }
     }
 

@@ -4,7 +4,7 @@
 //! and counted.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -63,46 +63,37 @@ impl Pump {
         });
         self.counters.received_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let datagram = bytes.split_to(meta.stride.clamp(1, bytes.len()));
+            let data = bytes.split_to(meta.stride.clamp(1, bytes.len()));
             self.counters.received_datagrams += 1;
             let stray_of = self.endpoints[endpoint.index()]
                 .shared_port
-                .then(|| foreign_core(&datagram, self.config.core, self.config.cores))
+                .then(|| foreign_core(&data, self.config.core, self.config.cores))
                 .flatten();
+            let datagram = StrayDatagram {
+                data,
+                remote: meta.addr,
+                local_ip: meta.dst_ip,
+                ecn,
+            };
             match stray_of {
-                None => self.feed(endpoint, now, meta.addr, meta.dst_ip, ecn, datagram),
+                None => self.feed(endpoint, now, datagram),
                 Some(core) => {
                     self.counters.strays_out += 1;
                     self.events.push_back(PumpEvent::Stray {
                         core,
                         endpoint,
-                        datagram: StrayDatagram {
-                            data: datagram,
-                            remote: meta.addr,
-                            local_ip: meta.dst_ip,
-                            ecn,
-                        },
+                        datagram,
                     });
                 }
             }
         }
     }
 
-    pub(super) fn feed(
-        &mut self,
-        endpoint: EndpointId,
-        now: Instant,
-        remote: SocketAddr,
-        local_ip: Option<IpAddr>,
-        ecn: Option<EcnCodepoint>,
-        datagram: BytesMut,
-    ) {
+    pub(super) fn feed(&mut self, endpoint: EndpointId, now: Instant, got: StrayDatagram) {
         let ep = &mut self.endpoints[endpoint.index()];
         self.response.clear();
-        match ep
-            .proto
-            .handle(now, remote, local_ip, ecn, datagram, &mut self.response)
-        {
+        let (proto, response) = (&mut ep.proto, &mut self.response);
+        match proto.handle(now, got.remote, got.local_ip, got.ecn, got.data, response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 let index = ep.by_handle[handle.0];
                 if let Some(conn) = self.conns.at(index) {

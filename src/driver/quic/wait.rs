@@ -121,11 +121,8 @@ impl Pump {
     /// When [`poll_io`](Self::poll_io) or [`flush`](Self::flush) has to be called next even if nothing
     /// arrives.
     pub fn next_timeout(&self) -> Option<Instant> {
-        let retry = self.endpoints.iter().filter_map(|e| e.retry_at).min();
-        match (self.conns.next_deadline(), retry) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        let retry = self.endpoints.iter().filter_map(|e| e.retry_at);
+        retry.chain(self.conns.next_deadline()).min()
     }
 
     /// Whether a turn would do something at once: events, input or output left over by a bound.

@@ -203,22 +203,22 @@ enum AnyMessage {
 }
 
 fn read_message(body: &[u8]) -> Result<AnyMessage, Refused> {
-    let unknown = match Request::decode(body).map_err(refused_json)? {
+    match Request::decode(body).map_err(refused_json)? {
         Request::Unknown { type_name, .. } if Answer::TYPES.contains(&type_name.as_str()) => {
-            return Ok(AnyMessage::Answer(
-                Answer::decode(body).map_err(refused_json)?,
-            ));
+            Answer::decode(body)
+                .map(AnyMessage::Answer)
+                .map_err(refused_json)
         }
         Request::Unknown {
             type_name,
             request_id,
-        } => (type_name, request_id),
-        known => return Ok(AnyMessage::Request(known)),
-    };
-    let (type_name, request_id) = unknown;
-    let why = format!("no message has the type {type_name:?}");
-    let refused = Refused::new("unknown-type", Handling::AnswerUnsupported, why);
-    Err(refused.about(request_id))
+        } => {
+            let why = format!("no message has the type {type_name:?}");
+            let refused = Refused::new("unknown-type", Handling::AnswerUnsupported, why);
+            Err(refused.about(request_id))
+        }
+        known => Ok(AnyMessage::Request(known)),
+    }
 }
 
 fn encode_value(value: &Value) -> Result<Bytes, Refused> {

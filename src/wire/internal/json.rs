@@ -109,11 +109,9 @@ impl LineError {
 }
 
 fn message_to_json(message: &Message) -> Value {
-    let correlation_id = message.correlation().to_string();
-    match message {
+    let mut object = match message {
         Message::ForwardPublish(m) => with_credential(
             json!({
-                "correlation_id": correlation_id,
                 "shard": shard_to_json(&m.shard),
                 "ack": m.ack.code(),
                 "payloads": payloads_to_json(&m.payloads),
@@ -125,56 +123,46 @@ fn message_to_json(message: &Message) -> Value {
             last_offset,
             ..
         } => json!({
-            "correlation_id": correlation_id,
             "first_offset": first_offset.to_string(),
             "last_offset": last_offset.to_string(),
         }),
         Message::ForwardPublishError(m) | Message::CacheError(m) => json!({
-            "correlation_id": correlation_id,
             "code": m.code.code(),
             "detail": m.detail.as_str(),
         }),
         Message::NotLeader(m) => json!({
-            "correlation_id": correlation_id,
             "node_id": m.node_id.as_str(),
             "advertise_addr": m.advertise_addr.as_str(),
             "generation": m.generation.to_string(),
         }),
         Message::Hello(m) | Message::HelloOk(m) => json!({
-            "correlation_id": correlation_id,
             "node_id": m.node_id.as_str(),
         }),
         Message::Records(m) => json!({
-            "correlation_id": correlation_id,
             "shard": shard_to_json(&m.shard),
             "first_offset": m.first_offset.to_string(),
             "checksum": m.checksum.to_string(),
             "payloads": payloads_to_json(&m.payloads),
         }),
         Message::Bootstrap(m) => json!({
-            "correlation_id": correlation_id,
             "shard": shard_to_json(&m.shard),
             "base_offset": m.base_offset.to_string(),
         }),
         Message::Rebuild(m) => json!({
-            "correlation_id": correlation_id,
             "shard": shard_to_json(&m.shard),
             "log": m.log.code(),
             "base_offset": m.base_offset.to_string(),
         }),
         Message::ReplicateOk { durable_offset, .. } => json!({
-            "correlation_id": correlation_id,
             "durable_offset": durable_offset.to_string(),
         }),
         Message::ReplicateError(m) => json!({
-            "correlation_id": correlation_id,
             "code": m.code.code(),
             "expected_offset": m.expected_offset.to_string(),
             "detail": m.detail.as_str(),
         }),
         Message::CacheOp(m) => with_credential(
             json!({
-                "correlation_id": correlation_id,
                 "shard": shard_to_json(&m.shard),
                 "op": m.op.code(),
                 "key": m.key.as_str(),
@@ -184,10 +172,11 @@ fn message_to_json(message: &Message) -> Value {
             m.credential.as_ref(),
         ),
         Message::CacheOk(m) => json!({
-            "correlation_id": correlation_id,
             "value": m.value.as_ref().map(|value| to_hex(value)),
         }),
-    }
+    };
+    object["correlation_id"] = json!(message.correlation().to_string());
+    object
 }
 
 fn with_credential(mut message: Value, credential: Option<&Credential>) -> Value {

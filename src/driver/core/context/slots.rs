@@ -8,7 +8,6 @@
 pub struct Slots<T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
-    live: usize,
 }
 
 struct Entry<T> {
@@ -21,7 +20,6 @@ impl<T> Default for Slots<T> {
         Self {
             entries: Vec::new(),
             free: Vec::new(),
-            live: 0,
         }
     }
 }
@@ -29,17 +27,13 @@ impl<T> Default for Slots<T> {
 impl<T> Slots<T> {
     /// Stores `value` and returns the token that takes it out again.
     pub fn insert(&mut self, value: T) -> u64 {
-        self.live += 1;
-        let index = match self.free.pop() {
-            Some(index) => index,
-            None => {
-                self.entries.push(Entry {
-                    generation: 0,
-                    value: None,
-                });
-                (self.entries.len() - 1) as u32
-            }
-        };
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(Entry {
+                generation: 0,
+                value: None,
+            });
+            (self.entries.len() - 1) as u32
+        });
         let entry = &mut self.entries[index as usize];
         entry.value = Some(value);
         (u64::from(entry.generation) << 32) | u64::from(index)
@@ -55,7 +49,6 @@ impl<T> Slots<T> {
         let value = entry.value.take()?;
         entry.generation = entry.generation.wrapping_add(1);
         self.free.push(index);
-        self.live -= 1;
         Some(value)
     }
 
@@ -76,7 +69,7 @@ impl<T> Slots<T> {
     }
 
     pub fn len(&self) -> usize {
-        self.live
+        self.entries.len() - self.free.len()
     }
 
     pub fn values(&self) -> impl Iterator<Item = &T> {

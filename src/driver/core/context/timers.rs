@@ -1,10 +1,9 @@
-//! Things a core does at a time: a heap, checked once a turn.
+//! Things a core does at a time, checked once a turn.
 //!
 //! A timer is never cancelled; what it names is generation-checked, so a timer that fires for
 //! work that is over finds nothing.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 
 use super::GroupKey;
 use crate::driver::quic::{ConnId, StreamId};
@@ -34,53 +33,23 @@ pub(crate) enum Timer {
     Compaction,
 }
 
-struct Due {
-    at: MonoTime,
-    sequence: u64,
-    timer: Timer,
-}
-
-impl PartialEq for Due {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for Due {}
-
-impl PartialOrd for Due {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Due {
-    /// Reversed: the earliest is the greatest, which is what a heap gives first.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.sequence).cmp(&(self.at, self.sequence))
-    }
-}
-
 /// The timers of one core.
 #[derive(Default)]
 pub(crate) struct Timers {
-    heap: BinaryHeap<Due>,
+    /// By time, then in the order they were set.
+    due: BTreeMap<(MonoTime, u64), Timer>,
     sequence: u64,
 }
 
 impl Timers {
     /// Timers not due yet, those of work that is over included.
     pub fn len(&self) -> usize {
-        self.heap.len()
+        self.due.len()
     }
 
     pub fn push(&mut self, at: MonoTime, timer: Timer) {
         self.sequence += 1;
-        self.heap.push(Due {
-            at,
-            sequence: self.sequence,
-            timer,
-        });
+        self.due.insert((at, self.sequence), timer);
     }
 
     /// Sets a timer for the deadline, unless the one in `armed` fires no later.
@@ -98,14 +67,12 @@ impl Timers {
 
     /// The next timer that is due.
     pub fn pop_due(&mut self, now: MonoTime) -> Option<Timer> {
-        if self.heap.peek()?.at > now {
-            return None;
-        }
-        self.heap.pop().map(|due| due.timer)
+        let first = self.due.first_entry()?;
+        (first.key().0 <= now).then(|| first.remove())
     }
 
     pub fn next(&self) -> Option<MonoTime> {
-        self.heap.peek().map(|due| due.at)
+        self.due.first_key_value().map(|((at, _), _)| *at)
     }
 }
 

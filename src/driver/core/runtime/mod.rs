@@ -157,20 +157,11 @@ impl Core {
     /// Looks for work for as long as the operator allows before the core sleeps: being woken costs
     /// more than a short look, when there is something to come.
     fn finds_work_soon(&mut self) -> bool {
-        let (storage, signal, port) = (
-            &self.inner.cx.storage.logs,
-            &self.signal,
-            &self.inner.cx.port,
-        );
-        let found = self
-            .inner
-            .cx
-            .pump
-            .pump
-            .spin(self.inner.cx.settings.spin, || {
-                storage.kick();
-                signal.is_set() || port.is_readable()
-            });
+        let cx = &mut self.inner.cx;
+        let found = cx.pump.pump.spin(cx.settings.spin, || {
+            cx.storage.logs.kick();
+            self.signal.is_set() || cx.port.is_readable()
+        });
         if found {
             // The turn that follows looks at everything the signal may stand for.
             self.signal.take();
@@ -180,16 +171,11 @@ impl Core {
 
     async fn wait(&mut self, alarm: &mut Alarm) {
         alarm.set(Some(self.inner.next_deadline()));
+        let core = &mut self.inner.cx;
         poll_fn(|cx| {
-            let mut ready = self
-                .inner
-                .cx
-                .pump
-                .pump
-                .poll_wait(cx, Instant::now())
-                .is_ready();
-            ready |= self.inner.cx.port.poll_readable(cx).is_ready();
-            ready |= self.inner.cx.host.inbox.poll_readable(cx).is_ready();
+            let mut ready = core.pump.pump.poll_wait(cx, Instant::now()).is_ready();
+            ready |= core.port.poll_readable(cx).is_ready();
+            ready |= core.host.inbox.poll_readable(cx).is_ready();
             ready |= self.signal.poll_wait(cx).is_ready();
             ready |= alarm.poll_expired(cx).is_ready();
             match ready {
@@ -202,47 +188,38 @@ impl Core {
     }
 
     async fn stop(mut self) -> CoreEnd {
-        let mut end = CoreEnd::default();
+        let index = self.inner.cx.index;
         // Reported first: a disk that does not answer may keep the core from ending.
         for what in self.inner.unfinished() {
             // Fails only when the control thread has given up already.
-            let _ = self
-                .cut
-                .send(format!("core {}: {what}", self.inner.cx.index));
+            let _ = self.cut.send(format!("core {index}: {what}"));
         }
+        let pump = &mut self.inner.cx.pump.pump;
+        pump.flush(Instant::now());
+        if !self.inner.must_cut {
+            // Answers already queued get out before the close that would drop them.
+            let settled = Instant::now() + CLOSE_SETTLE;
+            linger(pump, |pump| !pump.has_work() && Instant::now() >= settled).await;
+        }
+        pump.close_all(0, b"shutting down", Instant::now());
+        linger(pump, Pump::is_quiet).await;
+        let closed = self.inner.cx.storage.logs.close().await;
         self.inner.cx.tick();
-        self.inner.cx.pump.pump.flush(self.inner.cx.now);
-        // Answers already queued get out before the close that would drop them.
-        let settled = Instant::now() + CLOSE_SETTLE;
-        let linger = Instant::now() + CLOSE_LINGER;
-        while !self.inner.must_cut
-            && Instant::now() < linger
-            && (self.inner.cx.pump.pump.has_work() || Instant::now() < settled)
-        {
-            self.inner.cx.tick();
-            self.inner.cx.pump.pump.poll_io(self.inner.cx.now);
-            while self.inner.cx.pump.pump.next_event().is_some() {}
-            self.inner.cx.pump.pump.flush(self.inner.cx.now);
-            rt::sleep(Duration::from_millis(1)).await;
-        }
-        self.inner
-            .cx
-            .pump
-            .pump
-            .close_all(0, b"shutting down", Instant::now());
-        let linger = Instant::now() + CLOSE_LINGER;
-        while !self.inner.cx.pump.pump.is_quiet() && Instant::now() < linger {
-            self.inner.cx.tick();
-            self.inner.cx.pump.pump.poll_io(self.inner.cx.now);
-            while self.inner.cx.pump.pump.next_event().is_some() {}
-            self.inner.cx.pump.pump.flush(self.inner.cx.now);
-            rt::sleep(Duration::from_millis(1)).await;
-        }
-        if let Err(error) = self.inner.cx.storage.logs.close().await {
-            end.storage_error = Some(format!("core {}: {error}", self.inner.cx.index));
-        }
         self.inner.report();
-        end
+        CoreEnd {
+            storage_error: closed.err().map(|error| format!("core {index}: {error}")),
+        }
+    }
+}
+
+/// Runs only the transport until it is done, for a bounded time.
+async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
+    let deadline = Instant::now() + CLOSE_LINGER;
+    while !is_done(pump) && Instant::now() < deadline {
+        pump.poll_io(Instant::now());
+        while pump.next_event().is_some() {}
+        pump.flush(Instant::now());
+        rt::sleep(Duration::from_millis(1)).await;
     }
 }
 

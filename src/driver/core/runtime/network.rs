@@ -9,7 +9,8 @@ use rustls::pki_types::CertificateDer;
 use crate::driver::core::host::Network;
 use crate::driver::dial_sockets::DialSockets;
 use crate::driver::quic::{
-    ConnId, ConnStats, EndpointId, Pump, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
+    ConnId, ConnStats, EndpointId, Pump, PumpEvent, ReadEnd, SendCounters, StrayDatagram,
+    StreamError, StreamId,
 };
 use crate::ids::NodeId;
 use crate::metrics::CoreMetrics;
@@ -43,111 +44,47 @@ impl Network for Quic {
         m.handshakes_deferred
             .set_total(received.handshakes_deferred);
         m.closes_unsent.set_total(received.closes_unsent);
-        let mut calls = [0; 5];
-        let mut is_batching_off = false;
-        for endpoint in self.listeners.into_iter().chain(self.dial.all()) {
-            let sent = self.pump.send_counters(endpoint);
-            for (sum, value) in calls.iter_mut().zip([
-                sent.calls,
-                sent.datagrams,
-                sent.bytes,
-                sent.errors() - sent.too_large,
-                sent.too_large,
-            ]) {
-                *sum += value;
-            }
-            is_batching_off |= sent.batching_off;
-        }
-        let [sends, datagrams, bytes, errors, oversize] = calls;
-        m.udp_sends.set_total(sends);
-        m.udp_datagrams_out.set_total(datagrams);
-        m.udp_bytes_out.set_total(bytes);
-        m.udp_send_errors.set_total(errors);
-        m.udp_oversize.set_total(oversize);
-        m.udp_gso_off.set(u64::from(is_batching_off));
+        let endpoints = self.listeners.into_iter().chain(self.dial.all());
+        let sent: Vec<_> = endpoints.map(|it| self.pump.send_counters(it)).collect();
+        let sum = |of: fn(&SendCounters) -> u64| sent.iter().map(of).sum();
+        m.udp_sends.set_total(sum(|it| it.calls));
+        m.udp_datagrams_out.set_total(sum(|it| it.datagrams));
+        m.udp_bytes_out.set_total(sum(|it| it.bytes));
+        m.udp_send_errors
+            .set_total(sum(|it| it.errors() - it.too_large));
+        m.udp_oversize.set_total(sum(|it| it.too_large));
+        m.udp_gso_off
+            .set(sent.iter().any(|it| it.batching_off).into());
     }
 
-    fn poll_io(&mut self, now: Instant) -> bool {
-        self.pump.poll_io(now)
+    delegate! {
+        to pump;
+        fn poll_io(&mut self, now: Instant) -> bool;
+        fn next_event(&mut self) -> Option<PumpEvent>;
+        fn flush(&mut self, now: Instant) -> bool;
+        fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant);
+        fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant);
+        fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+        fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+        fn read_each(
+            &mut self, conn: ConnId, stream: StreamId, max_bytes: usize, each: impl FnMut(Bytes)
+        ) -> ReadEnd;
+        fn send_parts(
+            &mut self, conn: ConnId, stream: StreamId, parts: impl IntoIterator<Item = Bytes>
+        ) -> Result<(), StreamError>;
+        fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError>;
+        fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError>;
+        fn stop_sending(
+            &mut self, conn: ConnId, stream: StreamId, code: u32
+        ) -> Result<(), StreamError>;
     }
 
-    fn next_event(&mut self) -> Option<PumpEvent> {
-        self.pump.next_event()
-    }
-
-    fn flush(&mut self, now: Instant) -> bool {
-        self.pump.flush(now)
-    }
-
-    fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant) {
-        self.pump.inject(endpoint, datagram, now)
-    }
-
-    fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant) {
-        self.pump.close(conn, code, reason, now)
-    }
-
-    fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
-        self.pump.open_bi(conn)
-    }
-
-    fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
-        self.pump.open_uni(conn)
-    }
-
-    fn read_each(
-        &mut self,
-        conn: ConnId,
-        stream: StreamId,
-        max_bytes: usize,
-        each: impl FnMut(Bytes),
-    ) -> ReadEnd {
-        self.pump.read_each(conn, stream, max_bytes, each)
-    }
-
-    fn send_parts(
-        &mut self,
-        conn: ConnId,
-        stream: StreamId,
-        parts: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(), StreamError> {
-        self.pump.send_parts(conn, stream, parts)
-    }
-
-    fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError> {
-        self.pump.finish(conn, stream)
-    }
-
-    fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError> {
-        self.pump.reset(conn, stream, code)
-    }
-
-    fn stop_sending(
-        &mut self,
-        conn: ConnId,
-        stream: StreamId,
-        code: u32,
-    ) -> Result<(), StreamError> {
-        self.pump.stop_sending(conn, stream, code)
-    }
-
-    fn queued_bytes(&self, conn: ConnId, stream: StreamId) -> usize {
-        self.pump.queued_bytes(conn, stream)
-    }
-
-    fn conn_queued_bytes(&self, conn: ConnId) -> usize {
-        self.pump.conn_queued_bytes(conn)
-    }
-
-    fn all_queued_bytes(&self) -> usize {
-        self.pump.all_queued_bytes()
-    }
-
-    fn open_connections(&self) -> usize {
-        self.pump.open_connections()
-    }
-
-    fn conn_stats(&self, conn: ConnId) -> Option<ConnStats> {
-        self.pump.conn_stats(conn)
+    delegate! {
+        to pump;
+        fn queued_bytes(&self, conn: ConnId, stream: StreamId) -> usize;
+        fn conn_queued_bytes(&self, conn: ConnId) -> usize;
+        fn all_queued_bytes(&self) -> usize;
+        fn open_connections(&self) -> usize;
+        fn conn_stats(&self, conn: ConnId) -> Option<ConnStats>;
     }
 }

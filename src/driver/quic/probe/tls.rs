@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::ProbeError;
+use crate::tls::crypto_provider;
 
 /// A certificate for `localhost` made for one run.
 #[derive(Clone)]
@@ -32,7 +33,7 @@ impl ProbeIdentity {
     /// TLS of the server.
     pub fn server_tls(&self) -> Result<Arc<rustls::ServerConfig>, ProbeError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
-        let config = rustls::ServerConfig::builder_with_provider(provider().into())
+        let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|b| {
                 b.with_no_client_auth()
@@ -49,7 +50,7 @@ pub fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, Probe
     roots
         .add(CertificateDer::from(certificate.to_vec()))
         .map_err(|e| ProbeError::Tls(e.to_string()))?;
-    let mut config = rustls::ClientConfig::builder_with_provider(provider().into())
+    let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| ProbeError::Tls(e.to_string()))?
         .with_root_certificates(roots)
@@ -57,13 +58,4 @@ pub fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, Probe
     // Every handshake of the handshake probe is to be a full one.
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config))
-}
-
-/// ring with AES-128-GCM first, as the broker has it.
-fn provider() -> rustls::crypto::CryptoProvider {
-    let mut provider = rustls::crypto::ring::default_provider();
-    provider
-        .cipher_suites
-        .sort_by_key(|s| usize::from(s.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256));
-    provider
 }
