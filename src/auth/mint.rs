@@ -56,7 +56,7 @@ impl SigningKey {
         Self::from_secret(secret)
     }
 
-    fn from_secret(secret: [u8; 32]) -> Result<Self, MintError> {
+    pub(crate) fn from_secret(secret: [u8; 32]) -> Result<Self, MintError> {
         let pair = Ed25519KeyPair::from_seed_unchecked(&secret).map_err(|_| MintError::BadKey)?;
         let public = pair.public_key().as_ref().try_into();
         Ok(Self {

@@ -5,9 +5,16 @@
 //! one leader for all time.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 
 use super::log::SimLog;
+use crate::catalog::{
+    core_of, parse_catalog, Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey,
+    DraftNode, DraftSharded, DraftTenant,
+};
 use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+use crate::proto::replication::ReplicaView;
 use crate::wire::internal::{ShardRef, Text};
 
 /// Number of the first file that no operator meant.
@@ -59,6 +66,7 @@ pub struct SimCatalog {
     /// Files an operator never meant; numbered from [`WRONG`] on.
     wrong: Vec<Vec<Assignment>>,
     leaders: Vec<BTreeMap<u64, usize>>,
+    parsed: BTreeMap<usize, Arc<Catalog>>,
 }
 
 impl SimCatalog {
@@ -74,6 +82,7 @@ impl SimCatalog {
             shards,
             versions: vec![first],
             wrong: Vec::new(),
+            parsed: BTreeMap::new(),
             leaders,
         }
     }
@@ -113,6 +122,40 @@ impl SimCatalog {
     /// Whether the shard has followers; no assignment of a run changes that.
     pub fn is_replicated(&self, shard: usize) -> bool {
         self.current(shard).replicas.len() > 1
+    }
+
+    /// Whether acknowledgements and readers of the shard wait for its commit offset.
+    pub(super) fn needs_majority(&self, shard: usize) -> bool {
+        self.shards[shard].acknowledge == Acknowledge::Quorum && self.is_replicated(shard)
+    }
+
+    /// A version, written as TOML and read as a broker reads it.
+    pub(super) fn parsed(&mut self, version: usize) -> Arc<Catalog> {
+        if !self.parsed.contains_key(&version) {
+            let text = draft(self, version).to_toml().expect("a draft is TOML");
+            let no_files = &mut |_: &Path| Err(std::io::ErrorKind::NotFound.into());
+            let parsed = parse_catalog(Path::new("catalog.toml"), &text, no_files);
+            self.parsed.insert(version, parsed.expect("valid").into());
+        }
+        Arc::clone(&self.parsed[&version])
+    }
+
+    pub(super) fn replica_view(&self, version: usize, shard: usize) -> ReplicaView {
+        let assignment = self.assignment(version, shard);
+        let node = |at: &usize| self.nodes[*at].clone();
+        ReplicaView {
+            generation: crate::ids::Generation(assignment.generation),
+            leader: node(&assignment.leader),
+            replicas: assignment
+                .replicas
+                .iter()
+                .map(node)
+                .collect::<Arc<[NodeId]>>(),
+            consistency: match self.shards[shard].acknowledge {
+                Acknowledge::Leader => Consistency::Leader,
+                Acknowledge::Quorum => Consistency::Quorum,
+            },
+        }
     }
 
     /// The one leader a generation ever has.
@@ -161,6 +204,24 @@ impl SimCatalog {
     }
 }
 
+pub(super) fn node_index(node: &NodeId) -> usize {
+    node.as_str()[1..].parse().expect("nodes are n0, n1, ...")
+}
+
+/// The only shard of a stream or cache, named so that the broker gives it to core `index % cores`.
+pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> ShardId {
+    let named = |number| ShardId {
+        name: StreamName::new(&format!("same-{number}")).expect("a name"),
+        ..shard_id(kind, 0)
+    };
+    let mut on_core = (0..)
+        .map(named)
+        .filter(|id| usize::from(core_of(id, cores as u16).0) == index % cores);
+    // Counted from the same names, so that the cache often shares one with a stream.
+    let nth = usize::from(kind == ShardKind::Stream) * (index / cores);
+    on_core.nth(nth).expect("names without end")
+}
+
 /// The `index`-th shard of a stream and a cache that share their name.
 pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
     // The literals are names by construction.
@@ -171,5 +232,91 @@ pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
         namespace: Namespace::new("ns").expect(ok),
         name: StreamName::new("same").expect(ok),
         shard: index,
+    }
+}
+
+fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
+    let nodes = catalog.nodes.iter().zip(1..);
+    let mut draft = CatalogDraft {
+        nodes: nodes
+            .map(|(id, number): (_, u16)| DraftNode {
+                id: id.to_string(),
+                client: format!("127.0.0.1:{}", 5000 + number),
+                internal: format!("127.0.0.1:{}", 6000 + number),
+            })
+            .collect(),
+        tenants: vec![DraftTenant {
+            id: catalog.shards[0].id.tenant.to_string(),
+            jwks_file: None,
+            keys: vec![DraftKey {
+                kid: "k".to_string(),
+                x: super::workload::signing_key().x(),
+            }],
+        }],
+        ..CatalogDraft::default()
+    };
+    for shard in 0..catalog.shards.len() {
+        let id = &catalog.shards[shard].id;
+        let assignment = catalog.assignment(version, shard);
+        let sharded = DraftSharded {
+            tenant: id.tenant.to_string(),
+            namespace: id.namespace.to_string(),
+            name: id.name.to_string(),
+            shards: 1,
+            replicas: assignment.replicas.len() as u16,
+            consistency: (catalog.shards[shard].acknowledge == Acknowledge::Quorum)
+                .then(|| "quorum".into()),
+            ..DraftSharded::default()
+        };
+        let name = |node: &usize| catalog.nodes[*node].to_string();
+        draft.assignments.push(DraftAssignment {
+            kind: match id.kind {
+                ShardKind::Stream => "stream".to_string(),
+                ShardKind::Cache => "cache".to_string(),
+            },
+            tenant: sharded.tenant.clone(),
+            namespace: sharded.namespace.clone(),
+            name: sharded.name.clone(),
+            shard: 0,
+            leader: name(&assignment.leader),
+            replicas: assignment.replicas.iter().map(name).collect(),
+            generation: Some(assignment.generation),
+        });
+        match id.kind {
+            ShardKind::Stream => draft.streams.push(sharded),
+            ShardKind::Cache => draft.caches.push(sharded),
+        }
+    }
+    draft
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::catalog::{shard_id, Acknowledge, Shard};
+
+    #[test]
+    fn a_version_is_a_file_that_its_successor_may_follow() {
+        let shards = vec![
+            Shard {
+                id: shard_id(ShardKind::Stream, 0),
+                acknowledge: Acknowledge::Quorum,
+            },
+            Shard {
+                id: shard_id(ShardKind::Cache, 0),
+                acknowledge: Acknowledge::Leader,
+            },
+        ];
+        let held_by = |replicas: &[usize]| Assignment {
+            generation: 0,
+            leader: replicas[0],
+            replicas: replicas.to_vec(),
+        };
+        let first = vec![held_by(&[0, 1, 2]), held_by(&[1, 2, 0])];
+        let mut catalog = SimCatalog::new(4, shards, first);
+        let next = catalog.assign(0, 2, vec![2, 0]);
+        let (first, next) = (written(&catalog, 0), written(&catalog, next));
+        check_transition(&first, &next).expect("the leader may change with the generation");
+        check_transition(&next, &first).expect_err("a generation may not go back");
     }
 }

@@ -22,6 +22,13 @@ pub struct GroupAt {
     pub group: usize,
 }
 
+impl GroupAt {
+    pub(super) fn named(shard: usize, name: &str) -> Self {
+        let group = usize::from(name != GROUPS[0]);
+        Self { shard, group }
+    }
+}
+
 pub fn group_name(group: usize) -> &'static str {
     GROUPS[group]
 }
@@ -112,7 +119,7 @@ impl World {
     fn ask_group_of_owner(&mut self, at: GroupAt, op: GroupOp) {
         let node = self.env.catalog.current(at.shard).leader;
         if let Some(incarnation) = self.env.incarnation[node] {
-            let core = at.shard % self.env.plan.cores;
+            let core = self.env.random.upkeep.index(self.env.plan.cores);
             let owner = CoreAt {
                 node,
                 core,

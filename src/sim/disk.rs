@@ -56,18 +56,6 @@ pub enum GroupEnd {
     Failed,
 }
 
-/// What happened in the storage during a turn of the event loop.
-pub(crate) enum DiskEvent<'a> {
-    /// A change was queued; [`Journal::seen`] does not include it yet.
-    Submitted {
-        key: LogKey,
-        change: &'a Change,
-        token: u64,
-    },
-    Done(&'a Done),
-    RefusedFull,
-}
-
 /// One core's journal.
 #[derive(Debug, Default)]
 pub struct Journal {
@@ -105,14 +93,6 @@ impl Journal {
         let tail = self.disk.get(&key).map_or(0, LogImage::tail);
         let of_log = self.pending.iter().filter(|o| o.key == key);
         of_log.map(|o| lowest_kept(&o.change)).fold(tail, u64::min)
-    }
-
-    pub(super) fn commit(&self, key: LogKey) -> u64 {
-        self.storage.disk().commit(key)
-    }
-
-    pub(super) fn note_commit(&mut self, key: LogKey, commit: u64) {
-        self.storage.disk().note_commit(key, commit);
     }
 
     /// A log is replaced while nobody runs.
@@ -173,7 +153,7 @@ impl Journal {
     ) -> Result<(), Refusal> {
         self.set_full(disk_is_full);
         let queued = self.storage.disk().submit(Operation { key, change, token });
-        self.take_done();
+        self.replay(false);
         queued.map_err(|error| match error {
             AppendError::Failed => Refusal::Failed,
             AppendError::DiskFull => Refusal::DiskFull,
@@ -193,18 +173,13 @@ impl Journal {
             GroupEnd::Synced => self.storage.disk().finish_writes(choices.chance(20)),
             GroupEnd::Failed => self.storage.disk().fail_writes(libc::EIO),
         }
-        self.take_done()
+        self.replay(false)
     }
 
     /// The device has no space for the group in flight: it is undone, with all that is queued.
     pub(crate) fn finish_without_space(&mut self) -> Vec<Done> {
         self.storage.disk().fail_writes(libc::ENOSPC);
-        self.take_done()
-    }
-
-    /// The group in flight becomes durable in the middle of the event loop's next turn.
-    pub(crate) fn finish_at_kick(&mut self) {
-        self.storage.disk().finishes_at_kick = true;
+        self.replay(false)
     }
 
     /// The power is cut. Any sectors of the writes in flight, or of those that failed, reach the disk.
@@ -275,44 +250,20 @@ impl Journal {
             })
     }
 
-    /// Follows the machine up to and including that change.
-    pub(crate) fn apply_submitted(&mut self) -> Vec<Done> {
-        self.replay(true, &mut |_, _| {})
-    }
-
-    /// Brings the images up to date with the machine, step by step.
-    pub(crate) fn take_events(&mut self, mut on_event: impl FnMut(&Self, DiskEvent<'_>)) {
-        self.replay(false, &mut on_event);
-    }
-
-    fn take_done(&mut self) -> Vec<Done> {
-        self.replay(false, &mut |_, _| {})
-    }
-
-    fn replay(
-        &mut self,
-        one_change: bool,
-        on_event: &mut dyn FnMut(&Self, DiskEvent<'_>),
-    ) -> Vec<Done> {
+    /// Brings the images up to date with the machine, or only up to and including that change.
+    pub(super) fn replay(&mut self, one_change: bool) -> Vec<Done> {
         let mut ended = Vec::new();
         let storage = self.storage.clone();
         for step in std::iter::from_fn(|| storage.disk().observed.pop_front()) {
             match step {
                 Observed::Queued(operation) => {
-                    let (key, change, token) = (operation.key, &operation.change, operation.token);
-                    on_event(self, DiskEvent::Submitted { key, change, token });
                     self.on_queued(operation);
                     if one_change {
                         return ended;
                     }
                 }
-                Observed::Ended(result) => {
-                    let done = self.on_ended(result);
-                    on_event(self, DiskEvent::Done(&done));
-                    ended.push(done);
-                }
+                Observed::Ended(result) => ended.push(self.on_ended(result)),
                 Observed::Read(key, batch) => self.check_read(key, &batch),
-                Observed::RefusedFull => on_event(self, DiskEvent::RefusedFull),
             }
         }
         for key in ended
@@ -385,7 +336,7 @@ impl Journal {
 
     /// Restarts the machine. Each log must hold what was synced, and then a prefix of what was not.
     fn recover(&mut self, sector_survives: impl FnMut() -> bool) {
-        self.take_done();
+        self.replay(false);
         self.storage.disk().restart(sector_survives);
         self.seen.clear();
         let unsynced: Vec<_> = self

@@ -265,6 +265,15 @@ impl Env {
         *self.faults.entry(fault).or_default() += 1;
     }
 
+    /// Draws whether a fault happens now, and counts it.
+    pub(super) fn injects(&mut self, fault: Fault, per_mille: u64) -> bool {
+        let happens = self.may_inject && self.random.faults.chance(per_mille);
+        if happens {
+            self.count_fault(fault);
+        }
+        happens
+    }
+
     /// Hands a core an input after a while.
     pub fn to_core(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
         self.queue

@@ -5,6 +5,7 @@ use super::core::logs_of_shard;
 use super::core::CoreInput;
 use super::disk::{Journal, LogImage, LogKey, SimLog};
 use super::env::{Env, Event, Fault, Plan};
+use super::operator::Replacement;
 use super::random::Choices;
 use super::world::World;
 
@@ -31,7 +32,7 @@ impl Plan {
         };
         Self {
             nodes,
-            cores: choices.between(1, 2) as usize,
+            cores: *choices.pick(&[1, 1, 2, 2, 3]),
             requests: choices.between(40, 100) as usize,
             request_gap_us: *choices.pick(&[2_000, 20_000, 80_000]),
             strikes: rate(choices, 14) as usize,
@@ -44,7 +45,7 @@ impl Plan {
             shed_per_mille: rate(choices, 100),
             bad_credential_per_mille: rate(choices, 40),
             stale_view_per_mille: rate(choices, 300),
-            lane_capacity: choices.between(1, 4) as usize,
+            lane_capacity: *choices.pick(&[1, 2, 4, 64]),
             legacy_nodes: (0..nodes).map(|_| choices.chance(80)).collect(),
             sync_us: *choices.pick(&[100, 1_000, 10_000]),
         }
@@ -62,6 +63,31 @@ impl Env {
         };
         self.count_fault(fault);
         true
+    }
+
+    /// A follower's disk is full for a moment while a companion log is compacted, so that it gets only
+    /// some of the rewritten records.
+    pub(super) fn maybe_fill_a_followers_disk(&mut self, leader: usize, key: LogKey) {
+        let node = *self
+            .random
+            .heirs
+            .pick(&self.catalog.current(key.shard).replicas);
+        if !key.log.is_main() && node != leader && self.injects(Fault::FullDisk, 45) {
+            self.disk_is_full[node] = true;
+            let at_us = self.now_us + self.random.heirs.between(1_000, 200_000);
+            self.queue.push(at_us, Event::Mend { node });
+        }
+    }
+
+    /// A leader that has trimmed a companion log is lost before a follower has the rewritten records.
+    pub(super) fn maybe_lose_the_leader(&mut self, old: usize, LogKey { shard, log }: LogKey) {
+        if !log.is_main() && self.may_inject && self.random.heirs.chance(500) {
+            self.judge
+                .count("leaders_lost_before_their_heirs_had_it_all", 1);
+            let at_us = self.now_us + self.random.heirs.between(1_000, 300_000);
+            self.queue
+                .push(at_us, Event::StopLeader(Replacement { shard, old }));
+        }
     }
 
     /// Whether the process dies as its commit group ends.
@@ -138,6 +164,7 @@ impl World {
                 self.mend_later(node, for_us);
             }
             11 => {
+                self.env.count_fault(Fault::FullDisk);
                 self.env.disk_is_full[node] = true;
                 self.mend_later(node, for_us);
             }

@@ -155,6 +155,21 @@ impl World {
         self.distribute(version);
     }
 
+    /// The replica with the most records cannot lead while a companion log is damaged: `log accept-loss`.
+    fn accept_loss_of_companions(&mut self, shard: usize, replicas: &[usize]) {
+        let Some(&(node, key, _)) = self.mending.get(&shard) else {
+            return;
+        };
+        let rank = |node| self.images(shard, node)[0].rank();
+        let lags = |other: &usize| *other == node || rank(*other) < rank(node);
+        let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
+        if !key.log.is_main() && journal.is_damaged(key) && replicas.iter().all(lags) {
+            let mut images = self.images(shard, node);
+            images[1..].fill(LogImage::default());
+            self.replace_logs(shard, node, images);
+        }
+    }
+
     /// Does what the leaders' lists of halted replicas say. True when there was something to do.
     pub(super) fn follow_remedies(&mut self) -> bool {
         let mut has_acted = false;
@@ -168,6 +183,7 @@ impl World {
             let with = |reason| halts.iter().find(|halt| halt.reason == reason);
             if with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
+                self.accept_loss_of_companions(shard, &current.replicas);
                 let rank = |node: &&usize| {
                     let main = &self.images(shard, **node)[0];
                     let led_it = main

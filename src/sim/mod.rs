@@ -1,4 +1,4 @@
-//! Deterministic simulation of a cluster: the broker's own machines on virtual time.
+//! Deterministic simulation of a cluster: the broker's own event loop on virtual time.
 //!
 //! One thread, one seed, one sequence of events: the same seed gives the same run, byte for byte.
 //! A seed draws a cluster, a workload and faults; checkers look at every step and at the disks in
@@ -6,7 +6,7 @@
 //!
 //! * [`world`], [`env`], [`queue`], [`random`], [`trace`]: time, chance, what happened.
 //! * [`network`], [`disk`], [`log`], [`catalog`]: what surrounds a broker.
-//! * [`core`]: a broker's core, the machines of [`crate::proto`] behind a thin driver.
+//! * [`core`]: hosts the event loop of one core.
 //! * [`workload`], [`consumers`], [`subscribers`], [`faults`], [`operator`], [`moves`], [`figure_eight`],
 //!   [`reports`], [`mistakes`]: what is asked, what goes wrong, who leads next.
 //! * [`check`]: the invariants. [`storage`]: those of what lies below a record.
@@ -130,11 +130,14 @@ fn run_world(mut world: World, seed: u64) -> SeedReport {
     let panicked = catch_unwind(AssertUnwindSafe(|| world.run())).err();
     let env = &world.env;
     let failure = match (panicked, env.judge.violations.first()) {
-        (Some(panic), _) => {
+        (Some(panic), None) => {
             let place = PANICKED_AT.with(|at| at.take());
-            Some(format!("panic: {} {place}", panic_text(panic.as_ref())))
+            let text = panic_text(panic.as_ref());
+            let names_invariant = text.starts_with('I') && text[1..].starts_with(char::is_numeric);
+            let prefix = if names_invariant { "" } else { "panic: " };
+            Some(format!("{prefix}{text} {place}"))
         }
-        (None, Some(first)) => Some(format!("I{}: {}", first.invariant, first.seen)),
+        (_, Some(first)) => Some(format!("I{}: {}", first.invariant, first.seen)),
         (None, None) => None,
     };
     SeedReport {

@@ -185,7 +185,7 @@ impl World {
     }
 
     /// Whether the other holders lack nothing of any log, companions among them. The mark says nothing of those.
-    fn is_level(&self, shard: usize) -> bool {
+    pub(super) fn is_level(&self, shard: usize) -> bool {
         let leader = self.env.catalog.current(shard).leader;
         let owner = &self.nodes[leader][shard % self.env.plan.cores];
         owner.lag(shard) == Some(0)

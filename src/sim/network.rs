@@ -148,6 +148,10 @@ impl Network {
         &mut self.conn(id).ends[side as usize]
     }
 
+    pub(super) fn next_conn(&self) -> ConnId {
+        ConnId(self.conns.len() as u32)
+    }
+
     /// The broker and core at one end.
     pub fn place(&self, id: ConnId, side: Side) -> CoreAt {
         self.conns[id.0 as usize].ends[side as usize].at
@@ -187,7 +191,7 @@ impl Env {
             at,
             state: EndState::Pending,
         };
-        let id = ConnId(self.network.conns.len() as u32);
+        let id = self.network.next_conn();
         self.network.conns.push(Conn {
             ends: [pending(from), pending(target)],
             is_broken: false,

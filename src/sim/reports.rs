@@ -53,11 +53,19 @@ pub enum SimGate {
 impl SimGate {
     /// The gate of a leader that begins: it reads what an earlier life of it has stored at its generation.
     pub fn new(env: &Env, (shard, generation): (usize, u64), followers: &[usize]) -> Self {
-        if !env.reports.is_on {
+        Self::over(&env.reports, (shard, generation), followers)
+    }
+
+    pub(super) fn over(
+        reports: &Reports,
+        (shard, generation): (usize, u64),
+        followers: &[usize],
+    ) -> Self {
+        if !reports.is_on {
             return Self::MajorityAlone;
         }
         let mut desk = Desk::default();
-        if let Some(stored) = env.reports.of(shard, generation) {
+        if let Some(stored) = reports.of(shard, generation) {
             desk.perhaps_stored
                 .insert(ReportId(0), stored.named.clone());
         }

@@ -1,7 +1,6 @@
 //! What lies below a record: for each seed a history of one core's storage, checked by `storage-uring`.
 //!
-//! Draws from the seed with a generator of its own, so that the cluster of a seed is what it was. It shares
-//! no disk with that cluster: the simulated brokers keep to their journals.
+//! It runs beside the seed's cluster, whose disks hold too little for segments to be freed or rewritten.
 
 use storage_uring::sim::{run_history, HistoryCounts};
 

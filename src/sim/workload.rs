@@ -2,7 +2,7 @@
 //! tell whose it is wherever it turns up.
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
@@ -10,6 +10,7 @@ use super::catalog::Shard;
 use super::core::Work;
 use super::env::{Env, Fault};
 use super::random::Choices;
+use crate::auth::{mint, MintRequest, SigningKey};
 use crate::proto::cache::{CacheRequest, Operation};
 use crate::proto::forward::ForwardOp;
 use crate::wire::internal::{Credential, Payloads};
@@ -18,6 +19,31 @@ pub const GOOD_CREDENTIAL: &str = "good";
 const BAD_CREDENTIAL: &str = "bad";
 /// Keys of the cache workload: few, so that operations meet.
 const KEYS: u64 = 4;
+
+pub(super) fn signing_key() -> SigningKey {
+    SigningKey::from_secret([1; 32]).expect("any 32 bytes are a key")
+}
+
+/// A valid token, for the simulated namespace or for another one.
+pub(super) fn token(is_allowed: bool) -> &'static str {
+    static TOKENS: LazyLock<[String; 2]> = LazyLock::new(|| ["other", "ns"].map(mint_for));
+    &TOKENS[usize::from(is_allowed)]
+}
+
+fn mint_for(namespace: &str) -> String {
+    let actions = "stream.publish:stream stream.subscribe:stream group.manage:stream cache.read:cache cache.write:cache";
+    let perms = actions.split(' ').map(|it| format!("{it}:t/{namespace}/*"));
+    let request = MintRequest {
+        tenant: "t".into(),
+        sub: "sim".into(),
+        iat: 0,
+        exp: u32::MAX.into(),
+        nbf: None,
+        kid: Some("k".into()),
+        perms: perms.collect(),
+    };
+    mint(&request, &signing_key()).expect("valid permissions")
+}
 
 /// One request of one client.
 #[derive(Debug)]
@@ -108,6 +134,13 @@ impl Env {
 }
 
 impl Env {
+    /// A client has its answer.
+    pub(super) fn end_request(&mut self, request: &Request, ended: super::check::Ended) {
+        self.judge.on_end(request.id, self.now_us, ended);
+        self.judge
+            .check_answer(request.id, self.catalog.needs_majority(request.shard));
+    }
+
     /// The cache, more often than not, in runs that are about it; otherwise what was drawn.
     pub fn preferred_shard(&mut self, drawn: usize) -> usize {
         let cache = self.catalog.shards.iter().position(Shard::is_cache);

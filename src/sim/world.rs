@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::catalog::{shard_id, Acknowledge, Assignment, Shard, SimCatalog};
+use super::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
 use super::check::Judge;
 use super::consumers::Consumers;
 use super::core::{Core, CoreInput};
@@ -28,7 +28,7 @@ const SETTLE_BOUND_US: u64 = 900_000_000;
 /// Number of the first request that is not in the plan.
 const EXTRA_REQUESTS: u64 = 1_000;
 /// When, after healing, the last writes are made, and how often.
-const LAST_WORDS_US: u64 = 20_000_000;
+const LAST_WORDS_US: u64 = 10_000_000;
 const LAST_WORDS: u32 = 4;
 
 /// One run.
@@ -78,7 +78,7 @@ impl World {
         let latency_us = (0..nodes)
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
-        let catalog = first_catalog(&mut shape, nodes);
+        let catalog = first_catalog(&mut shape, nodes, plan.cores);
         let env = Env {
             now_us: 0,
             queue: Queue::default(),
@@ -145,6 +145,9 @@ impl World {
     pub fn run(&mut self) {
         while let Some((at_us, event)) = self.env.queue.pop() {
             self.env.now_us = self.env.now_us.max(at_us);
+            if matches!(event, Event::LastWords) && self.is_over() {
+                break;
+            }
             self.dispatch(event);
             if !self.env.judge.violations.is_empty() {
                 return;
@@ -197,16 +200,7 @@ impl World {
             }
             Event::ReadFile { node, incarnation } => {
                 if self.env.incarnation[node] == Some(incarnation) {
-                    let version = self.files[node];
-                    for core in 0..self.env.plan.cores {
-                        let at = CoreAt {
-                            node,
-                            core,
-                            incarnation,
-                        };
-                        let after_us = self.env.random.schedule.below(500);
-                        self.env.to_core(after_us, at, CoreInput::View(version));
-                    }
+                    self.read_file(node);
                 }
             }
             Event::Request => self.make_request(),
@@ -287,7 +281,9 @@ impl World {
                 Core::start(&mut self.env, at, cores, journal)
             })
             .collect();
-        self.read_file_soon(node, incarnation);
+        for core in &mut self.nodes[node] {
+            core.on_input(&mut self.env, CoreInput::View(self.files[node]));
+        }
     }
 
     /// A broker comes back with the catalog of some time ago, and gets the newest one later.
@@ -304,6 +300,26 @@ impl World {
             version: newest,
         };
         self.env.queue.push(self.env.now_us + after_us, event);
+    }
+
+    /// The cores get the catalog. A shard that it changes often has writes in flight just then.
+    fn read_file(&mut self, node: usize) {
+        let version = self.files[node];
+        for core in 0..self.env.plan.cores {
+            let Core { at, view, .. } = self.nodes[node][core];
+            for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
+                let before = self.env.catalog.assignment(view.unwrap_or(version), shard);
+                let changes =
+                    before.leader == node && before != self.env.catalog.assignment(version, shard);
+                if changes && self.env.may_inject && self.env.random.workload.chance(500) {
+                    for request in [(); 3].map(|()| self.extra_requests(shard)).concat() {
+                        self.env.to_core(0, at, CoreInput::Request(request));
+                    }
+                }
+            }
+            let after_us = self.env.random.schedule.below(2 * self.env.plan.sync_us);
+            self.env.to_core(after_us, at, CoreInput::View(version));
+        }
     }
 
     fn read_file_soon(&mut self, node: usize, incarnation: u32) {
@@ -380,9 +396,6 @@ impl World {
                 self.core_input(at, input);
             }
         }
-        for core in 0..self.env.plan.cores {
-            self.step_subscribers(node, core);
-        }
     }
 
     fn make_request(&mut self) {
@@ -395,7 +408,14 @@ impl World {
         let node = self.env.random.workload.index(self.env.plan.nodes);
         let core = self.env.random.workload.index(self.env.plan.cores);
         if let Some(at) = self.core_at(node, core) {
+            // Some clients pipeline publishes, whose order must then survive retries.
+            let is_pipelined = self.env.random.workload.chance(100);
+            let shard = request.shard;
             self.env.to_core(1, at, CoreInput::Request(request));
+            for after_us in [2, 1_000].into_iter().filter(|_| is_pipelined) {
+                let next = self.extra_requests(shard).swap_remove(0);
+                self.env.to_core(after_us, at, CoreInput::Request(next));
+            }
         }
         let gap_us = self
             .env
@@ -463,13 +483,29 @@ impl World {
         self.last_words > 0
     }
 
-    fn last_words(&mut self) {
+    /// Whether the last writes are made and have reached every replica, or have had time to.
+    fn is_over(&mut self) -> bool {
         if self.follow_remedies() {
             self.last_words = 0;
         }
-        if self.last_words == LAST_WORDS {
-            return;
-        }
+        let catalog = &self.env.catalog;
+        let mut replicated =
+            (0..catalog.shards.len()).filter(|shard| catalog.is_replicated(*shard));
+        let is_quiet = replicated.all(|shard| self.leads_openly(shard) && self.is_level(shard))
+            && self
+                .nodes
+                .iter()
+                .flatten()
+                .all(|it| it.unsettled().is_none());
+        self.last_words
+            >= if is_quiet {
+                LAST_WORDS
+            } else {
+                10 * LAST_WORDS
+            }
+    }
+
+    fn last_words(&mut self) {
         self.last_words += 1;
         // The operator has every broker read its file again, which ends halts of no reason.
         for node in 0..self.env.plan.nodes {
@@ -485,7 +521,7 @@ impl World {
             };
             for request in self.extra_requests(shard) {
                 // Apart, so that a small lane takes them all.
-                let after_us = 100_000 * request.id % 7_000_000;
+                let after_us = 100_000 * request.id % 3_000_000;
                 self.env.to_core(after_us, at, CoreInput::Request(request));
             }
         }
@@ -526,7 +562,13 @@ impl World {
     /// A version reaches every broker, sooner or later.
     pub fn distribute(&mut self, version: usize) {
         for node in 0..self.env.plan.nodes {
-            let most_us = *self.env.random.schedule.pick(&[50_000, 300_000, 3_000_000]);
+            let most_us = match self
+                .env
+                .injects(Fault::StaleView, 150 + self.env.plan.stale_view_per_mille)
+            {
+                true => 3_000_000,
+                false => *self.env.random.schedule.pick(&[50_000, 300_000]),
+            };
             let at_us = self.env.now_us + self.env.random.schedule.below(most_us);
             self.env
                 .queue
@@ -535,9 +577,9 @@ impl World {
     }
 }
 
-/// Some stream shards and a cache shard that shares their name; in most runs with followers.
-fn first_catalog(shape: &mut Choices, nodes: usize) -> SimCatalog {
-    let streams = shape.between(1, 3) as u32;
+/// Some streams and a cache; in most runs with followers.
+fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize) -> SimCatalog {
+    let streams = shape.between(1, 3) as usize;
     let is_replicated = shape.chance(750);
     let acknowledge = |shape: &mut Choices| match shape.chance(650) {
         true => Acknowledge::Quorum,
@@ -545,12 +587,12 @@ fn first_catalog(shape: &mut Choices, nodes: usize) -> SimCatalog {
     };
     let mut shards: Vec<Shard> = (0..streams)
         .map(|index| Shard {
-            id: shard_id(ShardKind::Stream, index),
+            id: placed_shard(ShardKind::Stream, index, cores),
             acknowledge: acknowledge(shape),
         })
         .collect();
     shards.push(Shard {
-        id: shard_id(ShardKind::Cache, 0),
+        id: placed_shard(ShardKind::Cache, streams, cores),
         acknowledge: acknowledge(shape),
     });
     let members = match (is_replicated, shape.below(10)) {

@@ -26,13 +26,12 @@ mod settings;
 mod stop;
 mod turn;
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use storage_uring::{Completion, LogRef};
 
 use crate::ids::ShardId;
-use crate::proto::replication::leader::{Readable, ShardLeader};
+use crate::proto::replication::leader::ShardLeader;
 use context::Context;
 use host::Host;
 
@@ -95,11 +94,5 @@ impl<H: Host> EventLoop<H> {
     /// The machine of a replicated shard this core leads.
     pub(crate) fn leader(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
         self.leader.machine_of(shard)
-    }
-
-    /// What subscribers may see of a stream's shard; `None` when its log cannot be opened.
-    pub(crate) fn readable_of(&mut self, shard: &Arc<ShardId>) -> Option<Readable> {
-        let log = self.cx.main_log(shard).ok()?;
-        Some(self.leader.readable(&self.cx, log))
     }
 }

@@ -25,6 +25,9 @@ impl Judge {
             appends: 0,
             durable: Vec::new(),
             ended: None,
+            generation: 0,
+            sequence: self.requests.len(),
+            first_lookup: self.lookups.len(),
         };
         self.requests.insert(request.id, watched);
     }

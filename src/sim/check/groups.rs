@@ -41,6 +41,8 @@ struct GroupWatch {
 pub struct GroupsWatch {
     groups: BTreeMap<GroupAt, GroupWatch>,
     asked: BTreeMap<u64, CoreAt>,
+    /// Acks and discards in flight: they also finish a record that is delivered before they arrive.
+    finishing: BTreeMap<u64, (GroupAt, u64)>,
     /// Shards that were led from a companion that was being copied: nothing is promised of them.
     partial: BTreeSet<usize>,
 }
@@ -65,6 +67,7 @@ impl Judge {
         let group = self.groups.groups.entry(at).or_default();
         match op {
             GroupOp::Ack { offset } | GroupOp::Discard { offset } => {
+                self.groups.finishing.insert(ticket, (at, *offset));
                 let given = group.given.range((*offset, Bytes::new())..);
                 let given = given.take_while(|(at, _)| at == offset);
                 group.finished.extend(given.cloned());
@@ -133,23 +136,32 @@ impl Judge {
         tail: u64,
         journal: &Journal,
     ) {
-        if self.groups.asked.remove(&ticket) != Some(owner) {
-            let seen = format!("{owner:?} {:?} answers {ticket} again: {result:?}", of.at);
-            return self.fail(40, seen);
+        self.on_group_end(owner, ticket, result);
+        if let Ok(GroupReply::Records(records)) = result {
+            for record in records {
+                self.on_delivery(owner, of, record, tail, journal);
+            }
+        }
+    }
+
+    pub(crate) fn on_group_end(
+        &mut self,
+        at: CoreAt,
+        ticket: u64,
+        result: &Result<GroupReply, GroupRefusal>,
+    ) {
+        self.groups.finishing.remove(&ticket);
+        if self.groups.asked.remove(&ticket) != Some(at) {
+            return self.fail(40, format!("{at:?} answers {ticket} again: {result:?}"));
         }
         match result {
-            Ok(GroupReply::Records(records)) => {
-                for record in records {
-                    self.on_delivery(owner, of, record, tail, journal);
-                }
-            }
             Ok(GroupReply::Settled) => self.count("group_requests_settled", 1),
             Ok(_) => {}
             Err(_) => self.count("group_requests_refused", 1),
         }
     }
 
-    fn on_delivery(
+    pub(crate) fn on_delivery(
         &mut self,
         owner: CoreAt,
         of: GroupLife,
@@ -175,6 +187,9 @@ impl Judge {
         let position = position.map(|position| position.about(&ends));
         let group = self.groups.groups.entry(at).or_default();
         group.given.insert((offset, record.payload.clone()));
+        if self.groups.finishing.values().any(|it| *it == (at, offset)) {
+            group.finished.insert((offset, record.payload.clone()));
+        }
         let told = group.told.entry((owner, of.life, offset)).or_default();
         *told += 1;
         let told = *told;
@@ -296,6 +311,10 @@ impl Judge {
 
     pub(super) fn forget_group_asks(&mut self, node: usize) {
         self.groups.asked.retain(|_, owner| owner.node != node);
+        let GroupsWatch {
+            asked, finishing, ..
+        } = &mut self.groups;
+        finishing.retain(|ticket, _| asked.contains_key(ticket));
     }
 
     /// Every record of a drained group was given to a member, or is a dead letter.

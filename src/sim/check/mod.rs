@@ -3,6 +3,7 @@
 //! Numbers are those of the invariants of `docs/simulation.md`. A [`Judge`] hears of sends,
 //! appends, completions and answers as they happen; [`last`] looks at the disks when a run is over.
 
+mod answers;
 mod copies;
 mod forwards;
 mod given_up;
@@ -86,6 +87,11 @@ struct Watched {
     /// Where an owner has called its records durable.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
+    /// How many requests and cache lookups there had been when it was sent.
+    sequence: usize,
+    first_lookup: usize,
+    /// The generation it was appended at.
+    generation: u64,
 }
 
 /// Hears everything that can be held against the machines.
@@ -112,6 +118,7 @@ pub struct Judge {
     pub groups: GroupsWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
+    lookups: Vec<answers::Lookup>,
 }
 
 impl Judge {
@@ -159,8 +166,8 @@ impl Judge {
         }
         // A copy carries the mark of the request that wrote the value.
         self.appending = match origin {
-            Origin::Request => self.requests_of(key, records),
-            Origin::Upkeep => BTreeSet::new(),
+            Origin::Request if !is_later_piece(key, records) => self.requests_of(key, records),
+            Origin::Request | Origin::Upkeep => BTreeSet::new(),
         };
         if origin == Origin::Upkeep {
             let own = (first..).zip(records);
@@ -168,17 +175,18 @@ impl Judge {
             self.readings.own.extend(own);
         }
         for id in self.appending.clone() {
-            self.check_append(id, key, node);
+            self.check_append(id, key, node, generation);
         }
         self.appending_to = Some((key, generation, records.len()));
         self.on_leader_append(key, generation, records);
     }
 
-    fn check_append(&mut self, id: u64, key: LogKey, node: usize) {
+    fn check_append(&mut self, id: u64, key: LogKey, node: usize, generation: u64) {
         let Some(watched) = self.requests.get_mut(&id) else {
             return self.fail(37, format!("{key:?} gets a record nobody sent"));
         };
         watched.appends += 1;
+        watched.generation = generation;
         let (appends, shard) = (watched.appends, watched.request.shard);
         let has_good_credential = watched.request.has_good_credential;
         let is_refused = watched.ended == Some(Ended::Refused);
@@ -211,6 +219,25 @@ impl Judge {
                 watched.appends -= 1;
             }
         }
+    }
+
+    /// The disk had no space for an append, and the storage has undone it.
+    pub(crate) fn on_append_undone(
+        &mut self,
+        (key, generation, first): (LogKey, u64, u64),
+        records: &[Bytes],
+    ) {
+        self.appending = self.requests_of(key, records);
+        if self
+            .readings
+            .own
+            .contains(&(key, first, records[0].clone()))
+            || is_later_piece(key, records)
+        {
+            self.appending.clear();
+        }
+        self.appending_to = Some((key, generation, records.len()));
+        self.on_append_refused();
     }
 
     /// An owner has been told that its records are durable.
@@ -246,7 +273,14 @@ impl Judge {
         };
         for id in self.requests_of(key, records) {
             if let Some(watched) = self.requests.get_mut(&id) {
-                watched.durable.push((node, at));
+                match watched.durable.last_mut() {
+                    Some((_, piece))
+                        if is_later_piece(key, records) && piece.last.0 + 1 == first =>
+                    {
+                        piece.last = at.last
+                    }
+                    _ => watched.durable.push((node, at)),
+                }
             }
         }
     }
@@ -273,38 +307,6 @@ impl Judge {
         }
     }
 
-    /// A read of a cache must be what its durable log says, folded record by record.
-    pub fn on_cache(
-        &mut self,
-        node: usize,
-        at: LogKey,
-        key: &str,
-        effect: &CacheEffect,
-        journal: &Journal,
-    ) {
-        // After a failed sync the disk may hold more than anybody was told.
-        let records = journal.on_disk(at).map_or(&[][..], |image| {
-            let known = journal.durable_tail(at).saturating_sub(image.base) as usize;
-            &image.records[..known.min(image.records.len())]
-        });
-        match effect {
-            CacheEffect::Get { found, now_ms } => {
-                let folded = fold_value(records, key, *now_ms);
-                if folded != *found {
-                    let seen = format!("n{node} {at:?} {key}: {found:?}, its log says {folded:?}");
-                    self.fail(42, seen);
-                }
-            }
-            CacheEffect::Sum { sum } => {
-                let folded = fold_sum(records, key);
-                if folded != *sum {
-                    let seen = format!("n{node} {at:?} {key}: sum {sum:?}, its log: {folded:?}");
-                    self.fail(44, seen);
-                }
-            }
-        }
-    }
-
     /// A forward follows a redirect.
     pub fn on_redirect(&mut self, id: u64, catalog: &SimCatalog, target: &Target) {
         let Some(node) = catalog.node_by_name(target.node.as_str()) else {
@@ -321,33 +323,8 @@ impl Judge {
     }
 }
 
-fn fold_value(records: &[Bytes], wanted: &str, now_ms: u64) -> Option<Bytes> {
-    let mut held: Option<(Bytes, u64)> = None;
-    for record in records {
-        match ValueRecord::decode(record) {
-            Ok(ValueRecord::Put {
-                key,
-                expires_at_ms,
-                value,
-            }) if key == wanted => held = Some((Bytes::copy_from_slice(value), expires_at_ms)),
-            Ok(ValueRecord::Delete { key }) if key == wanted => held = None,
-            Ok(_) | Err(_) => {}
-        }
-    }
-    let (value, expires_at_ms) = held?;
-    (expires_at_ms == 0 || expires_at_ms > now_ms).then_some(value)
-}
-
-fn fold_sum(records: &[Bytes], wanted: &str) -> Option<i64> {
-    let mut sum = None;
-    for record in records {
-        match CounterRecord::decode(record) {
-            Ok(CounterRecord::Delta { key, delta }) if key == wanted => {
-                sum = Some(sum.unwrap_or(0) + delta);
-            }
-            Ok(CounterRecord::Checkpoint { key, sum: is }) if key == wanted => sum = Some(is),
-            Ok(_) | Err(_) => {}
-        }
-    }
-    sum
+/// Whether these records continue a large batch.
+fn is_later_piece(key: LogKey, records: &[Bytes]) -> bool {
+    let mark = records.first().and_then(|first| RecordMark::read(first));
+    key.log == SimLog::Stream && mark.is_some_and(|mark| mark.place > 0)
 }

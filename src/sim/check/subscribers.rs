@@ -94,7 +94,8 @@ impl Judge {
             let image = journal.on_disk(key);
             let is_durable = offset < journal.durable_tail(key)
                 && image.and_then(|image| image.record(offset)) == Some(record);
-            if !is_durable {
+            // It may have been trimmed since it was read.
+            if !is_durable && offset >= journal.seen(key).base() {
                 self.fail(48, format!("{who:?} gets {offset}, which is not on disk"));
             }
             if who.is_marked {

@@ -1,465 +1,354 @@
-//! One core of a simulated broker: the broker's own machines behind a thin driver.
+//! One core of a simulated broker: hosts the broker's own event loop.
 //!
-//! What decides is `proto`, and every byte between brokers goes through the real codec. This
-//! driver does what the real one does around them: it carries out actions, keeps who waits for
-//! what, and checks ownership once more where the record is written.
+//! Inputs queue up until the loop gets a turn, at once or, like on a busy core, later and together.
+//! What the turn did is then replayed in order, for the network, the clients and the checkers.
 
-mod accept;
-mod cache;
-mod compact;
-mod group;
-mod ingress;
-mod lanes;
-mod lead;
-mod links;
-mod owner;
-mod readers;
-mod replica;
-mod ship;
+mod clients;
+mod host;
+mod input;
+mod observe;
+mod peers;
+mod settings;
+mod views;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
-use super::consumers::GroupAt;
-use super::disk::{Change, GroupEnd, Journal, LogKey};
-use super::env::{CoreAt, Env};
-use super::network::{Arrival, ConnId, Side};
-use super::workload::Request;
-use crate::ids::{Generation, NodeId};
-use crate::proto::group::GroupOp;
+use super::disk::{GroupEnd, Journal};
+use super::env::{CoreAt, Env, Fault};
+use super::faults::DiskCrash;
+use super::random::Choices;
+use crate::admin::{NodeInfo, SharedState};
+use crate::driver::core::host::ReportOutcome;
+use crate::driver::core::{Control, EventLoop, Setup};
+use crate::ids::{Generation, ShardId};
+use crate::metrics::{CoreMetrics, FrameFault, MetricsHub};
 use crate::proto::outcome::Target;
-use crate::proto::ownership::{Owner, Serving, ShardView};
-use crate::proto::replication::leader::{AskId, FollowerIdx, ReportId};
-use crate::proto::MonoTime;
-use crate::wire::internal::ReplicaLog;
+use host::{Io, SimHost};
 
-pub use group::{GroupLife, LIMITS as GROUP_LIMITS};
-pub use lanes::LaneMsg;
-pub use owner::{ServeRefusal, Work};
-pub use readers::{stream_of, ReaderAnswer};
-pub use replica::logs_of_shard;
+pub use input::{CoreInput, GroupLife, LaneMsg, ServeRefusal, Work};
+pub use settings::GROUP_LIMITS;
+pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
-use accept::{PeerConn, ReplicateOwed};
-use cache::Caches;
-use group::Groups;
-use ingress::PendingForward;
-use lanes::Lanes;
-use lead::Leads;
-use links::Link;
-use owner::Waiter;
-use replica::Replicas;
+/// Messages in a cross-core queue at most, once faults have stopped.
+const HEALED_QUEUE_CAPACITY: usize = 256;
 
-/// Something that happens to a core.
-#[derive(Debug)]
-pub enum CoreInput {
-    /// A deadline of one of its machines.
-    Wake,
-    Arrival {
-        conn: ConnId,
-        side: Side,
-        arrival: Arrival,
-    },
-    /// A client connected to this core asks for something.
-    Request(Arc<Request>),
-    /// The commit group under way is over.
-    GroupEnds(GroupEnd),
-    Lane {
-        from: usize,
-        message: LaneMsg,
-    },
-    /// The process has read another catalog file.
-    View(usize),
-    /// Stored records for a comparison have been read.
-    ReplicaRead {
-        key: LogKey,
-        ticket: u64,
-        from: u64,
-        to: u64,
-    },
-    /// Records for a follower can be read.
-    ShipRead {
-        shard: usize,
-        generation: u64,
-        follower: FollowerIdx,
-        log: ReplicaLog,
-        id: AskId,
-        from: u64,
-        most: u64,
-    },
-    /// A member of a consumer group asks for something.
-    Group {
-        at: GroupAt,
-        ticket: u64,
-        op: GroupOp,
-    },
-    /// Records for the poll of a group can be read.
-    GroupRead {
-        of: GroupLife,
-        from: u64,
-        most: u64,
-    },
-    /// The next records of a log that is being compacted have been read.
-    CompactionRead {
-        key: LogKey,
-        generation: Generation,
-        from: u64,
-        most: u64,
-    },
-    /// The engine has stored a leader's report, or the leader has to take it for not stored.
-    ReportAnswered {
-        shard: usize,
-        generation: u64,
-        id: ReportId,
-        is_stored: bool,
-    },
-    /// Retention gives up the oldest records of a log.
-    Trim {
-        key: LogKey,
-        base: u64,
-    },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
-    Forward {
-        token: u64,
-    },
-    ClosePeer {
-        conn: ConnId,
-    },
-    /// Expired entries, and logs to compact.
-    Tend,
-    Compact,
-}
-
-/// The state of one core for the life of a process; the journal outlives it.
-#[derive(Debug)]
+/// One core for the life of a process; the journal outlives it.
 pub struct Core {
     pub at: CoreAt,
-    me: NodeId,
-    cores: usize,
-    /// A broker from before the authorized kinds.
-    is_legacy: bool,
-    /// Each process counts its monotonic time from a start of its own.
-    mono_offset_us: u64,
-    /// The catalog version this process has read.
+    /// The catalog version in force.
     pub view: Option<usize>,
-    links: BTreeMap<usize, Link>,
-    accepted: BTreeMap<ConnId, PeerConn>,
-    dialled: BTreeMap<ConnId, usize>,
-    forwards: BTreeMap<u64, PendingForward>,
-    waiters: BTreeMap<u64, Waiter>,
-    caches: Caches,
-    groups: Groups,
-    replicate_owed: BTreeMap<u64, ReplicateOwed>,
-    replicas: Replicas,
-    leads: Leads,
-    lanes: Lanes,
-    last_token: u64,
-    timers: BTreeSet<(MonoTime, Timer)>,
-    wake_at_us: Option<u64>,
     pub journal: Journal,
+    cores: usize,
+    shards: Vec<ShardId>,
+    /// `None` until the process has read a catalog.
+    running: Option<Running>,
+    io: Rc<RefCell<Io>>,
+    /// The catalog version that the next turn takes over.
+    next_view: Option<usize>,
+    clients: clients::Clients,
+    seen: observe::Seen,
+    /// Where each request was last forwarded to.
+    targets: BTreeMap<u64, Target>,
+    busy_until_us: u64,
+    wake_at_us: u64,
+    reads_in_flight: usize,
+}
+
+struct Running {
+    event_loop: Box<EventLoop<SimHost>>,
+    metrics: Arc<CoreMetrics>,
+    epoch: Instant,
+}
+
+impl std::fmt::Debug for Core {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.at.fmt(f)
+    }
 }
 
 impl Core {
-    /// A core of a process that starts now, over what its journal's disk holds.
+    /// A core over what its journal's disk holds. It runs from its first [`CoreInput::View`] on.
     pub fn start(env: &mut Env, at: CoreAt, cores: usize, journal: Journal) -> Self {
-        let mut core = Self {
+        Self {
             at,
-            me: env.catalog.nodes[at.node].clone(),
-            cores,
-            is_legacy: env.plan.legacy_nodes[at.node],
-            mono_offset_us: env.random.schedule.below(1 << 40),
             view: None,
-            links: BTreeMap::new(),
-            accepted: BTreeMap::new(),
-            dialled: BTreeMap::new(),
-            forwards: BTreeMap::new(),
-            waiters: BTreeMap::new(),
-            caches: Caches::default(),
-            groups: Groups::default(),
-            replicate_owed: BTreeMap::new(),
-            replicas: Replicas::default(),
-            leads: Leads::default(),
-            lanes: Lanes::new(cores),
-            last_token: 0,
-            timers: BTreeSet::new(),
-            wake_at_us: None,
             journal,
-        };
-        core.open_replicas(env);
-        core
+            cores,
+            shards: env.catalog.shards.iter().map(|it| it.id.clone()).collect(),
+            running: None,
+            io: Rc::default(),
+            next_view: None,
+            clients: Default::default(),
+            seen: Default::default(),
+            targets: BTreeMap::new(),
+            busy_until_us: 0,
+            wake_at_us: u64::MAX,
+            reads_in_flight: 0,
+        }
     }
 
-    /// One input, and everything that follows from it at once.
+    /// Takes an input, and runs a turn unless the core is busy.
     pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
+        // Most races of the event loop are between a new catalog and something else.
+        let busy_per_mille = if matches!(input, CoreInput::View(_)) {
+            500
+        } else {
+            60
+        };
         match input {
-            CoreInput::Wake => self.on_wake(env),
+            CoreInput::Wake if env.now_us < self.wake_at_us => return,
+            CoreInput::Wake => self.wake_at_us = u64::MAX,
             CoreInput::Arrival {
                 conn,
-                side: Side::Dialler,
+                side,
                 arrival,
-            } => self.on_link_arrival(env, conn, arrival),
-            CoreInput::Arrival {
-                conn,
-                side: Side::Listener,
-                arrival,
-            } => self.on_peer_arrival(env, conn, arrival),
-            CoreInput::Request(request) => self.on_request(env, request),
-            CoreInput::GroupEnds(end) => self.on_group_end(env, end),
-            CoreInput::Lane { from, message } => self.on_lane(env, from, message),
-            CoreInput::View(version) => self.on_view(env, version),
-            CoreInput::ReplicaRead {
-                key,
-                ticket,
-                from,
-                to,
-            } => self.on_replica_read(env, key, ticket, (from, to)),
-            CoreInput::ShipRead {
-                shard,
-                generation,
-                follower,
-                log,
-                id,
-                from,
-                most,
-            } => self.on_ship_read(env, (shard, generation), (follower, log), (id, from, most)),
-            CoreInput::Group { at, ticket, op } => self.on_group_ask(env, at, ticket, op),
-            CoreInput::GroupRead { of, from, most } => self.on_group_read(env, of, from, most),
-            CoreInput::CompactionRead {
-                key,
-                generation,
-                from,
-                most,
-            } => self.on_compaction_read(env, (key, generation), (from, most)),
+            } => self.on_arrival(env, conn, side, arrival),
+            CoreInput::Request(request) => self.send_request(env, request),
+            CoreInput::Group { at, ticket, op } => self.send_group_request(at, ticket, op),
+            CoreInput::GroupEnds(end) => self.finish_write(env, end),
+            CoreInput::Lane { from, message } => {
+                self.io.borrow_mut().messages.push_back((from, message.0))
+            }
+            CoreInput::View(version) => {
+                self.next_view = self.next_view.max(self.view).max(Some(version))
+            }
             CoreInput::ReportAnswered {
                 shard,
                 generation,
                 id,
                 is_stored,
-            } => self.on_report_answered(shard, generation, id, is_stored),
-            CoreInput::Trim { key, base } => self.on_trim(env, key, base),
-        }
-        self.run_replicas(env);
-        self.begin_leads(env);
-        self.run_leads(env);
-        self.run_links(env);
-        self.run_leads(env);
-        self.run_links(env);
-        self.run_groups(env);
-        self.start_commit_group(env);
-        self.arm(env);
-    }
-
-    fn now(&self, env: &Env) -> MonoTime {
-        MonoTime::from_micros(env.now_us + self.mono_offset_us)
-    }
-
-    fn token(&mut self) -> u64 {
-        self.last_token += 1;
-        self.last_token
-    }
-
-    fn on_wake(&mut self, env: &mut Env) {
-        // One that an earlier one was armed before is for the lanes only.
-        if self.wake_at_us.is_none_or(|at_us| at_us > env.now_us) {
-            return self.drain_backlog(env);
-        }
-        self.wake_at_us = None;
-        let now = self.now(env);
-        while let Some((_, timer)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
-            self.timers.pop_first();
-            match timer {
-                Timer::Forward { token } => self.on_forward_time(env, token),
-                Timer::ClosePeer { conn } => self.close_peer(env, conn),
-                Timer::Tend => self.tend_states(env),
-                Timer::Compact => self.run_compaction(env),
+            } => {
+                let led = self.seen.led.get(&shard);
+                if let Some(led) = led.filter(|led| led.generation == generation) {
+                    led.gate.on_answer(id, is_stored);
+                }
+                let (shard, generation) =
+                    (self.shards[shard].clone().into(), Generation(generation));
+                let outcome = ReportOutcome {
+                    shard,
+                    generation,
+                    id,
+                    is_stored,
+                };
+                self.io.borrow_mut().report_outcomes.push_back(outcome);
             }
+            CoreInput::Trim { key, base } => {
+                if self.journal.trim(key, base) {
+                    env.count_fault(Fault::RaisedBase);
+                    self.replay(env);
+                }
+            }
+            CoreInput::DiskRead
+            | CoreInput::ReplicaRead { .. }
+            | CoreInput::ShipRead { .. }
+            | CoreInput::GroupRead { .. }
+            | CoreInput::CompactionRead { .. } => self.finish_read(env),
         }
-        for link in self.links.values_mut() {
-            link.machine.on_time(now);
+        let may_delay = env.may_inject && env.now_us > self.busy_until_us;
+        if may_delay && env.random.schedule.chance(busy_per_mille) {
+            self.busy_until_us = env.now_us + env.random.schedule.below(2 * env.plan.sync_us);
         }
-        self.leads_on_time(env);
-        self.expire_greetings(env, now);
-        self.drain_backlog(env);
+        match self.busy_until_us.saturating_sub(env.now_us) {
+            0 if env.crash_wanted.is_none() => self.turn(env),
+            busy_us => self.wake_in(env, busy_us),
+        }
     }
 
-    /// Asks to be woken at the first deadline of any machine.
-    fn arm(&mut self, env: &mut Env) {
-        let timers = self.timers.first().map(|(at, _)| *at);
-        let links = self
-            .links
-            .values()
-            .filter_map(|l| l.machine.next_deadline());
-        let leads = self.leads.next_deadline(self.now(env));
-        let groups = self.groups.next_deadline();
-        let greetings = self
-            .accepted
-            .values()
-            .filter_map(|p| p.handshake.deadline());
-        let Some(at) = timers
-            .into_iter()
-            .chain(links)
-            .chain(leads)
-            .chain(groups)
-            .chain(greetings)
-            .min()
+    fn turn(&mut self, env: &mut Env) {
+        self.prepare_turn(env);
+        self.io.borrow_mut().reports = std::mem::take(&mut env.reports);
+        let version = self.next_view.take();
+        if let Some(version) = version {
+            self.read_catalog(env, version);
+        }
+        let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
+        env.reports = std::mem::take(&mut self.io.borrow_mut().reports);
+        self.replay(env);
+        self.send_reports(env);
+        self.start_io(env);
+        let Some(Running {
+            event_loop,
+            metrics,
+            epoch,
+        }) = &self.running
         else {
             return;
         };
-        let at_us = at.as_micros().saturating_sub(self.mono_offset_us);
-        let at_us = at_us.max(env.now_us + 1);
-        if self.wake_at_us.is_some_and(|armed| armed <= at_us) {
-            return;
+        let faults = [
+            FrameFault::PeerBody,
+            FrameFault::PeerTooLarge,
+            FrameFault::PeerMagic,
+            FrameFault::PeerVersion,
+            FrameFault::PeerNoCorrelation,
+        ];
+        if faults.iter().any(|it| metrics.frames_refused.get(*it) > 0) {
+            env.judge.fail(41, format!("{self:?} cannot read a frame"));
         }
-        self.wake_at_us = Some(at_us);
-        env.to_core(at_us - env.now_us, self.at, CoreInput::Wake);
+        assert_eq!(metrics.internal_faults.get(), 0, "internal faults");
+        let due_us = (event_loop.next_deadline() - *epoch).as_micros() as u64;
+        match is_busy || self.journal.has_completions() {
+            true => self.wake_in(env, 1 + env.plan.sync_us / 20),
+            false => self.wake_in(env, due_us.saturating_sub(env.now_us)),
+        }
     }
 
-    /// The core that owns a shard, the same in every life of the broker.
-    fn owner_core(&self, shard: usize) -> usize {
-        shard % self.cores
+    fn prepare_turn(&mut self, env: &mut Env) {
+        let (CoreAt { node, core, .. }, mut io) = (self.at, self.io.borrow_mut());
+        (io.now_us, io.wall_us) = (env.now_us, env.wall_us(node));
+        io.next_conn = env.network.next_conn().0;
+        for (from, _) in &io.messages {
+            *env.lane_load.entry((node, *from, core)).or_default() -= 1;
+        }
+        let capacity = match env.may_inject {
+            true => env.plan.lane_capacity,
+            false => HEALED_QUEUE_CAPACITY,
+        };
+        let room = |to| capacity - env.lane_load.get(&(node, core, to)).unwrap_or(&0);
+        io.room = (0..self.cores).map(room).collect();
+        self.journal.set_time(env.now_us);
+        self.journal.set_full(env.disk_is_full[node]);
     }
 
-    fn on_view(&mut self, env: &mut Env, version: usize) {
-        if self.view == Some(version) {
-            // Read again, and as before.
-            return self.leads_on_view(env, version);
-        }
-        if self.view.is_some_and(|view| view > version) {
-            return;
-        }
+    /// Hands the event loop a catalog; the first one starts it.
+    fn read_catalog(&mut self, env: &mut Env, version: usize) {
+        let catalog = env.catalog.parsed(version);
         env.judge
             .on_view(&env.catalog, self.at.node, self.view, version);
-        self.view = Some(version);
-        self.caches.on_view(env, self.at.node, version);
-        self.run_compaction(env);
-        self.drop_moved_groups(env);
-        self.replicas_on_view(env, version);
-        self.leads_on_view(env, version);
-        self.forwards_after_view(env);
-    }
-
-    /// A shard as this process sees it now; the names in it are the catalog's.
-    fn shard_view<'a>(&self, env: &'a Env, shard: usize) -> Option<ShardView<'a>> {
-        let assignment = env.catalog.assignment(self.view?, shard);
-        let owner = match assignment.leader == self.at.node {
-            true => Owner::Me,
-            false => Owner::Other {
-                node: &env.catalog.nodes[assignment.leader],
-            },
-        };
-        Some(ShardView {
-            owner,
-            generation: Generation(assignment.generation),
-            serving: self.serving(env, shard),
-        })
-    }
-
-    fn serving(&self, _env: &Env, _shard: usize) -> Serving {
-        match self.journal.has_failed() {
-            true => Serving::StorageFailed,
-            false => Serving::Ready,
-        }
-    }
-
-    /// Where the route points now.
-    fn current_target(&self, env: &Env, shard: usize) -> Option<Target> {
-        let assignment = env.catalog.assignment(self.view?, shard);
-        Some(Target {
-            node: env.catalog.nodes[assignment.leader].clone(),
-            generation: Generation(assignment.generation),
-        })
-    }
-
-    /// Whether this process leads the shard at exactly that generation.
-    fn leads(&self, env: &Env, shard: usize, generation: Generation) -> bool {
-        let Some(version) = self.view else {
-            return false;
-        };
-        let assignment = env.catalog.assignment(version, shard);
-        assignment.leader == self.at.node && assignment.generation == generation.0
-    }
-
-    /// Whether this process leads the shard, at any generation.
-    pub fn leads_any(&self, env: &Env, shard: usize) -> bool {
-        let view = self.view;
-        view.is_some_and(|view| env.catalog.assignment(view, shard).leader == self.at.node)
-    }
-
-    /// Retention: the oldest records go.
-    fn on_trim(&mut self, env: &mut Env, key: LogKey, base: u64) {
-        let seen = self.journal.seen(key);
-        let base = base.min(self.journal.durable_tail(key));
-        if base <= seen.base() || self.journal.is_busy(key) || self.journal.is_damaged(key) {
+        if self.running.is_some() {
+            self.io.borrow_mut().catalog = Some((version, Control::Catalog(catalog)));
             return;
         }
-        let token = self.token();
-        let change = Change::RaiseBase { base };
-        env.judge
-            .on_base_raised(self.at.node, key, base, &self.journal);
-        if self.journal.submit(key, change, token, false).is_ok() {
-            env.count_fault(super::env::Fault::RaisedBase);
-            self.replica_base_raised(key, base);
+        let mut choices = Choices::new(env.random.schedule.number(), 0);
+        let (node, metrics) = (env.catalog.nodes[self.at.node].clone(), Arc::default());
+        let setup = Setup {
+            index: self.at.core as u16,
+            settings: settings::settings(node, self.cores, &mut choices).into(),
+            catalog,
+            metrics: Arc::clone(&metrics),
+            state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
+        };
+        for (key, log) in self.journal.logs_on_disk() {
+            setup
+                .state
+                .note_accepted(&self.shards[key.shard], Generation(log.accepted));
+        }
+        let (storage, epoch) = (self.journal.storage(self.shards.clone()), Instant::now());
+        let host = SimHost {
+            io: Rc::clone(&self.io),
+            storage: storage.clone(),
+            shards: self.shards.clone(),
+            epoch,
+            limits: settings::limits(&mut choices),
+            choices,
+        };
+        let mut event_loop = Box::new(EventLoop::new(
+            setup,
+            host.clone(),
+            host.clone(),
+            storage,
+            host,
+        ));
+        event_loop.start();
+        self.view = Some(version);
+        self.running = Some(Running {
+            event_loop,
+            metrics,
+            epoch,
+        });
+    }
+
+    fn replay(&mut self, env: &mut Env) {
+        let outputs = std::mem::take(&mut self.io.borrow_mut().outputs);
+        let mut outputs = outputs.into_iter().peekable();
+        for step in 0.. {
+            while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
+                // Disk work that the storage has refused leads to no change.
+                self.seen.follower_work = None;
+                output(self, env);
+            }
+            let Some((key, change)) = self.journal.peek_submitted() else {
+                break;
+            };
+            self.on_change(env, key, &change);
+            self.journal.replay(true);
+        }
+        self.journal.replay(false);
+        self.seen.follower_work = None;
+        self.seen.copies.clear();
+    }
+
+    fn send_reports(&mut self, env: &mut Env) {
+        for shard in Vec::from_iter(self.seen.led.keys().copied()) {
+            let is_verified = self.leader(shard).is_some_and(|it| !it.is_verifying());
+            self.note_verified(env, shard, is_verified);
+            for draft in self.seen.led[&shard].gate.take_unsent() {
+                let key = logs_of_shard(env, shard)[0];
+                env.judge.on_report(self.at.node, key, &draft);
+                env.send_report(self.at, shard, draft);
+            }
         }
     }
 
-    /// How far a majority is known to hold a shard this core leads.
-    pub fn mark(&self, shard: usize) -> Option<u64> {
-        self.leads.mark(shard)
+    fn wake_in(&mut self, env: &mut Env, after_us: u64) {
+        if env.now_us + after_us < self.wake_at_us {
+            self.wake_at_us = env.now_us + after_us;
+            env.to_core(after_us, self.at, CoreInput::Wake);
+        }
     }
 
-    /// What the slowest follower of a led shard lacks, if all are sent what they lack.
-    pub fn lag(&self, shard: usize) -> Option<u64> {
-        self.leads.lag(shard)
+    fn send_to_core(&self, env: &mut Env, core: usize, message: crate::driver::core::LaneMsg) {
+        let (from, message) = (self.at.core, LaneMsg(message));
+        let queue = (self.at.node, from, core);
+        *env.lane_load.entry(queue).or_default() += 1;
+        let ready_us = env.lane_ready_us.entry(queue).or_default();
+        *ready_us = (*ready_us).max(env.now_us + env.random.schedule.between(1, 20));
+        let (after_us, to) = (*ready_us - env.now_us, CoreAt { core, ..self.at });
+        env.to_core(after_us, to, CoreInput::Lane { from, message });
     }
 
-    /// Whether this core takes writes of a replicated shard at that generation.
-    pub fn leads_openly(&self, shard: usize, generation: u64) -> bool {
-        self.leads.is_open(shard, generation)
+    fn start_io(&mut self, env: &mut Env) {
+        self.seen.applied.clear();
+        let usual_us = env.plan.sync_us * env.disk_factor[self.at.node];
+        if self.journal.start_group(usize::MAX) {
+            let end = match env.draw_disk_fault(self.at.node) {
+                true => GroupEnd::Failed,
+                false => GroupEnd::Synced,
+            };
+            let takes_us = usual_us / 2 + env.random.disk.below(usual_us);
+            env.to_core(takes_us, self.at, CoreInput::GroupEnds(end));
+        }
+        while self.reads_in_flight < self.journal.pending_reads() {
+            self.reads_in_flight += 1;
+            let is_slow = env.may_inject && env.random.disk.chance(20);
+            let takes_us = env
+                .random
+                .disk
+                .below(if is_slow { 2_000_000 } else { 3_000 });
+            env.to_core(takes_us, self.at, CoreInput::DiskRead);
+        }
     }
 
-    /// What retention may give up of a log that this core leads.
-    pub fn may_forget_below(&self, key: LogKey) -> u64 {
-        self.leads.may_forget_below(key)
+    fn finish_read(&mut self, env: &mut Env) {
+        if self.reads_in_flight > 0 {
+            self.journal
+                .finish_read(env.random.disk.index(self.reads_in_flight));
+            self.reads_in_flight -= 1;
+        }
     }
 
-    /// What retention may give up of a copy, and the generation of the leader it was compared with: where that
-    /// leader and one copy are a majority, what they agree in.
-    pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
-        let assignment = env.catalog.assignment(self.view?, key.shard);
-        let matched = self.replicas.matched_with_leader(key)?;
-        (assignment.replicas.len() <= 3).then_some((assignment.generation, matched))
-    }
-
-    /// What a leader does not ship to, for the last look.
-    pub fn halted_replicas(&self, shard: usize) -> Vec<String> {
-        self.leads.halted(shard)
-    }
-
-    /// Requests in flight and other things that must be gone when a run has healed.
-    pub fn unsettled(&self) -> Option<String> {
-        let in_flight: usize = self.links.values().map(|l| l.machine.in_flight()).sum();
-        let waiting: usize = self.links.values().map(|l| l.machine.waiting()).sum();
-        let owed: u32 = self.accepted.values().map(PeerConn::owed).sum();
-        let counts = [
-            ("forwards", self.forwards.len()),
-            ("waiters", self.waiters.len()),
-            ("in flight", in_flight),
-            ("waiting for a link", waiting),
-            ("owed to peers", owed as usize),
-            ("lane backlog", self.lanes.backlog()),
-            ("replicate messages held", self.replicas.held()),
-            ("replicate answers owed", self.replicate_owed.len()),
-            ("replicate messages out", self.leads.ships()),
-            ("quorum waits", self.leads.waiting_writes()),
-            ("journal", usize::from(self.journal.has_pending())),
-        ];
-        let left: Vec<String> = counts
-            .iter()
-            .filter(|(_, count)| *count > 0)
-            .map(|(what, count)| format!("{what}: {count}"))
-            .collect();
-        (!left.is_empty()).then(|| left.join(", "))
+    fn finish_write(&mut self, env: &mut Env, end: GroupEnd) {
+        if env.take_disk_crash(self.at.node) == Some(DiskCrash::AtWrite) {
+            return;
+        }
+        let is_full = env.disk_is_full[self.at.node] && env.injects(Fault::FullDisk, 500);
+        let ended = match is_full {
+            true => self.journal.finish_without_space(),
+            false => self.journal.finish_group(end, &mut env.random.disk),
+        };
+        ended.iter().for_each(|done| self.on_done(env, done));
     }
 }

@@ -24,7 +24,6 @@ pub(super) enum Observed {
     /// The oldest queued operation has ended.
     Ended(Result<(), CommitError>),
     Read(LogKey, ReadBatch),
-    RefusedFull,
 }
 
 /// One core's storage. Clones are the same storage.
@@ -71,7 +70,6 @@ pub(super) struct Disk {
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
     pub is_full: bool,
     pub is_writing: bool,
-    pub finishes_at_kick: bool,
     /// Completions that the event loop has not polled.
     pub completions: Vec<Completion>,
     /// Records of the operations that were completed as durable.
@@ -110,7 +108,7 @@ impl Disk {
             finished_reads: VecDeque::new(),
             is_full: false,
             is_writing: false,
-            finishes_at_kick: false,
+
             completions: Vec::new(),
             completed_records: 0,
         }
@@ -172,7 +170,6 @@ impl Disk {
 
     pub fn submit(&mut self, operation: Operation) -> Result<(), AppendError> {
         if self.is_full && !self.has_failed() && matches!(operation.change, Change::Append { .. }) {
-            self.observed.push_back(Observed::RefusedFull);
             return Err(AppendError::DiskFull);
         }
         self.queue(operation.key, &operation.change, operation.token)?;
@@ -282,7 +279,7 @@ impl Disk {
     pub fn restart(&mut self, mut sector_survives: impl FnMut() -> bool) {
         self.sim.restart(|_, _| sector_survives());
         self.sim.keeps_shadows = false;
-        (self.is_writing, self.finishes_at_kick) = (false, false);
+        self.is_writing = false;
         self.completions.clear();
         self.reads.clear();
         self.finished_reads.clear();

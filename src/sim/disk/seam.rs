@@ -137,12 +137,8 @@ impl Storage for SimStorage {
         self.disk().sim.machine.note_commit(log, offset);
     }
 
-    fn kick(&self) {
-        let mut disk = self.disk();
-        if std::mem::take(&mut disk.finishes_at_kick) {
-            disk.finish_writes(false);
-        }
-    }
+    /// The simulator starts writes after the turn.
+    fn kick(&self) {}
 
     fn poll_completions(&self, out: &mut Vec<Completion>) {
         let mut disk = self.disk();

@@ -1,0 +1,163 @@
+//! What an answer promises a client: committed where a majority is required, in the order of its
+//! stream, and for a read, what the log said while the request was in flight.
+
+use bytes::Bytes;
+
+use super::{CacheEffect, Ended, Judge, Watched};
+use crate::proto::cache::record::{CounterRecord, ValueRecord};
+use crate::proto::cache::CacheReply;
+use crate::proto::convert::PeerReply;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::Appended;
+use crate::sim::core::Work;
+use crate::sim::disk::{Journal, LogKey, SimLog};
+
+/// What an owner found for a key, and the end of the log that says so.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    key: String,
+    found: CacheReply,
+    end: u64,
+}
+
+impl Judge {
+    /// A read of a cache must be what its durable log says, folded record by record.
+    pub fn on_cache(
+        &mut self,
+        node: usize,
+        at: LogKey,
+        key: &str,
+        effect: &CacheEffect,
+        journal: &Journal,
+    ) {
+        self.on_lookup((node, at, None), key, effect, journal);
+    }
+
+    /// The same for an owner that may have taken the completions only up to `applied`.
+    pub(crate) fn on_lookup(
+        &mut self,
+        (node, at, applied): (usize, LogKey, Option<u64>),
+        key: &str,
+        effect: &CacheEffect,
+        journal: &Journal,
+    ) {
+        let (image, durable) = (journal.on_disk(at), journal.durable_tail(at));
+        let below = |end: u64| {
+            image.map_or(&[][..], |it| {
+                &it.records[..end.saturating_sub(it.base) as usize]
+            })
+        };
+        let mut ends = applied.unwrap_or(durable)..=durable;
+        let (invariant, found, end) = match effect {
+            CacheEffect::Get { found, now_ms } => {
+                let end = ends.find(|end| fold_value(below(*end), key, *now_ms) == *found);
+                (42, CacheReply::Value(found.clone()), end)
+            }
+            CacheEffect::Sum { sum } => {
+                let end = ends.find(|end| fold_sum(below(*end), key) == *sum);
+                (44, CacheReply::Sum(*sum), end)
+            }
+        };
+        let key = key.to_owned();
+        match end {
+            Some(end) => self.lookups.push(Lookup { key, found, end }),
+            None => self.fail(invariant, format!("n{node} {at:?} {key}: {found:?}")),
+        }
+    }
+
+    /// Checks the answer that a client has just been given.
+    pub(crate) fn check_answer(&mut self, id: u64, needs_majority: bool) {
+        let watched = &self.requests[&id];
+        let (shard, op) = (watched.request.shard, watched.request.forward_op());
+        let key = |log| LogKey { shard, log };
+        let written = match (&watched.ended, &watched.request.work) {
+            (Some(Ended::Stored { at, .. }), Work::Publish(records)) if !records.is_empty() => {
+                let at = *at;
+                self.check_order(id, needs_majority);
+                Some((key(SimLog::Stream), at))
+            }
+            (Some(Ended::Cached(CacheReply::Stored)), _) => watched
+                .durable
+                .first()
+                .map(|(_, at)| (key(SimLog::Cache), *at)),
+            (Some(Ended::Cached(reply)), Work::Cache(request)) if !op.is_write() => {
+                let end = match needs_majority && op == ForwardOp::CacheGet {
+                    true => self.committed_tail(key(SimLog::Cache)),
+                    false => u64::MAX,
+                };
+                let mut lookups = self.lookups[watched.first_lookup..].iter();
+                if !lookups.any(|it| it.key == *request.key && it.found == *reply && it.end <= end)
+                {
+                    self.fail(42, format!("request {id} reads {reply:?}, committed {end}"));
+                }
+                None
+            }
+            _ => None,
+        };
+        if let Some((key, at)) = written.filter(|_| needs_majority) {
+            self.check_committed(id, key, at);
+        }
+    }
+
+    fn check_committed(&mut self, id: u64, key: LogKey, at: Appended) {
+        let reply = match key.log {
+            SimLog::Stream => PeerReply::Appended(at),
+            _ => PeerReply::Cached(None),
+        };
+        self.on_quorum_release(key, at.last.0 + 1, &reply);
+        let committed = self.replication.committed.get(&key);
+        let record = committed.and_then(|log| log.get(at.last.0));
+        if record.is_some_and(|record| self.request_of(key, record) != Some(id)) {
+            self.fail(26, format!("request {id} is Ok; another has {at:?}"));
+        }
+    }
+
+    /// Acknowledged publishes of one client stream lie in its order, wherever offsets are final.
+    fn check_order(&mut self, id: u64, needs_majority: bool) {
+        let this = &self.requests[&id];
+        let offset = |it: &Watched| match it.ended {
+            Some(Ended::Stored { at, .. }) => at.first_written(),
+            _ => None,
+        };
+        let overtaken = self.requests.values().find(|it| {
+            (it.at, it.request.shard) == (this.at, this.request.shard)
+                && (needs_majority || it.generation == this.generation)
+                && offset(it).is_some()
+                && it.sequence.cmp(&this.sequence) != offset(it).cmp(&offset(this))
+        });
+        if let Some(other) = overtaken.map(|it| it.request.id) {
+            self.fail(39, format!("requests {id} and {other} are out of order"));
+        }
+    }
+}
+
+fn fold_value(records: &[Bytes], wanted: &str, now_ms: u64) -> Option<Bytes> {
+    let mut held: Option<(Bytes, u64)> = None;
+    for record in records {
+        match ValueRecord::decode(record) {
+            Ok(ValueRecord::Put {
+                key,
+                expires_at_ms,
+                value,
+            }) if key == wanted => held = Some((Bytes::copy_from_slice(value), expires_at_ms)),
+            Ok(ValueRecord::Delete { key }) if key == wanted => held = None,
+            Ok(_) | Err(_) => {}
+        }
+    }
+    let (value, expires_at_ms) = held?;
+    (expires_at_ms == 0 || expires_at_ms > now_ms).then_some(value)
+}
+
+fn fold_sum(records: &[Bytes], wanted: &str) -> Option<i64> {
+    let mut sum = None;
+    for record in records {
+        match CounterRecord::decode(record) {
+            Ok(CounterRecord::Delta { key, delta }) if key == wanted => {
+                sum = Some(sum.unwrap_or(0) + delta);
+            }
+            Ok(CounterRecord::Checkpoint { key, sum: is }) if key == wanted => sum = Some(is),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    sum
+}

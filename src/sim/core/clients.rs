@@ -1,0 +1,335 @@
+//! The clients of one core: requests become frames of the client protocol, and answers outcomes.
+//!
+//! Publishes share one stream, whose order must hold. Every other request has a stream to itself,
+//! because a refusal names no request. Each subscriber has its own connection.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde_json::{json, Value};
+
+use super::host::{conn_id, event_stream, CLIENT};
+use super::{Core, Work};
+use crate::driver::quic::{ConnId, PumpEvent, StreamId};
+use crate::ids::{Offset, ShardId};
+use crate::proto::cache::{CacheFailure, CacheReply, Operation};
+use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
+use crate::proto::outcome::Appended;
+use crate::sim::check::Ended;
+use crate::sim::consumers::{group_name, GroupAt};
+use crate::sim::env::Env;
+use crate::sim::workload::{token, Request};
+use crate::wire::client::ack::{PublishAck, PublishOutcome};
+use crate::wire::client::blob::Blob;
+use crate::wire::client::messages::StartAt;
+use crate::wire::client::{
+    AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
+    ReadLimits, Refusal, RetryClass, ToClient,
+};
+
+const PUBLISH_STREAM: usize = 0;
+
+#[derive(Default)]
+pub(super) struct Clients {
+    streams: usize,
+    /// Authenticated streams without a request.
+    idle: Vec<usize>,
+    publishes: BTreeMap<u64, Arc<Request>>,
+    pending: BTreeMap<usize, Pending>,
+    /// What subscribers were sent: connection, bytes to take from the event stream, frame.
+    pub for_subscribers: Vec<(u32, usize, ToClient)>,
+}
+
+enum Pending {
+    Cache(Arc<Request>),
+    Group(GroupAt, u64),
+}
+
+fn json_frame(message: &Value) -> Bytes {
+    let body = message.to_string();
+    let (flags, body_bytes) = (Flags::JSON, body.len() as u32);
+    Bytes::from([&FrameHeader { flags, body_bytes }.encode(), body.as_bytes()].concat())
+}
+
+fn scoped(shard: &ShardId, kind: &str, mut message: Value) -> Bytes {
+    message["type"] = kind.into();
+    message["tenant_id"] = shard.tenant.as_str().into();
+    message["namespace"] = shard.namespace.as_str().into();
+    json_frame(&message)
+}
+
+impl Core {
+    fn write(&self, conn: u32, stream: usize, frame: Bytes) {
+        self.io
+            .borrow_mut()
+            .receive(conn_id(conn, CLIENT), stream, frame);
+    }
+
+    fn authenticate(&self, conn: u32, stream: usize, is_allowed: bool) {
+        if stream == 0 {
+            self.io.borrow_mut().connect(conn_id(conn, CLIENT), "");
+        }
+        let auth = json!({
+            "type": "auth", "tenant_id": self.shards[0].tenant.as_str(), "token": token(is_allowed),
+            "client_flags": Flags::ALL.bits(), "client_features": i32::MAX,
+        });
+        self.write(conn, stream, json_frame(&auth));
+    }
+
+    fn stream_for(&mut self, is_publish: bool, is_allowed: bool) -> usize {
+        if self.clients.streams == 0 {
+            self.clients.streams = 1;
+            self.authenticate(0, PUBLISH_STREAM, true);
+        }
+        let open = match (is_allowed, is_publish) {
+            (true, true) => Some(PUBLISH_STREAM),
+            (true, false) => self.clients.idle.pop(),
+            (false, _) => None,
+        };
+        open.unwrap_or_else(|| {
+            self.authenticate(0, self.clients.streams, is_allowed);
+            self.clients.streams += 1;
+            self.clients.streams - 1
+        })
+    }
+
+    pub(super) fn send_request(&mut self, env: &mut Env, request: Arc<Request>) {
+        env.judge.on_start(&request, self.at, env.now_us);
+        let is_publish = matches!(request.work, Work::Publish(_));
+        let stream = self.stream_for(is_publish, request.has_good_credential);
+        let (shard, request_id) = (&self.shards[request.shard], request.id);
+        match &request.work {
+            Work::Publish(payloads) => {
+                let granularity = AckGranularity::PerBatch;
+                let batch = PublishBatch {
+                    ack: Some(AckRequest {
+                        request_id,
+                        granularity,
+                    }),
+                    producer: None,
+                    key: None,
+                    tenant_id: shard.tenant.as_str().into(),
+                    namespace: shard.namespace.as_str().into(),
+                    stream: shard.name.as_str().into(),
+                    payloads: payloads.clone(),
+                };
+                self.write(0, stream, batch.encode().expect("short records fit"));
+                self.clients.publishes.insert(request_id, request);
+            }
+            Work::Cache(op) => {
+                let (kind, mut message) = match op.operation.clone() {
+                    Operation::Put { value, ttl_ms } => {
+                        ("cache_put", json!({"value": Blob(value), "ttl_ms": ttl_ms}))
+                    }
+                    Operation::Get => ("cache_get", json!({})),
+                    Operation::Delete => ("cache_delete", json!({})),
+                    Operation::CounterAdd { delta } => ("counter_add", json!({"delta": delta})),
+                    Operation::CounterGet => ("counter_get", json!({})),
+                };
+                message["cache"] = shard.name.as_str().into();
+                message["key"] = op.key[..].into();
+                message["request_id"] = request_id.into();
+                self.write(0, stream, scoped(shard, kind, message));
+                self.clients.pending.insert(stream, Pending::Cache(request));
+            }
+        }
+    }
+
+    pub(super) fn send_group_request(&mut self, at: GroupAt, ticket: u64, op: GroupOp) {
+        let (kind, mut message) = match op {
+            GroupOp::Poll(it) => (
+                "poll",
+                json!({"max_records": it.max_records, "wait_ms": it.wait.as_millis()}),
+            ),
+            GroupOp::Ack { offset } => ("ack", json!({"offset": offset})),
+            GroupOp::Nack {
+                offset,
+                delay,
+                attempts,
+            } => (
+                "nack",
+                json!({"offset": offset, "delay_ms": delay.as_millis(), "attempts": attempts}),
+            ),
+            GroupOp::Extend {
+                offset,
+                attempts,
+                by,
+            } => (
+                "extend",
+                json!({"offset": offset, "extend_ms": by.as_millis(), "attempts": attempts}),
+            ),
+            GroupOp::DeadLetter { offset } => ("dead_letter", json!({"offset": offset})),
+            GroupOp::Redrive { offset } => ("redrive", json!({"offset": offset})),
+            GroupOp::Discard { offset } => ("discard", json!({"offset": offset})),
+            GroupOp::ListDead => ("dead_letters", json!({})),
+            GroupOp::Describe => ("describe", json!({})),
+            GroupOp::Delete => ("delete", json!({})),
+            GroupOp::Seek { to, if_new } => {
+                let start = match to {
+                    SeekTo::Earliest => StartAt::Earliest,
+                    SeekTo::Latest => StartAt::Latest,
+                    SeekTo::Offset(offset) => StartAt::Offset(offset),
+                };
+                ("seek", json!({"start": start, "if_new": if_new}))
+            }
+        };
+        let (stream, shard) = (self.stream_for(false, true), &self.shards[at.shard]);
+        message["stream"] = shard.name.as_str().into();
+        message["shard"] = shard.shard.into();
+        message["group"] = group_name(at.group).into();
+        message["request_id"] = ticket.into();
+        self.write(0, stream, scoped(shard, &format!("group_{kind}"), message));
+        self.clients
+            .pending
+            .insert(stream, Pending::Group(at, ticket));
+    }
+
+    /// Subscribes on a new connection, numbered from 1.
+    pub(in crate::sim) fn subscribe(
+        &mut self,
+        env: &mut Env,
+        conn: u32,
+        shard: usize,
+        at: StartAt,
+    ) {
+        let shard = &self.shards[shard];
+        let message = json!({"stream": shard.name.as_str(), "start": at});
+        self.authenticate(conn, 0, true);
+        self.write(conn, 0, scoped(shard, "subscribe", message));
+        self.wake_in(env, 1);
+    }
+
+    pub(in crate::sim) fn take_events(&mut self, env: &mut Env, conn: u32, bytes: usize) {
+        self.io.borrow_mut().take(conn_id(conn, CLIENT), bytes);
+        self.wake_in(env, 1);
+    }
+
+    pub(in crate::sim) fn disconnect(&mut self, env: &mut Env, conn: u32) {
+        let (conn, reason) = (
+            conn_id(conn, CLIENT),
+            crate::driver::quic::CloseReason::Reset,
+        );
+        self.io
+            .borrow_mut()
+            .events
+            .push_back(PumpEvent::Closed { conn, reason });
+        self.wake_in(env, 1);
+    }
+
+    pub(in crate::sim) fn take_subscriber_frames(&mut self) -> Vec<(u32, usize, ToClient)> {
+        std::mem::take(&mut self.clients.for_subscribers)
+    }
+
+    pub(super) fn on_client_frame(
+        &mut self,
+        env: &mut Env,
+        conn: ConnId,
+        id: StreamId,
+        frame: Bytes,
+    ) {
+        let untaken = usize::from(id == event_stream()) * frame.len();
+        let mut reader = FrameReader::new(ReadLimits::AUTHENTICATED);
+        reader.push(frame);
+        let Some(ReadEvent::Frame(frame)) = reader.next() else {
+            return env.judge.fail(41, "a client is sent no frame".into());
+        };
+        let frame = ToClient::decode(frame).expect("I41: an unreadable answer");
+        env.note(|| format!("n{} answers on {id}: {frame:?}", self.at.node));
+        let stream = id.index() as usize;
+        let answer = match frame {
+            ToClient::Answer(Answer::AuthOk(_)) => return,
+            ToClient::Ack(ack) => return self.on_ack(env, ack),
+            ToClient::Answer(answer) if conn.index == 0 => answer,
+            _ => {
+                return self
+                    .clients
+                    .for_subscribers
+                    .push((conn.index, untaken, frame))
+            }
+        };
+        // A refusal may end its stream.
+        if !matches!(answer, Answer::ErrorAnswer(_) | Answer::NotLeader(_)) {
+            self.clients.idle.push(stream);
+        }
+        match self.clients.pending.remove(&stream) {
+            Some(Pending::Cache(request)) => env.end_request(&request, cache_outcome(answer)),
+            Some(Pending::Group(at, ticket)) => {
+                let result = group_outcome(answer);
+                env.judge.on_group_end(self.at, ticket, &result);
+                env.hear_group(self.at, at, ticket, result);
+            }
+            None => env.judge.fail(40, format!("{answer:?} answers nothing")),
+        }
+    }
+
+    fn on_ack(&mut self, env: &mut Env, ack: PublishAck) {
+        let request = self.clients.publishes.remove(&ack.request_id);
+        let Some(
+            request @ Request {
+                work: Work::Publish(records),
+                ..
+            },
+        ) = request.as_deref()
+        else {
+            return env.judge.fail(40, format!("{ack:?} answers nothing"));
+        };
+        let ended = match ack.outcome {
+            PublishOutcome::Failed(refusal) => failed(&refusal),
+            PublishOutcome::Accepted { offset } => Ended::Stored {
+                node: match ack.owner {
+                    Some(owner) => env.catalog.node_by_name(&owner.node_id),
+                    None => Some(self.at.node),
+                },
+                at: offset.map_or(Appended::NOTHING, |first| Appended {
+                    first: Offset(first),
+                    last: Offset(first + records.len() as u64 - 1),
+                }),
+            },
+        };
+        env.end_request(request, ended);
+    }
+}
+
+fn failed(refusal: &Refusal) -> Ended {
+    match refusal.class() {
+        Some(RetryClass::OutcomeUnknown) => Ended::Indeterminate,
+        _ => Ended::Refused,
+    }
+}
+
+fn cache_outcome(answer: Answer) -> Ended {
+    Ended::Cached(match answer {
+        Answer::CacheOk(_) => CacheReply::Stored,
+        Answer::CacheValue(it) => CacheReply::Value(it.value.map(|blob| blob.0)),
+        Answer::CounterValue(it) => CacheReply::Sum(it.value),
+        Answer::ErrorAnswer(error) => return failed(&error.into()),
+        other => panic!("I40: {other:?} answers a cache request"),
+    })
+}
+
+/// Members tell apart only the answers that decide what they do next.
+fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
+    Ok(match answer {
+        Answer::GroupRecords(it) => {
+            let records = it.records.into_iter().map(|it| Delivered {
+                offset: it.offset,
+                payload: it.payload.0,
+                attempts: it.attempts,
+                skipped_before: it.skipped_before,
+            });
+            GroupReply::Records(records.collect())
+        }
+        Answer::GroupDeadLetterList(it) => GroupReply::DeadLetters(it.offsets),
+        Answer::GroupInfo(it) => GroupReply::Info(GroupInfo {
+            committed: it.committed,
+            tail: it.tail,
+            in_flight: it.in_flight,
+            owed: it.owed,
+            dead_letters: it.dead_letters,
+        }),
+        Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
+        Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
+        _ => GroupReply::Settled,
+    })
+}

@@ -1,0 +1,347 @@
+//! The seams of the event loop, simulated: inputs wait in queues, and outputs are kept in order until
+//! the turn is over.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quinn_proto::Dir;
+use rustls::pki_types::CertificateDer;
+
+use super::{observe, Core};
+use crate::driver::core::host::{
+    Decision, Host, Limits, Mesh, Network, ReportOutcome, CLIENT_ENDPOINT,
+};
+use crate::driver::core::{Control, LaneMsg};
+use crate::driver::quic::{
+    CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
+    StreamError, StreamId,
+};
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::metrics::CoreMetrics;
+use crate::sim::catalog::node_index;
+use crate::sim::disk::SimStorage;
+use crate::sim::env::{Env, Fault};
+use crate::sim::random::Choices;
+use crate::sim::reports::{Reports, SimGate};
+
+/// Kinds of connection, kept in the second half of a [`ConnId`].
+pub(super) const DIALLED: u32 = 0;
+pub(super) const ACCEPTED: u32 = 1;
+pub(super) const CLIENT: u32 = 2;
+
+/// What a turn did to its surroundings or showed to the checkers.
+pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
+
+/// What the event loop and the simulator exchange.
+#[derive(Default)]
+pub(super) struct Io {
+    pub now_us: u64,
+    pub wall_us: u64,
+    /// A catalog that the event loop has not taken yet, and its version.
+    pub catalog: Option<(usize, Control)>,
+    pub messages: VecDeque<(usize, LaneMsg)>,
+    /// Free places in the queue to each core.
+    pub room: Vec<usize>,
+    /// Lent for the turn.
+    pub reports: Reports,
+    pub report_outcomes: VecDeque<ReportOutcome>,
+    pub events: VecDeque<PumpEvent>,
+    /// The number that the network gives to its next connection.
+    pub next_conn: u32,
+    /// Each with the number of storage changes that the turn had queued before it.
+    pub outputs: Vec<(usize, Output)>,
+    conns: BTreeMap<(u32, u32), Conn>,
+    serial: u64,
+}
+
+#[derive(Default)]
+struct Conn {
+    /// Unread bytes of each bidirectional stream.
+    streams: Vec<Vec<Bytes>>,
+    /// Bytes of the event stream that its subscriber has not taken.
+    untaken: usize,
+}
+
+pub(super) fn conn_id(index: u32, generation: u32) -> ConnId {
+    ConnId { index, generation }
+}
+
+/// A subscriber has a connection of its own, and so one event stream.
+pub(super) fn event_stream() -> StreamId {
+    StreamId::new(Side::Server, Dir::Uni, 0)
+}
+
+fn bi_stream(index: usize) -> StreamId {
+    StreamId::new(Side::Client, Dir::Bi, index as u64)
+}
+
+impl Io {
+    fn conn(&mut self, conn: ConnId) -> Result<&mut Conn, StreamError> {
+        let found = self.conns.get_mut(&(conn.index, conn.generation));
+        found.ok_or(StreamError::ConnectionClosed)
+    }
+
+    /// A handshake is complete. The other end's name stands for its certificate.
+    pub fn connect(&mut self, conn: ConnId, name: &str) {
+        self.conns
+            .insert((conn.index, conn.generation), Conn::default());
+        let (endpoint, side) = match conn.generation {
+            DIALLED => (EndpointId(2), Side::Client),
+            ACCEPTED => (EndpointId(1), Side::Server),
+            _ => (CLIENT_ENDPOINT, Side::Server),
+        };
+        self.events.push_back(PumpEvent::Connected {
+            conn,
+            endpoint,
+            side,
+            alpn: None,
+            peer_certificates: vec![name.as_bytes().to_vec().into()],
+            remote: ([127, 0, 0, 1], 1).into(),
+        });
+    }
+
+    /// Bytes arrive. As in QUIC, a stream opens all those before it.
+    pub fn receive(&mut self, conn: ConnId, index: usize, bytes: Bytes) {
+        let Ok(state) = self.conn(conn) else { return };
+        let known = state.streams.len();
+        state.streams.resize(known.max(index + 1), Vec::new());
+        state.streams[index].push(bytes);
+        let (stream, bi) = (bi_stream(index), true);
+        let opened = |stream| PumpEvent::StreamOpened { conn, stream, bi };
+        self.events
+            .extend((known..=index).map(bi_stream).map(opened));
+        self.events.push_back(PumpEvent::Readable { conn, stream });
+    }
+
+    /// A subscriber takes bytes from its event stream.
+    pub fn take(&mut self, conn: ConnId, bytes: usize) {
+        let Ok(state) = self.conn(conn) else { return };
+        state.untaken -= bytes;
+        if state.untaken == 0 {
+            let stream = event_stream();
+            self.events.push_back(PumpEvent::Drained { conn, stream });
+        }
+    }
+}
+
+/// Host, network and cross-core queues of one simulated core.
+#[derive(Clone)]
+pub(super) struct SimHost {
+    pub io: Rc<RefCell<Io>>,
+    pub storage: SimStorage,
+    pub shards: Vec<ShardId>,
+    /// Stands for virtual time 0.
+    pub epoch: Instant,
+    pub choices: Choices,
+    pub limits: Limits,
+}
+
+impl SimHost {
+    pub fn after_turn(&self, output: impl FnOnce(&mut Core, &mut Env) + 'static) {
+        let queued = self.storage.submitted_len();
+        self.io
+            .borrow_mut()
+            .outputs
+            .push((queued, Box::new(output)));
+    }
+
+    pub fn index_of(&self, shard: &ShardId) -> usize {
+        let index = self.shards.iter().position(|id| id == shard);
+        index.expect("a shard of the catalog")
+    }
+}
+
+impl Host for SimHost {
+    type Network = Self;
+    type Storage = SimStorage;
+    type Mesh = Self;
+    type Gate = SimGate;
+    const PUBLISHES_STATUS: bool = false;
+
+    fn now(&self) -> Instant {
+        self.epoch + Duration::from_micros(self.io.borrow().now_us)
+    }
+
+    fn wall_us(&self) -> u64 {
+        self.io.borrow().wall_us
+    }
+
+    fn random_u64(&mut self) -> u64 {
+        self.choices.number()
+    }
+
+    /// Taken from the time, so that it rises over all cores.
+    fn next_connection_serial(&mut self) -> u64 {
+        let mut io = self.io.borrow_mut();
+        io.serial = io.serial.max(io.now_us << 8) + 1;
+        io.serial
+    }
+
+    fn poll_control(&mut self) -> Option<Control> {
+        let (version, control) = self.io.borrow_mut().catalog.take()?;
+        self.after_turn(move |core, _| core.view = Some(version));
+        Some(control)
+    }
+
+    fn gate(&mut self, shard: &Arc<ShardId>, at: Generation, followers: &[NodeId]) -> SimGate {
+        let shard = self.index_of(shard);
+        let followers: Vec<usize> = followers.iter().map(node_index).collect();
+        let gate = SimGate::over(&self.io.borrow().reports, (shard, at.0), &followers);
+        let led = observe::Led::new(at.0, followers, gate.clone());
+        self.after_turn(move |core, _| drop(core.seen.led.insert(shard, led)));
+        gate
+    }
+
+    fn poll_report(&mut self) -> Option<ReportOutcome> {
+        self.io.borrow_mut().report_outcomes.pop_front()
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn observe(&mut self, decision: Decision<'_, SimGate>) {
+        observe::record(self, decision);
+    }
+}
+
+impl Mesh for SimHost {
+    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg> {
+        if self.io.borrow().room[to] == 0 {
+            self.after_turn(|_, env| env.count_fault(Fault::FullLane));
+            return Err(message);
+        }
+        self.io.borrow_mut().room[to] -= 1;
+        self.after_turn(move |core, env| core.send_to_core(env, to, message));
+        Ok(())
+    }
+
+    fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {
+        let messages = std::iter::from_fn(|| self.io.borrow_mut().messages.pop_front());
+        messages.take(max).map(|(from, it)| each(from, it)).count()
+    }
+
+    fn flush_wakes(&mut self) {}
+}
+
+impl Network for SimHost {
+    fn next_event(&mut self) -> Option<PumpEvent> {
+        let mut io = self.io.borrow_mut();
+        let event = io.events.pop_front()?;
+        if let PumpEvent::Closed { conn, .. } = &event {
+            io.conns.remove(&(conn.index, conn.generation));
+        }
+        Some(event)
+    }
+
+    fn flush(&mut self, _: Instant) -> bool {
+        !self.io.borrow().events.is_empty()
+    }
+
+    fn dial(&mut self, _: SocketAddr, node: &NodeId, _: Instant) -> Result<ConnId, String> {
+        let (to, index) = (node_index(node), self.io.borrow().next_conn);
+        self.io.borrow_mut().next_conn += 1;
+        self.after_turn(move |core, env| assert_eq!(env.dial(core.at, to).0, index));
+        Ok(conn_id(index, DIALLED))
+    }
+
+    fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>> {
+        Some(vec![String::from_utf8_lossy(&certificates[0]).into()])
+    }
+
+    fn close(&mut self, conn: ConnId, _: u32, _: &[u8], _: Instant) {
+        let reason = CloseReason::LocallyClosed;
+        let closed = PumpEvent::Closed { conn, reason };
+        self.io.borrow_mut().events.push_back(closed);
+        self.after_turn(move |core, env| core.on_close(env, conn));
+    }
+
+    fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
+        let mut io = self.io.borrow_mut();
+        let streams = &mut io.conn(conn)?.streams;
+        streams.push(Vec::new());
+        Ok(bi_stream(streams.len() - 1))
+    }
+
+    fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
+        self.io.borrow_mut().conn(conn).map(|_| event_stream())
+    }
+
+    fn read_each(
+        &mut self,
+        conn: ConnId,
+        id: StreamId,
+        _: usize,
+        each: impl FnMut(Bytes),
+    ) -> ReadEnd {
+        match self.io.borrow_mut().conn(conn) {
+            Ok(state) => state.streams[id.index() as usize].drain(..).for_each(each),
+            Err(_) => return ReadEnd::Closed,
+        }
+        ReadEnd::Blocked
+    }
+
+    /// The event loop writes one whole frame a call.
+    fn send_parts(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), StreamError> {
+        let frame = Bytes::from(Vec::from_iter(parts).concat());
+        let untaken = usize::from(stream == event_stream()) * frame.len();
+        self.io.borrow_mut().conn(conn)?.untaken += untaken;
+        self.after_turn(move |core, env| match conn.generation {
+            CLIENT => core.on_client_frame(env, conn, stream, frame),
+            _ => core.on_peer_frame(env, conn, stream.index() as u8, frame),
+        });
+        Ok(())
+    }
+
+    fn queued_bytes(&self, conn: ConnId, stream: StreamId) -> usize {
+        usize::from(stream == event_stream()) * self.conn_queued_bytes(conn)
+    }
+
+    fn conn_queued_bytes(&self, conn: ConnId) -> usize {
+        self.io.borrow_mut().conn(conn).map_or(0, |it| it.untaken)
+    }
+
+    fn all_queued_bytes(&self) -> usize {
+        self.io.borrow().conns.values().map(|it| it.untaken).sum()
+    }
+
+    fn open_connections(&self) -> usize {
+        self.io.borrow().conns.len()
+    }
+
+    // Clients leave a stream at its last frame, so they need not hear of its end.
+    fn finish(&mut self, _: ConnId, _: StreamId) -> Result<(), StreamError> {
+        Ok(())
+    }
+
+    fn reset(&mut self, _: ConnId, _: StreamId, _: u32) -> Result<(), StreamError> {
+        Ok(())
+    }
+
+    fn stop_sending(&mut self, _: ConnId, _: StreamId, _: u32) -> Result<(), StreamError> {
+        Ok(())
+    }
+
+    // There are no datagrams below the streams.
+    fn poll_io(&mut self, _: Instant) -> bool {
+        false
+    }
+
+    fn inject(&mut self, _: EndpointId, _: StrayDatagram, _: Instant) {}
+
+    fn conn_stats(&self, _: ConnId) -> Option<ConnStats> {
+        None
+    }
+
+    fn copy_totals(&self, _: &CoreMetrics) {}
+}

@@ -1,0 +1,430 @@
+//! Shows the checkers what a turn decided and queued for its disk, in the order it happened.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::host::SimHost;
+use super::{logs_of_shard, stream_of, Core, GroupLife};
+use crate::driver::core::host::Decision;
+use crate::ids::ShardId;
+use crate::proto::cache::record::ValueRecord;
+use crate::proto::cache::{CacheLog, CompactionStep, Lookup, Served};
+use crate::proto::group::{GroupAction, GroupReply};
+use crate::proto::replication::follower::{
+    DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
+};
+use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
+use crate::proto::replication::types::logs_of;
+use crate::proto::replication::ReplicateBody;
+use crate::sim::catalog::node_index;
+use crate::sim::check::refusals::refused_for;
+use crate::sim::check::replication::Counted;
+use crate::sim::check::{CacheEffect, Origin};
+use crate::sim::consumers::GroupAt;
+use crate::sim::disk::{Change, Done, LogKey, SimLog};
+use crate::sim::env::Env;
+use crate::sim::reports::SimGate;
+
+/// What earlier decisions of a process say about its next ones.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub led: BTreeMap<usize, Led>,
+    /// Durable tails before completions that the event loop has not taken yet.
+    pub applied: BTreeMap<LogKey, u64>,
+    requests: BTreeMap<(LogKey, u64), FollowerRequest>,
+    /// The log that a follower is about to change, and at which generation.
+    pub follower_work: Option<(LogKey, u64)>,
+    /// Records that compaction is about to write again.
+    pub copies: Vec<Bytes>,
+    /// The end of what replaces the records that compaction is about to trim.
+    compacted_end: u64,
+    group_lives: BTreeMap<GroupAt, u64>,
+}
+
+/// The latest leader machine of a shard.
+pub(super) struct Led {
+    pub generation: u64,
+    pub followers: Vec<usize>,
+    pub gate: SimGate,
+    pub commit: Option<u64>,
+    is_verified: bool,
+    is_open: bool,
+}
+
+impl Led {
+    pub fn new(generation: u64, followers: Vec<usize>, gate: SimGate) -> Self {
+        Self {
+            generation,
+            followers,
+            gate,
+            commit: None,
+            is_verified: false,
+            is_open: false,
+        }
+    }
+}
+
+/// Copies what the checkers need of a decision.
+pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
+    let key_of = |shard: &ShardId, log| LogKey {
+        shard: host.index_of(shard),
+        log,
+    };
+    match decision {
+        Decision::Leader {
+            shard,
+            machine,
+            event,
+        } => {
+            let (counted, is_verified) = (counted(shard, machine), !machine.is_verifying());
+            let (shard, event) = (host.index_of(shard), *event);
+            host.after_turn(move |core, env| {
+                core.note_verified(env, shard, is_verified);
+                core.on_leader_event(env, shard, event, &counted);
+            });
+        }
+        Decision::FollowerAnswered {
+            shard,
+            generation,
+            answer,
+        } => {
+            let (shard, at) = (host.index_of(shard), generation.0);
+            host.after_turn(move |c, env| env.judge.on_ship_answer(c.at.node, shard, at, answer));
+        }
+        Decision::ReplicaRequest {
+            key,
+            machine,
+            request,
+        } => {
+            let key = key_of(&key.shard, SimLog::of(key.log));
+            let (machine, request) = (machine.clone(), request.clone());
+            host.after_turn(move |core, env| core.on_replica_request(env, key, &machine, request));
+        }
+        Decision::Replica { key, action } => {
+            let (key, action) = (key_of(&key.shard, SimLog::of(key.log)), action.clone());
+            host.after_turn(move |core, env| core.on_replica_action(env, key, action));
+        }
+        Decision::CacheServed {
+            shard,
+            log,
+            key,
+            served,
+            now_ms,
+        } => {
+            let (at, name) = (key_of(shard, sim_log(log)), key.to_owned());
+            let served = match served {
+                Served::Found(found) => Ok(found.clone()),
+                Served::Sum(sum) => Err(*sum),
+                Served::Absent | Served::Write(_) => return,
+            };
+            host.after_turn(move |core, env| {
+                let effect = match served.map(|found| core.value_of(at, found)) {
+                    Ok(found) => CacheEffect::Get { found, now_ms },
+                    Err(sum) => CacheEffect::Sum { sum },
+                };
+                let read = (core.at.node, at, core.seen.applied.get(&at).copied());
+                env.judge.on_lookup(read, &name, &effect, &core.journal);
+            });
+        }
+        Decision::CacheExpiry {
+            shard,
+            record,
+            now_ms,
+        } => {
+            let (key, record) = (key_of(shard, SimLog::Cache), record.clone());
+            host.after_turn(move |Core { at, journal, .. }, env| {
+                if !journal.has_failed() {
+                    env.judge.on_expire(at.node, key, &record, now_ms, journal);
+                }
+            });
+        }
+        Decision::Compaction { step, .. } => match *step {
+            CompactionStep::Append(ref copies) => {
+                let copies = copies.iter().map(|copy| copy.record().clone()).collect();
+                host.after_turn(|core, _| core.seen.copies = copies);
+            }
+            CompactionStep::Raise { held, .. } => {
+                host.after_turn(move |core, _| core.seen.compacted_end = held);
+            }
+            _ => {}
+        },
+        Decision::GroupRestored {
+            shard,
+            group,
+            restored,
+        } => {
+            let (of, restored) = (
+                GroupAt::named(host.index_of(shard), group),
+                restored.clone(),
+            );
+            host.after_turn(move |core, env| {
+                *core.seen.group_lives.entry(of).or_default() += 1;
+                env.judge.count("groups_made", 1);
+                env.judge
+                    .on_group_made(core.at.node, of, &restored, &core.journal);
+            });
+        }
+        Decision::Group {
+            shard,
+            group,
+            generation,
+            action,
+        } => {
+            let (at, action) = (GroupAt::named(host.index_of(shard), group), action.clone());
+            host.after_turn(move |core, env| match action {
+                GroupAction::WriteEntry { offset, entry } if entry.is_some() => {
+                    env.judge
+                        .on_group_entry(at, (offset, generation), &core.journal);
+                }
+                GroupAction::Answer {
+                    result: Ok(GroupReply::Records(records)),
+                    ..
+                } => {
+                    let (key, life) = (stream_of(at.shard), core.seen.group_lives[&at]);
+                    let (of, tail) = (GroupLife { at, life }, core.journal.durable_tail(key));
+                    for record in &records {
+                        env.judge
+                            .on_delivery(core.at, of, record, tail, &core.journal);
+                        if env.catalog.needs_majority(at.shard) {
+                            env.judge
+                                .on_shown(core.at.node, (key, record.offset), &record.payload);
+                        }
+                    }
+                }
+                _ => {}
+            });
+        }
+    }
+}
+
+fn sim_log(log: CacheLog) -> SimLog {
+    match log {
+        CacheLog::Values => SimLog::Cache,
+        CacheLog::Counters => SimLog::Counters,
+        CacheLog::Cursors => SimLog::GroupCursors,
+        CacheLog::DeadLetters => SimLog::GroupDeadLetters,
+    }
+}
+
+fn counted(shard: &ShardId, machine: &ShardLeader<SimGate>) -> Vec<Counted> {
+    let follower = |(index, node)| {
+        let cursor = machine.cursor(FollowerIdx(index), logs_of(shard.kind)[0])?;
+        Some(Counted {
+            node: node_index(node),
+            position: cursor.position(),
+            is_halted: cursor.halted().is_some_and(|it| it != HaltReason::Storage),
+        })
+    };
+    (0..)
+        .zip(machine.followers())
+        .filter_map(follower)
+        .collect()
+}
+
+impl Core {
+    /// Once a leader's logs are verified, its followers are compared with them.
+    pub(super) fn note_verified(&mut self, env: &mut Env, shard: usize, is_verified: bool) {
+        let led = self.seen.led.get_mut(&shard);
+        if let Some(led) = led.filter(|led| is_verified && !led.is_verified) {
+            led.is_verified = true;
+            let keys = logs_of_shard(env, shard);
+            env.judge
+                .on_begin(self.at.node, &keys, led.generation, &self.journal);
+        }
+    }
+
+    fn on_leader_event(&mut self, env: &mut Env, shard: usize, event: ShardEvent, all: &[Counted]) {
+        let led = self.seen.led.get_mut(&shard).expect("it has a gate");
+        let (node, generation, keys) = (self.at.node, led.generation, logs_of_shard(env, shard));
+        env.note(|| format!("n{node} leads {shard} at {generation}: {event:?}"));
+        let (judge, journal) = (&mut env.judge, &self.journal);
+        match event {
+            ShardEvent::Opened => {
+                led.is_open = true;
+                judge.on_opened(node, &keys, generation, journal);
+            }
+            ShardEvent::Superseded => led.is_open = false,
+            ShardEvent::Marked { mark } => {
+                led.commit = Some(mark);
+                if env.reports.is_on {
+                    let stored = env.reports.of(shard, generation).map(|draft| draft.mark);
+                    judge.check_reported((node, keys[0]), (generation, mark), stored);
+                }
+                let replicas = [&led.followers[..], &[node]].concat();
+                judge.on_mark(node, keys[0], (generation, mark), &replicas, all, journal);
+            }
+            ShardEvent::Halted {
+                follower,
+                log,
+                reason,
+            } => {
+                let (follower, log) = (led.followers[usize::from(follower.0)], SimLog::of(log));
+                judge.on_halt(follower, LogKey { shard, log }, generation, reason);
+            }
+            _ => {}
+        }
+    }
+
+    /// A request that must be refused is also given to a clone of the machine, which must not change.
+    fn on_replica_request(
+        &mut self,
+        env: &mut Env,
+        key: LogKey,
+        before: &FollowerLog,
+        request: FollowerRequest,
+    ) {
+        let view = self.view.map(|at| env.catalog.replica_view(at, key.shard));
+        let accepted = crate::ids::Generation(self.journal.seen(key).accepted());
+        let why = refused_for(
+            &env.catalog.nodes[self.at.node],
+            view.as_ref(),
+            accepted,
+            &request,
+        );
+        if let Some(why) = why.filter(|_| before.is_at_rest()) {
+            let mut after = before.clone();
+            after.on_request(request.clone());
+            let actions: Vec<_> = std::iter::from_fn(|| after.poll_action()).collect();
+            env.judge
+                .on_refused_request((self.at.node, key), why, (before, &after), &actions);
+        }
+        self.seen.requests.insert((key, request.request), request);
+    }
+
+    fn on_replica_action(&mut self, env: &mut Env, key: LogKey, action: FollowerAction) {
+        let node = self.at.node;
+        env.note(|| format!("n{node} {key:?}: {action:?}"));
+        let (judge, journal) = (&mut env.judge, &self.journal);
+        match action {
+            FollowerAction::Answer { request, answer } => {
+                let Some(it) = self.seen.requests.remove(&(key, request)) else {
+                    return judge.fail(40, format!("n{node} answers {request} twice"));
+                };
+                let request = (it.generation.0, it.body.fails_checksum(), is_rebuild(&it));
+                judge.on_follower_answer(&env.catalog, node, key, request, answer, journal);
+            }
+            FollowerAction::Disk { work, .. } => {
+                let (DiskWork::Accept { generation }
+                | DiskWork::Begin { generation, .. }
+                | DiskWork::Append { generation, .. }
+                | DiskWork::Truncate { generation, .. }
+                | DiskWork::RaiseBase { generation, .. }
+                | DiskWork::Place { generation, .. }) = work;
+                self.seen.follower_work = Some((key, generation.0));
+            }
+            FollowerAction::Note(note) => {
+                if let FollowerNote::Shortened { base, .. } = note {
+                    judge.on_shortened(node, key, base, journal);
+                }
+                judge.on_note(note);
+            }
+            FollowerAction::Read { .. } | FollowerAction::ReportState => {}
+        }
+    }
+
+    fn value_of(&self, key: LogKey, found: Lookup) -> Option<Bytes> {
+        let record = match found {
+            Lookup::Miss => return None,
+            Lookup::Value(value) => return Some(value),
+            Lookup::InLog { offset } => self.journal.on_disk(key)?.record(offset)?,
+        };
+        match ValueRecord::decode(record).ok()? {
+            ValueRecord::Put { value, .. } => Some(record.slice_ref(value)),
+            ValueRecord::Delete { .. } => None,
+        }
+    }
+
+    /// The storage has taken a change, which the journal does not show yet.
+    pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
+        let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
+        env.note(|| format!("n{node} {key:?}: queues {change:?}"));
+        if let Change::RaiseBase { base } = change {
+            env.judge.on_base_raised(node, key, *base, journal);
+        }
+        if let Some((_, generation)) = seen.follower_work.take().filter(|(of, _)| *of == key) {
+            let mut requests = seen.requests.range((key, 0)..=(key, u64::MAX));
+            let by = (generation, requests.any(|(_, it)| is_rebuild(it)));
+            return env
+                .judge
+                .on_follower_change(&env.catalog, node, key, by, change, journal);
+        }
+        match *change {
+            Change::Append {
+                generation,
+                first,
+                ref records,
+            } => {
+                let is_open = |led: &Led| led.is_open && led.generation == generation;
+                if env.catalog.is_replicated(key.shard)
+                    && !seen.led.get(&key.shard).is_some_and(is_open)
+                {
+                    env.judge
+                        .fail(37, format!("n{node} appends to {key:?}, which is not open"));
+                }
+                let is_no_op = matches!(
+                    ValueRecord::decode(&records[0]),
+                    Ok(ValueRecord::Delete { key: "" })
+                );
+                env.judge.count("first_records", is_no_op.into());
+                let mut origin = Origin::Request;
+                if let Some(at) = seen.copies.iter().position(|it| *it == records[0]) {
+                    seen.copies.remove(at);
+                    origin = Origin::Upkeep;
+                    env.judge.count("copies", 1);
+                    env.maybe_fill_a_followers_disk(node, key);
+                }
+                env.judge.on_append(
+                    &env.catalog,
+                    node,
+                    (key, generation, first),
+                    records,
+                    origin,
+                );
+            }
+            Change::RaiseBase { base } if key.log != SimLog::Stream => {
+                let end = seen.compacted_end;
+                env.judge.on_give_up(node, key, (base, end), journal);
+                let lags = self.leader(key.shard).is_some_and(|it| {
+                    let mut all = (0..it.followers().len() as u16)
+                        .filter_map(|at| it.cursor(FollowerIdx(at), key.log.wire()));
+                    all.any(|cursor| cursor.position() < Some(end))
+                });
+                if lags {
+                    env.maybe_lose_the_leader(node, key);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A change is durable, or never will be.
+    pub(super) fn on_done(&mut self, env: &mut Env, done: &Done) {
+        let (node, key, journal) = (self.at.node, done.key, &self.journal);
+        if let Some(image) = journal.on_disk(key) {
+            env.judge.on_disk(node, key, image);
+        }
+        let Change::Append {
+            generation,
+            first,
+            records,
+        } = &done.change
+        else {
+            return;
+        };
+        if env.catalog.leader_of(key.shard, *generation) != Some(node) {
+            return;
+        }
+        if done.is_ok {
+            self.seen.applied.entry(key).or_insert(*first);
+            env.judge.on_durable(node, key, *first, records, journal);
+        } else if !journal.has_failed() {
+            env.judge
+                .on_append_undone((key, *generation, *first), records);
+        }
+    }
+}
+
+fn is_rebuild(request: &FollowerRequest) -> bool {
+    matches!(request.body, ReplicateBody::Rebuild { .. })
+}

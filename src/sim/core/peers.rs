@@ -1,0 +1,288 @@
+//! Frames between brokers. Each request is decoded and checked as it leaves; then it may be changed,
+//! repeated or answered, as an older or a faulty peer would.
+
+use bytes::Bytes;
+
+use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
+use super::Core;
+use crate::driver::quic::{self, CloseReason, PumpEvent};
+use crate::ids::{CorrelationId, Offset};
+use crate::proto::handshake::CloseCause;
+use crate::proto::outcome::{PeerCode, Target};
+use crate::proto::replication::frames::RequestFrame;
+use crate::proto::replication::leader::FollowerIdx;
+use crate::proto::replication::types::kind_of;
+use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
+use crate::sim::disk::{LogKey, SimLog};
+use crate::sim::env::{Env, Fault};
+use crate::sim::network::{Arrival, ConnId, Side};
+use crate::sim::workload::{token, RecordMark};
+use crate::wire::internal::{
+    decode_body, encode, refusal, Credential, FrameReader, Message, NotLeader, Payloads, ReadEvent,
+    Text,
+};
+
+/// Of an injected request: nobody waits for its answer.
+const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
+
+/// The stream that a request was written to.
+struct Wire<'a> {
+    env: &'a mut Env,
+    conn: ConnId,
+    stream: u8,
+    to: usize,
+}
+
+impl Wire<'_> {
+    fn send(&mut self, frame: Bytes) {
+        self.env.send(self.conn, Side::Dialler, self.stream, frame);
+    }
+
+    fn answer(&mut self, frame: Bytes) {
+        self.env.send(self.conn, Side::Listener, self.stream, frame);
+    }
+
+    fn is_legacy(&self) -> bool {
+        self.env.plan.legacy_nodes[self.to]
+    }
+}
+
+fn end_of(conn: quic::ConnId) -> (ConnId, Side) {
+    match conn.generation {
+        DIALLED => (ConnId(conn.index), Side::Dialler),
+        _ => (ConnId(conn.index), Side::Listener),
+    }
+}
+
+impl Core {
+    pub(super) fn on_arrival(&mut self, env: &Env, id: ConnId, side: Side, arrival: Arrival) {
+        let conn = conn_id(id.0, [DIALLED, ACCEPTED][side as usize]);
+        let peer = &env.catalog.nodes[env.network.place(id, side.other()).node];
+        let mut io = self.io.borrow_mut();
+        let reason = match arrival {
+            Arrival::Connected | Arrival::Accepted => return io.connect(conn, peer.as_str()),
+            Arrival::Bytes { stream, bytes } => return io.receive(conn, stream.into(), bytes),
+            Arrival::Closed(CloseCause::TimedOut) => CloseReason::TimedOut,
+            Arrival::Closed(_) => CloseReason::Reset,
+        };
+        io.events.push_back(PumpEvent::Closed { conn, reason });
+    }
+
+    pub(super) fn on_close(&mut self, env: &mut Env, conn: quic::ConnId) {
+        assert_ne!(conn.generation, CLIENT, "a sound client is disconnected");
+        let (conn, side) = end_of(conn);
+        env.close(conn, side);
+    }
+
+    pub(super) fn on_peer_frame(
+        &mut self,
+        env: &mut Env,
+        at: quic::ConnId,
+        stream: u8,
+        frame: Bytes,
+    ) {
+        let (conn, side) = end_of(at);
+        if side == Side::Listener {
+            env.send(conn, side, stream, frame);
+            return;
+        }
+        let to = env.network.place(conn, Side::Listener).node;
+        let mut wire = Wire {
+            env,
+            conn,
+            stream,
+            to,
+        };
+        let mut reader = FrameReader::with_extensions();
+        reader.push(frame.clone());
+        let request = match (reader.next(), reader.take_extension()) {
+            (_, Some(_)) if wire.is_legacy() => return wire.send(of_unknown_kind(&frame)),
+            (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
+            (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
+                Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
+                Ok(Message::Bootstrap(m)) => Some(RequestFrame::of_bootstrap(m)),
+                Ok(Message::Rebuild(m)) => Some(RequestFrame::of_rebuild(m)),
+                Ok(message) => return self.on_forward(wire, message, frame),
+                Err(_) => None,
+            },
+            _ => None,
+        };
+        self.on_replicate(wire, request.expect("I41: an unreadable request"), frame);
+    }
+
+    fn on_forward(&mut self, mut wire: Wire<'_>, mut message: Message, frame: Bytes) {
+        let (kind, correlation) = (message.kind(), message.correlation());
+        let (shard, credential, record) = match &mut message {
+            Message::ForwardPublish(m) => (&m.shard, &mut m.credential, m.payloads.iter().next()),
+            Message::CacheOp(m) => (&m.shard, &mut m.credential, Some(&m.value[..])),
+            _ => return wire.send(frame),
+        };
+        let (generation, env) = (shard.generation, &mut *wire.env);
+        if let Some(id) = record.and_then(RecordMark::read).map(|mark| mark.request) {
+            let node = env.catalog.nodes[wire.to].clone();
+            let target = Target { node, generation };
+            if self.targets.insert(id, target.clone()).as_ref() != Some(&target) {
+                env.judge.on_redirect(id, &env.catalog, &target);
+            }
+            env.judge.on_send(id);
+            env.judge.on_transmit(id, wire.to, generation.0);
+        }
+        if wire.is_legacy() {
+            // It knows no forward with a credential, and serves those without one.
+            return wire.send(
+                match std::mem::replace(credential, Credential::new(token(true)).ok()) {
+                    Some(_) => of_unknown_kind(&frame),
+                    None => encoded(&message),
+                },
+            );
+        }
+        if wire
+            .env
+            .injects(Fault::Shedding, wire.env.plan.shed_per_mille)
+        {
+            let shed = refusal(kind, correlation, PeerCode::Overload, Offset(0), "shedding");
+            return wire.answer(encoded(&shed));
+        }
+        if wire.env.injects(Fault::FalseRedirect, 8) {
+            return wire.answer(encoded(&Message::NotLeader(NotLeader {
+                correlation,
+                node_id: Text::from(&wire.env.catalog.nodes[(wire.to + 1) % wire.env.plan.nodes]),
+                advertise_addr: Text::shortened(""),
+                generation,
+            })));
+        }
+        if wire.env.injects(Fault::UnknownKind, 5) {
+            wire.send(of_unknown_kind(&unawaited(&frame)));
+        }
+        wire.send(frame);
+        let Message::ForwardPublish(mut forged) = message else {
+            return;
+        };
+        // An ingress that does not check credentials: the owner must not rely on it.
+        if wire
+            .env
+            .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
+        {
+            forged.credential = Credential::new(token(false)).ok();
+            forged.payloads = batch([b"sent by nobody".to_vec()]);
+            wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));
+        }
+    }
+
+    fn on_replicate(&self, mut wire: Wire<'_>, mut request: RequestFrame, frame: Bytes) {
+        let (env, ends) = (&mut *wire.env, (self.at.node, wire.to));
+        let shard = env
+            .catalog
+            .shard_by_ref(kind_of(request.log), &request.shard);
+        let (shard, log) = (shard.expect("in the catalog"), SimLog::of(request.log));
+        let (key, generation) = (LogKey { shard, log }, request.shard.generation.0);
+        let (commit, mode) = (
+            self.seen.led[&shard].commit,
+            env.catalog.shards[shard].acknowledge,
+        );
+        env.note(|| format!("{ends:?} {key:?} at {generation}: {:?}", request.body));
+        env.judge
+            .on_ship(ends, key, generation, &request.body, commit, mode);
+        if let ReplicateBody::Rebuild { .. } = request.body {
+            env.judge
+                .check_unnamed(ends, key, env.reports.of(shard, generation));
+        }
+        if let ReplicateBody::Records { payloads, .. } | ReplicateBody::Committed { payloads, .. } =
+            &mut request.body
+        {
+            if env.injects(Fault::DamagedBatch, 10) {
+                *payloads = damaged(payloads, env.random.faults.number());
+                return wire.send(framed(request));
+            }
+            if let Some(code) = (!payloads.is_empty())
+                .then(|| false_refusal(env, log))
+                .flatten()
+            {
+                wire.send(unawaited(&frame));
+                let refused = ReplicateAnswer::refused(code, "for no reason");
+                return wire.answer(refused.frame(request.correlation));
+            }
+        }
+        wire.send(frame.clone());
+        if wire.env.injects(Fault::LateDuplicate, 10) {
+            wire.send(unawaited(&frame));
+        }
+        if let Some(body) = self.contradiction(&mut wire, key, generation) {
+            wire.send(unawaited(&framed(RequestFrame { body, ..request })));
+        }
+    }
+
+    /// Other bytes for a record of this generation that the follower has acknowledged.
+    fn contradiction(
+        &self,
+        wire: &mut Wire<'_>,
+        key: LogKey,
+        generation: u64,
+    ) -> Option<ReplicateBody> {
+        // A follower whose disk was replaced may no longer have the record to compare it with.
+        let is_replaced =
+            [Fault::DiskLost, Fault::DiskRestored].map(|it| wire.env.faults.contains_key(&it));
+        let leader = self
+            .leader(key.shard)
+            .filter(|it| it.generation().0 == generation)?;
+        let follower = self.seen.led[&key.shard]
+            .followers
+            .iter()
+            .position(|it| *it == wire.to)?;
+        let held = leader
+            .cursor(FollowerIdx(follower as u16), key.log.wire())?
+            .counted()?;
+        let applies = key.log.is_main() && held > leader.floor() && !is_replaced.contains(&true);
+        let injects = applies && wire.env.injects(Fault::Contradiction, 15);
+        injects.then(|| ReplicateBody::records(held - 1, batch([b"?".to_vec()])))
+    }
+}
+
+/// A false refusal halts a log until the catalog is read again. Consumer groups must bear that one of
+/// a stream's logs then lags far behind the others.
+fn false_refusal(env: &mut Env, log: SimLog) -> Option<PeerCode> {
+    let per_mille = match log {
+        SimLog::GroupDeadLetters => 25,
+        SimLog::Stream => 8,
+        SimLog::Cache | SimLog::Counters | SimLog::GroupCursors => 2,
+    };
+    if env.injects(Fault::FalseConflict, 3) {
+        return Some(PeerCode::LogConflict);
+    }
+    env.injects(Fault::FalseRefusal, per_mille)
+        .then_some(PeerCode::Unauthorized)
+}
+
+fn encoded(message: &Message) -> Bytes {
+    encode(message).expect("a short message fits")
+}
+
+fn framed(request: RequestFrame) -> Bytes {
+    request.into_parts().expect("it fits").concat().into()
+}
+
+fn batch(records: impl AsRef<[Vec<u8>]>) -> Payloads {
+    Payloads::from_slices(records.as_ref()).expect("short records fit")
+}
+
+fn of_unknown_kind(frame: &[u8]) -> Bytes {
+    Bytes::from([&frame[..6], &999u16.to_be_bytes(), &frame[8..]].concat())
+}
+
+fn unawaited(frame: &[u8]) -> Bytes {
+    Bytes::from([&frame[..12], &UNAWAITED.0.to_be_bytes(), &frame[20..]].concat())
+}
+
+/// The same batch with a byte moved from one payload to the next, or with a bit flipped.
+fn damaged(payloads: &Payloads, draw: u64) -> Payloads {
+    let mut records: Vec<Vec<u8>> = payloads.iter().map(<[u8]>::to_vec).collect();
+    match &mut records[..] {
+        [first, second, ..] if draw % 2 == 0 => drop(second.splice(..0, first.pop())),
+        [.., last] => {
+            let at = (draw as usize / 2) % last.len();
+            last[at] ^= 1 << (draw % 8);
+        }
+        [] => {}
+    }
+    batch(records)
+}

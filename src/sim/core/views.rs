@@ -1,0 +1,186 @@
+//! What operators, readers and checkers see of a core; nothing here changes it.
+
+use bytes::Bytes;
+
+use super::Core;
+use crate::ids::Offset;
+use crate::proto::replication::leader::{
+    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
+};
+use crate::proto::subscription::Readable as Bounds;
+use crate::sim::disk::{LogKey, SimLog};
+use crate::sim::env::Env;
+use crate::sim::reports::SimGate;
+
+/// What becomes of a subscriber's read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReaderAnswer {
+    NotOwner,
+    /// The log takes nothing any more, or is not whole.
+    Failed,
+    /// There is nothing to show yet.
+    Waits,
+    Trimmed {
+        base: u64,
+    },
+    /// Records may be read, all below `end`.
+    Reads {
+        end: u64,
+    },
+}
+
+impl Core {
+    pub(super) fn leader(&self, shard: usize) -> Option<&ShardLeader<SimGate>> {
+        self.running
+            .as_ref()?
+            .event_loop
+            .leader(&self.shards[shard])
+    }
+
+    /// Whether this process leads the shard, at any generation.
+    pub fn leads_any(&self, env: &Env, shard: usize) -> bool {
+        let view = self.view;
+        view.is_some_and(|view| env.catalog.assignment(view, shard).leader == self.at.node)
+    }
+
+    /// The commit offset of a shard that this core leads.
+    pub fn mark(&self, shard: usize) -> Option<u64> {
+        self.leader(shard)?.mark()
+    }
+
+    /// The lag of the slowest follower, in records; `None` while one is halted.
+    pub fn lag(&self, shard: usize) -> Option<u64> {
+        let leader = self.leader(shard)?;
+        leader.halted().next().is_none().then(|| leader.lag())
+    }
+
+    /// Whether this core takes writes of a replicated shard at that generation.
+    pub fn leads_openly(&self, shard: usize, generation: u64) -> bool {
+        self.leader(shard)
+            .is_some_and(|it| it.generation().0 == generation && it.is_open())
+    }
+
+    /// The offset below which the event loop lets retention trim a log.
+    pub fn may_forget_below(&self, key: LogKey) -> u64 {
+        self.journal.retention_bound(key)
+    }
+
+    /// The same for a follower that may trim anything, with the generation of its leader.
+    pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
+        let (assignment, bound) = (
+            env.catalog.assignment(self.view?, key.shard),
+            self.may_forget_below(key),
+        );
+        (assignment.leader != self.at.node && bound > 0).then_some((assignment.generation, bound))
+    }
+
+    /// What `/replication/halted` lists of a shard.
+    pub(crate) fn halts(&self, shard: usize) -> Vec<HaltedReplica> {
+        self.leader(shard)
+            .map_or(vec![], |it| it.halted().collect())
+    }
+
+    /// The halted replicas of a shard, as text.
+    pub fn halted_replicas(&self, shard: usize) -> Vec<String> {
+        self.halts(shard)
+            .iter()
+            .map(|it| format!("{it:?}"))
+            .collect()
+    }
+
+    /// The work that would keep this core from an orderly stop.
+    pub fn unsettled(&self) -> Option<String> {
+        let event_loop = &self.running.as_ref()?.event_loop;
+        (!event_loop.is_idle()).then(|| event_loop.unfinished().join(", "))
+    }
+
+    /// The part of a shard's stream that readers may see.
+    pub fn readable(&self, env: &Env, shard: usize) -> Readable {
+        let mut shown = ShownMark::default();
+        if let Some(commit) = self.mark(shard) {
+            shown.raise(commit);
+        }
+        let held_back = match env.catalog.needs_majority(shard) {
+            true => HeldBackBy::Mark(shown),
+            false => HeldBackBy::Durability,
+        };
+        Readable::of(held_back, self.journal.durable_tail(stream_of(shard)))
+    }
+
+    /// Where a shard's stream begins, and up to where a new subscriber may see it. `None` when it is refused.
+    pub fn bounds_for_readers(&self, env: &Env, shard: usize) -> Option<Bounds> {
+        let key = stream_of(shard);
+        let is_served = self.leads_any(env, shard)
+            && !self.journal.has_failed()
+            && !self.journal.is_damaged(key);
+        match self.readable(env, shard) {
+            Readable::Below(end) if is_served => Some(Bounds {
+                oldest: Offset(self.journal.seen(key).base()),
+                end: Offset(end),
+                held_end: Offset(self.journal.durable_tail(key)),
+            }),
+            Readable::Below(_) | Readable::NoMark => None,
+        }
+    }
+
+    /// What a read from there on comes to now.
+    pub fn answer_reader(&self, env: &Env, shard: usize, from: u64) -> ReaderAnswer {
+        let key = stream_of(shard);
+        let end = self.readable(env, shard).end();
+        let base = self.journal.seen(key).base();
+        if !self.leads_any(env, shard) {
+            ReaderAnswer::NotOwner
+        } else if self.journal.has_failed() || self.journal.is_damaged(key) {
+            ReaderAnswer::Failed
+        } else if from >= end {
+            ReaderAnswer::Waits
+        } else if from < base {
+            ReaderAnswer::Trimmed { base }
+        } else {
+            ReaderAnswer::Reads { end }
+        }
+    }
+
+    /// The durable records from there on, all below `end` and at most so many bytes but at least one. `Err` with
+    /// the base when they are gone.
+    pub fn read_stream(
+        &self,
+        shard: usize,
+        (from, end): (u64, u64),
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, u64> {
+        let seen = self.journal.seen(stream_of(shard));
+        if from < seen.base() {
+            return Err(seen.base());
+        }
+        let end = end.min(self.journal.durable_tail(stream_of(shard)));
+        let mut bytes = 0;
+        let mut records: Vec<Bytes> = Vec::new();
+        for record in (from..end).map_while(|offset| seen.record(offset)) {
+            bytes += record.len();
+            if bytes > max_bytes && !records.is_empty() {
+                break;
+            }
+            records.push(record.clone());
+        }
+        Ok(records)
+    }
+}
+
+pub fn stream_of(shard: usize) -> LogKey {
+    LogKey {
+        shard,
+        log: SimLog::Stream,
+    }
+}
+
+/// The logs a shard has.
+pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
+    let logs = crate::proto::replication::types::logs_of(env.catalog.shards[shard].id.kind);
+    logs.iter()
+        .map(|log| LogKey {
+            shard,
+            log: SimLog::of(*log),
+        })
+        .collect()
+}

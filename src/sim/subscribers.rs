@@ -1,0 +1,241 @@
+//! Subscribers of the streams. One connects to any core, mostly of its shard's leader; some are slow.
+//! One whose subscription ends goes on elsewhere. Once a run has healed, all read to the end.
+
+use super::check::subscribers::{Handed, Subscribed};
+use super::core::stream_of;
+use super::env::{CoreAt, Event};
+use super::world::World;
+use crate::ids::Offset;
+use crate::proto::subscription::{EndReason, Ended, StartRefusal};
+use crate::wire::client::messages::{CursorErrorReason, StartAt};
+use crate::wire::client::{Answer, ToClient};
+
+/// Something that happens to a subscriber.
+#[derive(Debug, Clone, Copy)]
+pub enum SubscriberEvent {
+    /// It subscribes, or leaves.
+    Turn { number: usize },
+    /// It looks at its stream and takes nothing.
+    Read { number: usize, life: u64 },
+    /// It takes so much of what it was sent.
+    Taken {
+        number: usize,
+        life: u64,
+        bytes: usize,
+    },
+}
+
+#[derive(Debug, Default)]
+struct Subscriber {
+    shard: usize,
+    is_slow: bool,
+    connection: Option<(CoreAt, u32)>,
+    is_subscribed: bool,
+    /// The offset it expects, or resumes at.
+    next: Option<u64>,
+}
+
+/// All subscribers of a run.
+#[derive(Debug, Default)]
+pub struct Subscribers {
+    all: Vec<Subscriber>,
+    connections: u32,
+}
+
+impl World {
+    pub(super) fn add_subscribers(&mut self) {
+        for number in 0..self.env.random.subscribers.between(2, 5) as usize {
+            let choices = &mut self.env.random.subscribers;
+            self.subscribers.all.push(Subscriber {
+                // The last shard is the cache.
+                shard: choices.index(self.env.catalog.shards.len() - 1),
+                is_slow: choices.chance(300),
+                ..Subscriber::default()
+            });
+            self.subscriber_event_within(600_000, SubscriberEvent::Turn { number });
+        }
+    }
+
+    fn subscriber_event_within(&mut self, most_us: u64, event: SubscriberEvent) {
+        let at_us = self.env.now_us + self.env.random.subscribers.between(1, most_us);
+        self.env.queue.push(at_us, Event::Subscriber(event));
+    }
+
+    pub(super) fn on_subscriber(&mut self, event: SubscriberEvent) {
+        match event {
+            SubscriberEvent::Turn { number } => {
+                if self.subscribers.all[number].connection.is_none() {
+                    self.subscribe(number);
+                } else if self.env.may_inject && self.env.random.subscribers.chance(150) {
+                    self.end_subscription(number, EndReason::StoppedByClient, None);
+                }
+                self.subscriber_event_within(600_000, event);
+            }
+            SubscriberEvent::Read { .. } => {}
+            SubscriberEvent::Taken {
+                number,
+                life,
+                bytes,
+            } => {
+                let connection = self.subscribers.all[number].connection;
+                if let Some((at, conn)) = connection.filter(|(_, conn)| u64::from(*conn) == life) {
+                    self.nodes[at.node][at.core].take_events(&mut self.env, conn, bytes);
+                }
+            }
+        }
+    }
+
+    fn subscribe(&mut self, number: usize) {
+        let (subscriber, env) = (&mut self.subscribers.all[number], &mut self.env);
+        let (shard, choices) = (subscriber.shard, &mut env.random.subscribers);
+        let node = match choices.chance(150) {
+            true => choices.index(env.plan.nodes),
+            false => env.catalog.current(shard).leader,
+        };
+        let owner = &self.nodes[node][shard % env.plan.cores];
+        let anywhere = choices.below(owner.journal.durable_tail(stream_of(shard)) + 2);
+        let anew = *choices.pick(&[
+            StartAt::Earliest,
+            StartAt::Latest,
+            StartAt::Offset(anywhere),
+        ]);
+        subscriber.next = subscriber.next.filter(|_| choices.chance(700));
+        let core = &mut self.nodes[node][choices.index(env.plan.cores)];
+        if env.incarnation[node].is_some() {
+            self.subscribers.connections += 1;
+            let conn = self.subscribers.connections;
+            subscriber.connection = Some((core.at, conn));
+            core.subscribe(
+                env,
+                conn,
+                shard,
+                subscriber.next.map_or(anew, StartAt::Offset),
+            );
+        }
+    }
+
+    fn subscribed(&self, number: usize, node: usize) -> Subscribed {
+        let shard = self.subscribers.all[number].shard;
+        let is_marked = self.env.catalog.needs_majority(shard);
+        Subscribed {
+            number,
+            node,
+            shard,
+            is_marked,
+        }
+    }
+
+    /// Delivers what a core has sent to subscribers.
+    pub(super) fn step_subscribers(&mut self, node: usize, core: usize) {
+        for (conn, bytes, frame) in self.nodes[node][core].take_subscriber_frames() {
+            let (all, on) = (&self.subscribers.all, (self.nodes[node][core].at, conn));
+            let Some(number) = all.iter().position(|it| it.connection == Some(on)) else {
+                continue;
+            };
+            let (is_slow, life) = (all[number].is_slow && self.env.may_inject, conn.into());
+            let taken = SubscriberEvent::Taken {
+                number,
+                life,
+                bytes,
+            };
+            self.subscriber_event_within(if is_slow { 1_500_000 } else { 100 }, taken);
+            self.on_subscriber_frame(self.subscribed(number, node), frame);
+        }
+    }
+
+    fn on_subscriber_frame(&mut self, who: Subscribed, frame: ToClient) {
+        let is_leader =
+            self.env.catalog.current(who.shard).leader == who.node && self.leads_openly(who.shard);
+        let (subscriber, judge) = (&mut self.subscribers.all[who.number], &mut self.env.judge);
+        let (reason, resume) = match frame {
+            ToClient::Events(batch) => {
+                let (first, skipped, records) = (
+                    batch.base_offset.unwrap_or(0),
+                    batch.skipped_before,
+                    &batch.payloads[..],
+                );
+                subscriber.next = Some(first + records.len() as u64);
+                let journal = &self.nodes[who.node][who.shard % self.env.plan.cores].journal;
+                return judge.on_handed(
+                    who,
+                    &Handed {
+                        first,
+                        skipped,
+                        records,
+                    },
+                    journal,
+                );
+            }
+            ToClient::Answer(Answer::EventStreamHello(_)) => return,
+            ToClient::Answer(Answer::Subscribed(it)) => {
+                subscriber.is_subscribed = true;
+                let start = subscriber.next.get_or_insert(it.start_offset.unwrap_or(0));
+                return judge.on_subscribed(who, *start);
+            }
+            ToClient::Answer(Answer::SubscribeCursorError(it)) => {
+                if subscriber.next.take().is_some()
+                    && is_leader
+                    && it.reason == CursorErrorReason::InFuture
+                {
+                    let (requested, available) = (Offset(it.requested), Offset(it.available));
+                    judge.on_resume_refused(
+                        who,
+                        StartRefusal::InFuture {
+                            requested,
+                            available,
+                        },
+                    );
+                }
+                (EndReason::StoppedByClient, None)
+            }
+            ToClient::Answer(Answer::ShardMoved(it)) => {
+                (EndReason::ShardMoved { owner: None }, it.resume_from)
+            }
+            ToClient::Answer(Answer::SubscriptionLagged(it)) => {
+                (EndReason::Lagged, Some(it.resume_from))
+            }
+            _ => (EndReason::StorageFailed, None),
+        };
+        self.end_subscription(who.number, reason, resume);
+    }
+
+    fn end_subscription(&mut self, number: usize, reason: EndReason, resume: Option<u64>) {
+        let subscriber = &mut self.subscribers.all[number];
+        let (at, conn) = subscriber.connection.take().expect("it is connected");
+        self.nodes[at.node][at.core].disconnect(&mut self.env, conn);
+        if !std::mem::take(&mut subscriber.is_subscribed) {
+            return self.env.judge.on_start_refused();
+        }
+        subscriber.next = resume.or(subscriber.next);
+        let resume_from = Offset(subscriber.next.unwrap_or(0));
+        let who = self.subscribed(number, at.node);
+        self.env.judge.on_subscription_ended(
+            who,
+            &Ended {
+                reason,
+                resume_from,
+            },
+        );
+    }
+
+    /// A process has died, and its connections with it.
+    pub(super) fn drop_subscribers_of(&mut self, node: usize) {
+        for it in &mut self.subscribers.all {
+            it.is_subscribed &= it.connection.take_if(|(at, _)| at.node == node).is_none();
+        }
+    }
+
+    /// All is quiet: every subscriber has everything.
+    pub(super) fn subscribers_at_the_end(&mut self) {
+        for (number, it) in self.subscribers.all.iter().enumerate() {
+            let who = self.subscribed(number, self.env.catalog.current(it.shard).leader);
+            let owner = &self.nodes[who.node][it.shard % self.env.plan.cores];
+            let is_there =
+                it.is_subscribed && it.connection.is_some_and(|(at, _)| at.node == who.node);
+            let durable = owner.journal.durable_tail(stream_of(it.shard));
+            self.env
+                .judge
+                .on_last_place(who, it.next.filter(|_| is_there), durable);
+        }
+    }
+}
