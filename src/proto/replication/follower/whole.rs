@@ -86,6 +86,10 @@ impl FollowerLog {
         if self.health == LogHealth::Broken {
             // What recovery refused takes no event before it is placed anew.
             self.health = LogHealth::Open;
+            if generation == self.at.accepted {
+                // That may be known only from the shard's other logs.
+                self.start(DiskWork::Accept { generation });
+            }
             self.accept(request);
         }
         self.match_from(request, base);
