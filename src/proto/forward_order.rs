@@ -107,6 +107,16 @@ impl OrderChain {
         turn
     }
 
+    /// Whether a request that is never retried may go `way` without joining the chain. If so, none of
+    /// those in flight is retried behind it.
+    pub(crate) fn try_bypass(&mut self, way: u64) -> bool {
+        let may = self.unsent.is_empty() && self.entries.back().is_none_or(|last| last.way == way);
+        if may {
+            self.overtaken = self.entries.len();
+        }
+        may
+    }
+
     /// An attempt ended without having been applied.
     pub fn on_refused(&mut self, token: u64) {
         if let Some(at) = self.position(token) {

@@ -108,7 +108,8 @@ impl<H: Host> Stream<'_, H> {
         m.publishes_in_flight.add(1);
         m.publish_in_flight_bytes.add(taken.bytes.into());
         self.conn.in_flight_bytes += taken.bytes as usize;
-        if let Some(owner) = owner {
+        let behind_forwards = || router.forwards.local_target(&self.cx.me, self.id, shard);
+        if let Some(owner) = owner.or_else(behind_forwards) {
             let work = ForwardWork::Publish(payloads, taken);
             self.forward(router, identity, shard, owner, work);
         } else {

@@ -21,6 +21,9 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, Links, Requester};
 use super::replication::Leader;
+use crate::catalog::ShardRoute;
+use crate::driver::quic::{ConnId, StreamId};
+use crate::ids::NodeId;
 use crate::metrics::{self, CoreMetrics};
 use crate::proto::convert::{family_of_op, PeerReply};
 use crate::proto::forward::{Forward, Step};
@@ -93,6 +96,22 @@ impl Forwards {
         self.step(cx, links, id, step);
         // At once: the next publish of the chain must see which stream this one took.
         self.run(cx, links, leader);
+    }
+
+    /// This broker as the target of a publish to its own shard, if the publish must queue behind
+    /// forwards from before the shard moved here.
+    pub fn local_target(
+        &mut self,
+        me: &NodeId,
+        (conn, stream): (ConnId, StreamId),
+        shard: &ShardRoute,
+    ) -> Option<Target> {
+        let key = || (conn, stream, Arc::clone(&shard.shard_id));
+        let must_queue = self.pending.len() > 0 && !self.orders.try_bypass(&key(), me);
+        must_queue.then(|| Target {
+            node: me.clone(),
+            generation: shard.generation,
+        })
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.

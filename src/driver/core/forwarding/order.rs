@@ -51,6 +51,12 @@ impl ForwardOrders {
         self.chains[chain.0].order.begin(token, way(to))
     }
 
+    /// See [`OrderChain::try_bypass`].
+    pub fn try_bypass(&mut self, key: &OrderKey, to: &NodeId) -> bool {
+        let chain = self.by_key.get(key);
+        chain.is_none_or(|chain| self.chains[chain.0].order.try_bypass(way(to)))
+    }
+
     /// The peer stream a forward has to travel on, because others of its chain are in flight there.
     pub fn pin(&mut self, chain: ChainId, token: u64) -> Option<StreamSlot> {
         let of = &mut self.chains[chain.0];
