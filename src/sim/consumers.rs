@@ -134,7 +134,7 @@ impl Env {
     fn streams_with_groups(&self) -> Vec<usize> {
         let shards = 0..self.catalog.shards.len();
         shards
-            .filter(|shard| !self.catalog.shards[*shard].is_cache())
+            .filter(|shard| self.plan.group_requests > 0 && !self.catalog.shards[*shard].is_cache())
             .collect()
     }
 

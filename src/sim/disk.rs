@@ -98,6 +98,10 @@ impl Journal {
     /// A log is replaced while nobody runs.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
+        // Written again, a log loses the generations that end at its base.
+        for image in self.disk.values_mut().filter(|image| image.exists) {
+            image.apply(&Change::RaiseBase { base: image.base });
+        }
         self.damaged.remove(&key);
         self.storage.disk().restore(&self.disk, key);
         for key in &self.damaged {

@@ -33,12 +33,12 @@ impl Plan {
         Self {
             nodes,
             cores: *choices.pick(&[1, 1, 2, 2, 3]),
-            requests: choices.between(40, 100) as usize,
+            requests: choices.between(20, 50) as usize,
             request_gap_us: *choices.pick(&[2_000, 20_000, 80_000]),
             strikes: rate(choices, 14) as usize,
             strike_gap_us: *choices.pick(&[100_000, 400_000]),
             moves: choices.below(9) as usize,
-            group_requests: upkeep.between(40, 160) as usize,
+            group_requests: *upkeep.pick(&[0, 0, 0, 60, 160]),
             prefers_cache: upkeep.chance(400),
             stall_per_mille: rate(choices, 8),
             dial_fails_per_mille: rate(choices, 200),
@@ -65,9 +65,11 @@ impl Env {
         true
     }
 
-    /// A follower's disk is full for a moment while a companion log is compacted, so that it gets only
-    /// some of the rewritten records.
-    pub(super) fn maybe_fill_a_followers_disk(&mut self, leader: usize, key: LogKey) {
+    /// While a companion log is compacted, its leader is lost, or a follower's disk is full for a moment.
+    pub(super) fn disturb_compaction(&mut self, leader: usize, key: LogKey) {
+        if self.catalog.is_replicated(key.shard) && self.random.heirs.chance(100) {
+            self.maybe_lose_the_leader(leader, key);
+        }
         let node = *self
             .random
             .heirs
@@ -79,12 +81,12 @@ impl Env {
         }
     }
 
-    /// A leader that has trimmed a companion log is lost before a follower has the rewritten records.
+    /// A leader that compacts a companion log is lost before all followers have the rewritten records.
     pub(super) fn maybe_lose_the_leader(&mut self, old: usize, LogKey { shard, log }: LogKey) {
         if !log.is_main() && self.may_inject && self.random.heirs.chance(500) {
             self.judge
                 .count("leaders_lost_before_their_heirs_had_it_all", 1);
-            let at_us = self.now_us + self.random.heirs.between(1_000, 300_000);
+            let at_us = self.now_us + self.random.heirs.below(10 * self.plan.sync_us + 10_000);
             self.queue
                 .push(at_us, Event::StopLeader(Replacement { shard, old }));
         }
@@ -174,7 +176,10 @@ impl World {
                 self.env.slow_factor[node] = self.env.random.faults.between(5, 100);
                 self.mend_later(node, for_us);
             }
-            14 | 15 => self.trim_a_log(),
+            14 | 15 => {
+                let shard = self.env.random.faults.index(self.env.catalog.shards.len());
+                self.trim_a_log(shard);
+            }
             _ => {
                 self.env.count_fault(Fault::ClockStep);
                 let step_us = self.env.random.faults.below(7_200_000_000) as i64;
@@ -185,20 +190,17 @@ impl World {
 
     /// Retention on one member of a replicated stream: never past what a majority is known to hold
     /// where that is what acknowledgements mean.
-    fn trim_a_log(&mut self) {
-        let shards = 0..self.env.catalog.shards.len();
-        let streams: Vec<usize> = shards
-            .filter(|s| !self.env.catalog.shards[*s].is_cache())
-            .filter(|s| self.env.catalog.is_replicated(*s))
-            .collect();
-        if streams.is_empty() {
+    pub(super) fn trim_a_log(&mut self, shard: usize) {
+        if self.env.catalog.shards[shard].is_cache() || !self.env.catalog.is_replicated(shard) {
             return;
         }
-        let shard = *self.env.random.faults.pick(&streams);
         let assignment = self.env.catalog.current(shard).clone();
         let node = *self.env.random.faults.pick(&assignment.replicas);
         let core = shard % self.env.plan.cores;
-        let Some(at) = self.core_at(node, core) else {
+        let Some(at) = self
+            .core_at(node, core)
+            .filter(|_| self.paused[node].is_none())
+        else {
             return;
         };
         let key = LogKey {
@@ -218,12 +220,18 @@ impl World {
             // No broker can know that much; safe all the same, and further than brokers go in large sets.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
-        let base = self.env.random.faults.below(most.min(durable) + 1);
+        let base = self
+            .env
+            .random
+            .faults
+            .below(2 * durable)
+            .min(most)
+            .min(durable);
         let is_quorum = self.env.catalog.shards[shard].acknowledge == Acknowledge::Quorum;
         if let Some((generation, _)) = matched.filter(|_| is_quorum) {
             self.env.judge.on_chosen(key, generation, base);
         }
-        self.env.to_core(1, at, CoreInput::Trim { key, base });
+        self.core_input(at, CoreInput::Trim { key, base });
     }
 
     /// A broker that starts finds one copy of a shard damaged. Of each shard one at a time, and never its leader's:

@@ -14,9 +14,9 @@ use super::world::World;
 /// Members it takes: two for the first record, two beside whom the second is written, one to spare.
 pub const MEMBERS: usize = 5;
 /// How long cuts last: longer than the step they are for.
-const CUT_US: u64 = 900_000;
+const CUT_US: u64 = 4_000_000;
 /// How often a step is looked at before the scenario is given up.
-const MOST_LOOKS: u32 = 60;
+const MOST_LOOKS: u32 = 250;
 
 /// The scenario under way.
 #[derive(Debug, Clone)]
@@ -159,8 +159,9 @@ impl World {
         holders.filter(|node| !but.contains(node)).collect()
     }
 
-    /// These and all others do not hear of each other for a while.
+    /// For a while, the only cut is between these and all others.
     fn part(&mut self, shard: usize, group: &[usize]) {
+        self.env.heal_cuts();
         for outside in self.others(shard, group) {
             for inside in group {
                 self.env.cut(*inside, outside, CUT_US);

@@ -104,7 +104,6 @@ pub fn keep_panics_for_reports() {
 /// Runs one seed to its end, its cluster and its storage history. With `is_shown` every event is printed to standard error.
 pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     let mut report = run_world(World::new(seed, is_shown), seed);
-    report.failure = report.failure.or(clones::run(seed).err());
     report.faults.insert(Fault::ClonedLeader, 1);
     match storage::run(seed) {
         Ok(counts) => report.storage = counts,
@@ -113,9 +112,11 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
             report.failure = report.failure.or(Some(format!("{broken} {place}")));
         }
     }
-    let administered = catch_unwind(|| administration::run(seed))
-        .unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(panic.as_ref()))));
-    report.failure = report.failure.or(administered.err());
+    for run in [clones::run, administration::run] {
+        let result = catch_unwind(|| run(seed))
+            .unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(panic.as_ref()))));
+        report.failure = report.failure.or(result.err());
+    }
     report
 }
 

@@ -33,7 +33,8 @@ impl World {
         let is_same = self.env.random.schedule.chance(500);
         let shard = self.last_moved.filter(|_| is_same).unwrap_or(drawn);
         self.last_moved = Some(shard);
-        if self.incidents.unsettled.contains(&shard) {
+        self.send_burst(shard, 1_500_000);
+        if self.incidents.unsettled.contains(&shard) || self.figure_eight.is_some() {
             return;
         }
         if !self.env.catalog.is_replicated(shard) {
@@ -46,6 +47,9 @@ impl World {
         }
         if self.env.random.schedule.chance(200) {
             self.env.count_fault(Fault::GenerationRaised);
+            if self.env.injects(Fault::FullDisk, 300) {
+                self.starve_followers(shard, current.leader);
+            }
             let version = self
                 .env
                 .catalog
@@ -65,6 +69,19 @@ impl World {
             true => self.isolate(shard, old, &current.replicas),
             false => self.stop_leader(Replacement { shard, old }),
         }
+    }
+
+    /// Followers accept the next generation and no records; then their leader is replaced, with a suffix
+    /// that spans two generations.
+    fn starve_followers(&mut self, shard: usize, old: usize) {
+        let at_us = self.env.now_us + 1_500_000;
+        for node in (0..self.env.plan.nodes).filter(|node| *node != old) {
+            self.env.disk_is_full[node] = true;
+            self.env.queue.push(at_us, Event::Mend { node });
+        }
+        self.env
+            .queue
+            .push(at_us, Event::StopLeader(Replacement { shard, old }));
     }
 
     /// A leader about to be replaced is cut off first, alone or with some of its followers, and goes on
@@ -101,6 +118,9 @@ impl World {
         let Replacement { shard, old } = replacement;
         if self.held[old] || !self.env.may_inject {
             return;
+        }
+        if self.env.random.faults.chance(300) {
+            self.trim_a_log(shard);
         }
         self.held[old] = true;
         if self.is_up(old) {

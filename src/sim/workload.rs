@@ -114,6 +114,10 @@ impl Env {
     pub fn next_request(&mut self, id: u64) -> Arc<Request> {
         let drawn = self.random.workload.index(self.catalog.shards.len());
         let shard = self.preferred_shard(drawn);
+        self.request_to(id, shard)
+    }
+
+    pub(super) fn request_to(&mut self, id: u64, shard: usize) -> Arc<Request> {
         let is_cache = self.catalog.shards[shard].is_cache();
         let choices = &mut self.random.workload;
         let work = match is_cache {
@@ -210,8 +214,9 @@ fn batch(choices: &mut Choices, id: u64, shard: usize) -> Payloads {
 }
 
 fn cache_request(choices: &mut Choices, id: u64, shard: usize) -> CacheRequest {
-    let key: Arc<str> = Arc::from(format!("k{}", choices.below(KEYS)).as_str());
-    let operation = match choices.below(8) {
+    let key: Arc<str> =
+        Arc::from(format!("k{}", choices.below(KEYS).min(choices.below(KEYS))).as_str());
+    let operation = match choices.below(11) {
         0..=2 => {
             let mark = RecordMark {
                 request: id,
@@ -222,15 +227,15 @@ fn cache_request(choices: &mut Choices, id: u64, shard: usize) -> CacheRequest {
                 true => Bytes::new(),
                 false => mark.write(0),
             };
-            let ttl_ms = match choices.chance(300) {
-                true => NonZeroU64::new(choices.between(1, 3_000)),
+            let ttl_ms = match choices.chance(500) {
+                true => NonZeroU64::new(1 << choices.below(12)),
                 false => None,
             };
             Operation::Put { value, ttl_ms }
         }
         3 | 4 => Operation::Get,
         5 => Operation::Delete,
-        6 => Operation::CounterAdd {
+        6..=9 => Operation::CounterAdd {
             delta: delta_of(id),
         },
         _ => Operation::CounterGet,

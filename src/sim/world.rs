@@ -231,11 +231,14 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Mend { node } => self.mend(node),
             Event::Incident => self.on_incident_time(),
+            Event::Heal if self.figure_eight.is_some() => {
+                self.env.queue.push(self.env.now_us + 500_000, event)
+            }
             Event::Heal => self.heal(),
         }
     }
 
-    fn core_input(&mut self, at: CoreAt, input: CoreInput) {
+    pub(super) fn core_input(&mut self, at: CoreAt, input: CoreInput) {
         if self.env.incarnation[at.node] != Some(at.incarnation) {
             return;
         }
@@ -308,12 +311,12 @@ impl World {
         for core in 0..self.env.plan.cores {
             let Core { at, view, .. } = self.nodes[node][core];
             for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
-                let before = self.env.catalog.assignment(view.unwrap_or(version), shard);
-                let changes =
-                    before.leader == node && before != self.env.catalog.assignment(version, shard);
+                let [old, new] = [view.unwrap_or(version), version]
+                    .map(|it| self.env.catalog.assignment(it, shard));
+                let changes = old != new && (old.leader == node || new.leader == node);
                 if changes && self.env.may_inject && self.env.random.workload.chance(500) {
-                    for request in [(); 3].map(|()| self.extra_requests(shard)).concat() {
-                        self.env.to_core(0, at, CoreInput::Request(request));
+                    for syncs in [0, 0, 0, 3] {
+                        self.send_extra(shard, at, syncs * self.env.plan.sync_us);
                     }
                 }
             }
@@ -413,8 +416,7 @@ impl World {
             let shard = request.shard;
             self.env.to_core(1, at, CoreInput::Request(request));
             for after_us in [2, 1_000].into_iter().filter(|_| is_pipelined) {
-                let next = self.extra_requests(shard).swap_remove(0);
-                self.env.to_core(after_us, at, CoreInput::Request(next));
+                self.send_extra(shard, at, after_us);
             }
         }
         let gap_us = self
@@ -432,7 +434,7 @@ impl World {
         }
         self.group_requests_made += 1;
         self.ask_a_group();
-        let gap_us = self.env.plan.request_gap_us;
+        let gap_us = self.env.plan.request_gap_us.max(20_000);
         let at_us = self.env.now_us + self.env.random.upkeep.below(2 * gap_us);
         self.env.queue.push(at_us, Event::GroupRequest);
     }
@@ -444,6 +446,12 @@ impl World {
         self.strikes_made += 1;
         if self.env.may_inject {
             self.strike();
+            let shard = self
+                .env
+                .random
+                .workload
+                .index(self.env.catalog.shards.len());
+            self.send_burst(shard, 100_000);
         }
         let gap_us = self
             .env
@@ -529,6 +537,24 @@ impl World {
         self.env.queue.push(at_us, Event::LastWords);
     }
 
+    /// A few requests through any broker, so that a fault does not meet an idle cluster.
+    pub(super) fn send_burst(&mut self, shard: usize, within_us: u64) {
+        for _ in 0..self.env.random.workload.below(8) {
+            let (choices, plan) = (&mut self.env.random.workload, &self.env.plan);
+            let at = self.nodes[choices.index(plan.nodes)][choices.index(plan.cores)].at;
+            let after_us = choices.below(within_us);
+            self.send_extra(shard, at, after_us);
+        }
+    }
+
+    fn send_extra(&mut self, shard: usize, at: CoreAt, after_us: u64) {
+        let request = self
+            .env
+            .request_to(EXTRA_REQUESTS + self.extra_requests_made, shard);
+        self.extra_requests_made += 1;
+        self.env.to_core(after_us, at, CoreInput::Request(request));
+    }
+
     /// A write to each log of a shard, beside those of the plan.
     pub fn extra_requests(&mut self, shard: usize) -> Vec<Arc<Request>> {
         let id = EXTRA_REQUESTS + self.extra_requests_made;
@@ -567,7 +593,7 @@ impl World {
                 .injects(Fault::StaleView, 150 + self.env.plan.stale_view_per_mille)
             {
                 true => 3_000_000,
-                false => *self.env.random.schedule.pick(&[50_000, 300_000]),
+                false => *self.env.random.schedule.pick(&[1_000, 50_000, 300_000]),
             };
             let at_us = self.env.now_us + self.env.random.schedule.below(most_us);
             self.env
@@ -579,8 +605,8 @@ impl World {
 
 /// Some streams and a cache; in most runs with followers.
 fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize) -> SimCatalog {
-    let streams = shape.between(1, 3) as usize;
-    let is_replicated = shape.chance(750);
+    let streams = *shape.pick(&[1, 1, 1, 2, 3]);
+    let is_replicated = shape.chance(850);
     let acknowledge = |shape: &mut Choices| match shape.chance(650) {
         true => Acknowledge::Quorum,
         false => Acknowledge::Leader,

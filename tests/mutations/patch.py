@@ -4,6 +4,7 @@ A case is `case NAME`, `invariants ...`, optionally `seed N` or `test CARGO TEST
 changes: `file PATH`, then between `<<<` and `===` a text that occurs in the file exactly once, and between
 `===` and `>>>` its replacement. A change must lie in a function body. In the copy that function has one body
 for each case that changes it, and the environment variable MUTATION chooses among them at run time.
+It may name several, with commas, to search for rare failures together.
 """
 
 import re
@@ -81,7 +82,8 @@ def switch(function: re.Match[str], bodies: dict[str, str]) -> str:
     arms = "".join(f"Some({at}) => {arm(body)} " for at, body in enumerate(bodies.values()))
     return (
         " static CASE: std::sync::LazyLock<Option<usize>> = std::sync::LazyLock::new(|| {"
-        f' let chosen = std::env::var("MUTATION").ok()?; [{names}].iter().position(|name| *name == chosen) }});'
+        ' let chosen = std::env::var("MUTATION").ok()?;'
+        f" [{names}].iter().position(|name| chosen.split(',').any(|it| it == *name)) }});"
         f" match *CASE {{ {arms}_ => {arm(function['body'])} }} "
     )
 

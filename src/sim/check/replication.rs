@@ -87,6 +87,8 @@ pub struct ReplicationWatch {
     /// (leader, shard, generation) that have been told of a newer generation.
     pub(super) fenced: BTreeSet<(usize, usize, u64)>,
     pub(super) halts: BTreeMap<(usize, LogKey, u64), HaltReason>,
+    /// The generations that each replica has had as its newest.
+    labels: BTreeSet<(usize, LogKey, u64)>,
     pub counts: ReplicationCounts,
 }
 
@@ -228,7 +230,41 @@ impl Judge {
             );
         }
         self.check_majority(node, key, (generation, mark), replicas, counted);
+        let history = journal.seen(key).history().iter();
+        if history
+            .rev()
+            .find(|it| it.start < mark)
+            .is_some_and(|it| it.leader != node)
+        {
+            self.check_inherited(node, key, (generation, mark), replicas);
+        }
         self.commit(node, key, mark, journal);
+    }
+
+    /// Another leader's record is committed only when all hold it, or a majority under this generation.
+    fn check_inherited(
+        &mut self,
+        node: usize,
+        key: LogKey,
+        (generation, commit): (u64, u64),
+        replicas: &[usize],
+    ) {
+        let holds =
+            |at: &&usize| **at == node || self.highest_answer(key, generation, **at) >= commit;
+        let is_labelled = |at: &&usize| self.replication.labels.contains(&(**at, key, generation));
+        let holders = replicas.iter().filter(holds);
+        let labelled = holders.clone().filter(|at| **at == node || is_labelled(at));
+        if commit > self.committed_tail(key)
+            && holders.count() < replicas.len()
+            && labelled.count() * 2 <= replicas.len()
+        {
+            self.fail(32, format!("n{node} commits inherited {commit} of {key:?}"));
+        }
+    }
+
+    pub(crate) fn highest_answer(&self, key: LogKey, generation: u64, node: usize) -> u64 {
+        let said = self.replication.said.get(&(key, generation, node));
+        said.copied().unwrap_or(0)
     }
 
     /// A majority has answered at least the mark, and nobody is counted with what it has not answered.
@@ -392,6 +428,7 @@ impl Judge {
                 format!("n{node} {key:?}: accepted falls from {was} to {is}"),
             );
         }
+        self.replication.labels.insert((node, key, image.rank().0));
         let pairs = image.history.windows(2);
         let mut pairs = pairs.map(|pair| (pair[0], pair[1]));
         let ascends = pairs.all(|(a, b)| a.generation < b.generation && a.start <= b.start);

@@ -232,6 +232,7 @@ impl Core {
             state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
         };
         for (key, log) in self.journal.logs_on_disk() {
+            env.judge.on_disk(self.at.node, *key, log);
             setup
                 .state
                 .note_accepted(&self.shards[key.shard], Generation(log.accepted));

@@ -48,6 +48,8 @@ pub(super) struct Led {
     pub followers: Vec<usize>,
     pub gate: SimGate,
     pub commit: Option<u64>,
+    /// For each position of a group written here, the end of the dead letters before it.
+    letters_before: BTreeMap<u64, u64>,
     is_verified: bool,
     is_open: bool,
 }
@@ -59,6 +61,7 @@ impl Led {
             followers,
             gate,
             commit: None,
+            letters_before: BTreeMap::new(),
             is_verified: false,
             is_open: false,
         }
@@ -254,6 +257,12 @@ impl Core {
                 let replicas = [&led.followers[..], &[node]].concat();
                 judge.on_mark(node, keys[0], (generation, mark), &replicas, all, journal);
             }
+            ShardEvent::RebuildStarted { follower, log } if SimLog::of(log).is_main() => {
+                let it = all[usize::from(follower.0)];
+                if it.position > Some(journal.seen(keys[0]).base()) {
+                    judge.fail(31, format!("n{node} counts the discarded {it:?}"));
+                }
+            }
             ShardEvent::Halted {
                 follower,
                 log,
@@ -263,6 +272,19 @@ impl Core {
                 judge.on_halt(follower, LogKey { shard, log }, generation, reason);
             }
             _ => {}
+        }
+    }
+
+    /// Records up to `end` leave for a follower: durable ones, and positions only after their dead letters.
+    pub(super) fn check_shipped(&self, env: &mut Env, key: LogKey, to: usize, end: u64) {
+        if self.journal.on_disk(key).is_none_or(|it| end > it.tail()) {
+            env.judge
+                .fail(23, format!("{self:?} ships unsynced {key:?}"));
+        }
+        let (led, letters) = (&self.seen.led[&key.shard], letters_of(key));
+        let held = env.judge.highest_answer(letters, led.generation, to);
+        if key.log == SimLog::GroupCursors && led.letters_before.get(&(end - 1)) > Some(&held) {
+            env.judge.fail(46, format!("n{to} gets {key:?} too early"));
         }
     }
 
@@ -367,12 +389,18 @@ impl Core {
                     Ok(ValueRecord::Delete { key: "" })
                 );
                 env.judge.count("first_records", is_no_op.into());
+                if let (SimLog::GroupCursors, Some(led)) = (key.log, seen.led.get_mut(&key.shard)) {
+                    let letters = letters_of(key);
+                    let end = seen.applied.get(&letters).copied();
+                    led.letters_before
+                        .insert(first, end.unwrap_or(journal.durable_tail(letters)));
+                }
                 let mut origin = Origin::Request;
                 if let Some(at) = seen.copies.iter().position(|it| *it == records[0]) {
                     seen.copies.remove(at);
                     origin = Origin::Upkeep;
                     env.judge.count("copies", 1);
-                    env.maybe_fill_a_followers_disk(node, key);
+                    env.disturb_compaction(node, key);
                 }
                 env.judge.on_append(
                     &env.catalog,
@@ -382,8 +410,19 @@ impl Core {
                     origin,
                 );
             }
-            Change::RaiseBase { base } if key.log != SimLog::Stream => {
+            Change::RaiseBase { base } if key.log == SimLog::Stream => {
+                if env.catalog.needs_majority(key.shard) && base > env.judge.committed_tail(key) {
+                    env.judge
+                        .fail(30, format!("n{node} trims uncommitted {key:?}"));
+                }
+            }
+            Change::RaiseBase { base } => {
                 let end = seen.compacted_end;
+                let led = seen.led.get(&key.shard).filter(|_| key.log.is_main());
+                if led.is_some_and(|led| led.commit < Some(end)) {
+                    env.judge
+                        .fail(30, format!("n{node} trims {key:?} too early"));
+                }
                 env.judge.on_give_up(node, key, (base, end), journal);
                 let lags = self.leader(key.shard).is_some_and(|it| {
                     let mut all = (0..it.followers().len() as u16)
@@ -427,4 +466,9 @@ impl Core {
 
 fn is_rebuild(request: &FollowerRequest) -> bool {
     matches!(request.body, ReplicateBody::Rebuild { .. })
+}
+
+fn letters_of(LogKey { shard, .. }: LogKey) -> LogKey {
+    let log = SimLog::GroupDeadLetters;
+    LogKey { shard, log }
 }

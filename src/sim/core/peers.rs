@@ -7,6 +7,7 @@ use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
 use super::Core;
 use crate::driver::quic::{self, CloseReason, PumpEvent};
 use crate::ids::{CorrelationId, Offset};
+use crate::proto::cache::record::CounterRecord;
 use crate::proto::handshake::CloseCause;
 use crate::proto::outcome::{PeerCode, Target};
 use crate::proto::replication::frames::RequestFrame;
@@ -164,7 +165,7 @@ impl Core {
             .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
         {
             forged.credential = Credential::new(token(false)).ok();
-            forged.payloads = batch([b"sent by nobody".to_vec()]);
+            forged.payloads = batch([b"no owner\0\0\0\0".to_vec()]);
             wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));
         }
     }
@@ -183,6 +184,9 @@ impl Core {
         env.note(|| format!("{ends:?} {key:?} at {generation}: {:?}", request.body));
         env.judge
             .on_ship(ends, key, generation, &request.body, commit, mode);
+        if let Some((first, _, records)) = request.body.batch().filter(|it| !it.2.is_empty()) {
+            self.check_shipped(env, key, wire.to, first + records.len() as u64);
+        }
         if let ReplicateBody::Rebuild { .. } = request.body {
             env.judge
                 .check_unnamed(ends, key, env.reports.of(shard, generation));
@@ -194,11 +198,14 @@ impl Core {
                 *payloads = damaged(payloads, env.random.faults.number());
                 return wire.send(framed(request));
             }
-            if let Some(code) = (!payloads.is_empty())
-                .then(|| false_refusal(env, log))
-                .flatten()
+            if let Some(code) = payloads
+                .iter()
+                .next()
+                .and_then(|it| false_refusal(env, log, it))
             {
-                wire.send(unawaited(&frame));
+                if env.random.faults.chance(500) {
+                    wire.send(unawaited(&frame));
+                }
                 let refused = ReplicateAnswer::refused(code, "for no reason");
                 return wire.answer(refused.frame(request.correlation));
             }
@@ -239,11 +246,16 @@ impl Core {
 }
 
 /// A false refusal halts a log until the catalog is read again. Consumer groups must bear that one of
-/// a stream's logs then lags far behind the others.
-fn false_refusal(env: &mut Env, log: SimLog) -> Option<PeerCode> {
+/// a stream's logs then lags far behind the others, and compaction that a follower stops halfway.
+fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
+    let is_checkpoint = matches!(
+        CounterRecord::decode(first),
+        Ok(CounterRecord::Checkpoint { .. })
+    );
     let per_mille = match log {
         SimLog::GroupDeadLetters => 25,
-        SimLog::Stream => 8,
+        SimLog::Stream => 8 + env.plan.group_requests as u64 / 2,
+        SimLog::Counters if is_checkpoint => 200,
         SimLog::Cache | SimLog::Counters | SimLog::GroupCursors => 2,
     };
     if env.injects(Fault::FalseConflict, 3) {

@@ -33,7 +33,7 @@ pub const GROUP_LIMITS: GroupLimits = GroupLimits {
 
 const COMPACTION: CompactionLimits = CompactionLimits {
     ratio: 2,
-    floor_bytes: 150,
+    floor_bytes: 100,
     batch: 3,
     read_bytes: 128,
     bytes_per_s: 1 << 20,
@@ -67,6 +67,7 @@ pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> 
         peer_transport: TransportSettings::peer_link(),
         link_limits: LinkLimits {
             in_flight: 24,
+            request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
             ..LinkLimits::default()
         },
         forward_limits: Default::default(),
@@ -94,7 +95,7 @@ pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> 
             ..ShipLimits::default()
         },
         rebuilds: Arc::new(RebuildBudget::new(1)),
-        quorum_timeout: Duration::from_secs(5),
+        quorum_timeout: Duration::from_millis(*choices.pick(&[1_000, 5_000])),
         retention: Default::default(),
     }
 }
