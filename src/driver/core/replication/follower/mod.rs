@@ -20,12 +20,13 @@ use crate::driver::core::context::{
 };
 use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, ShardId};
+use crate::proto::outcome::PeerCode;
 use crate::proto::replication::follower::{
     answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
     StoredReadError,
 };
 use crate::proto::replication::types::ReplicaLog;
-use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateBody};
+use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
 
 #[derive(Default)]
 pub(crate) struct Follower {
@@ -64,6 +65,15 @@ impl Follower {
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
         let known = self.by_key.get(&key).copied();
+        if known.is_none()
+            && self.replicas.len() > self.by_key.len()
+            && self.replicas.values().any(|it| it.key == key)
+        {
+            // A closing replica still owes answers to an older leader, and would not learn of a newer one.
+            let answer =
+                ReplicateAnswer::refused(PeerCode::Unavailable, "the assignment is changing");
+            return cx.reply(ticket, Ok(Response::Replicated(answer)));
+        }
         let id = known.unwrap_or_else(|| self.open(cx, key));
         if let Some(Replica { key, machine, .. }) = self.replicas.get_mut(id) {
             let request = FollowerRequest {
