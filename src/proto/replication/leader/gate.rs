@@ -29,7 +29,7 @@ pub struct Report<'a> {
     pub leader_tail: u64,
     /// The mark to be published once this is stored.
     pub mark: Option<u64>,
-    /// Where this generation begins in the leader's log.
+    /// The end of the leader's log when it began, or resumed, to lead.
     pub floor: u64,
     /// In the order of the replica set without its leader.
     pub followers: &'a [FollowerPosition],

@@ -76,7 +76,8 @@ impl<G: ReportGate> ShardLeader<G> {
             generation: self.spec.generation,
             leader_tail: self.logs.first().map_or(0, |main| main.synced),
             mark,
-            floor: self.floor,
+            // After a restart within a generation, any record it began with may be committed.
+            floor: self.logs.first().map_or(0, |main| main.own.tail),
             followers: &self.positions,
         };
         self.gate.submit(&report)
