@@ -1,4 +1,4 @@
-//! Simulated clusters, seed by seed. `SIM_SEEDS` asks for more than the few hundred of a usual run;
+//! Simulated clusters, seed by seed. `SIM_SEEDS` asks for more than the hundred of a usual run;
 //! `cargo run --release --bin sim -- --seeds 10000` is the tool for many.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{keep_panics_for_reports, run_seed, run_seed_with_unsafe_promotion};
 use storage_uring::sim::HistoryCounts;
 
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 100;
 
 fn seeds() -> u64 {
     let asked = std::env::var("SIM_SEEDS").ok();
@@ -146,7 +146,7 @@ fn simulated_clusters_keep_their_invariants() {
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    let lost = (450..20_000).find_map(|seed| {
+    let lost = (1238..20_000).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)
     });

@@ -204,8 +204,10 @@ impl SimCatalog {
     }
 }
 
-pub(super) fn node_index(node: &NodeId) -> usize {
-    node.as_str()[1..].parse().expect("nodes are n0, n1, ...")
+pub(super) fn node_index(node: impl ToString) -> usize {
+    node.to_string()[1..]
+        .parse()
+        .expect("nodes are n0, n1, ...")
 }
 
 /// The only shard of a stream or cache, named so that the broker gives it to core `index % cores`.

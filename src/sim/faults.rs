@@ -256,11 +256,15 @@ impl World {
         journal.damage(key);
         let held = journal.on_disk(key).map_or(0, LogImage::tail);
         let counted_for = if key.log.is_main() { held } else { 0 };
+        self.incidents.spoiled.insert(shard, node);
         self.mending.insert(shard, (node, key, counted_for));
     }
 
     /// Whether no copy of the shard is less than what it was counted for.
     pub fn mended(&mut self, shard: usize) -> bool {
+        if (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node)) {
+            return false;
+        }
         let Some((node, key, counted_for)) = self.mending.get(&shard).copied() else {
             return true;
         };
@@ -271,6 +275,15 @@ impl World {
             self.mending.remove(&shard);
         }
         is_mended
+    }
+
+    /// Whether a replica that was rebuilt without a majority's agreement has not caught up yet.
+    pub(super) fn is_refilling(&self, shard: usize, node: usize) -> bool {
+        let key = logs_of_shard(&self.env, shard)[0];
+        let tail = self.nodes[node][shard % self.env.plan.cores]
+            .journal
+            .durable_tail(key);
+        self.env.judge.refilled.get(&(node, key)) > Some(&tail)
     }
 
     fn another_node(&mut self, node: usize) -> usize {

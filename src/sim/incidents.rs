@@ -25,6 +25,9 @@ pub(super) struct Incidents {
     backups: BTreeMap<(usize, usize), Vec<LogImage>>,
     /// Shards that have not opened since their leader became doubtful.
     pub unsettled: BTreeSet<usize>,
+    /// The replica of each shard that was last damaged or restored.
+    pub spoiled: BTreeMap<usize, usize>,
+    refusals: u32,
 }
 
 impl Incidents {
@@ -35,6 +38,8 @@ impl Incidents {
             choices,
             backups: BTreeMap::new(),
             unsettled: BTreeSet::new(),
+            spoiled: BTreeMap::new(),
+            refusals: 0,
         }
     }
 }
@@ -126,6 +131,7 @@ impl World {
         }
         let main = logs_of_shard(&self.env, shard)[0];
         let counted_for = self.images(shard, node)[0].tail();
+        self.incidents.spoiled.insert(shard, node);
         self.mending.insert(shard, (node, main, counted_for));
         self.replace_logs(shard, node, left);
     }
@@ -155,19 +161,11 @@ impl World {
         self.distribute(version);
     }
 
-    /// The replica with the most records cannot lead while a companion log is damaged: `log accept-loss`.
-    fn accept_loss_of_companions(&mut self, shard: usize, replicas: &[usize]) {
-        let Some(&(node, key, _)) = self.mending.get(&shard) else {
-            return;
-        };
-        let rank = |node| self.images(shard, node)[0].rank();
-        let lags = |other: &usize| *other == node || rank(*other) < rank(node);
-        let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
-        if !key.log.is_main() && journal.is_damaged(key) && replicas.iter().all(lags) {
-            let mut images = self.images(shard, node);
-            images[1..].fill(LogImage::default());
-            self.replace_logs(shard, node, images);
-        }
+    /// `log delete`.
+    fn delete_replica(&mut self, shard: usize, node: usize) {
+        self.env.judge.count("replicas_deleted", 1);
+        let nothing = vec![LogImage::default(); self.images(shard, node).len()];
+        self.replace_logs(shard, node, nothing);
     }
 
     /// Does what the leaders' lists of halted replicas say. True when there was something to do.
@@ -183,7 +181,13 @@ impl World {
             let with = |reason| halts.iter().find(|halt| halt.reason == reason);
             if with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
-                self.accept_loss_of_companions(shard, &current.replicas);
+                // When leader after leader is refused, the damaged or restored replica has to go.
+                self.incidents.refusals += u32::from(!self.env.may_inject);
+                if self.incidents.refusals > 8 {
+                    if let Some(node) = self.incidents.spoiled.remove(&shard) {
+                        self.delete_replica(shard, node);
+                    }
+                }
                 let rank = |node: &&usize| {
                     let main = &self.images(shard, **node)[0];
                     let led_it = main
@@ -196,16 +200,17 @@ impl World {
                     (is_whole, **node != current.leader, main.rank(), led_it)
                 };
                 let best = current.replicas.iter().max_by_key(rank);
-                self.name_leader(shard, *best.unwrap_or(&current.leader));
+                let best = *best.unwrap_or(&current.leader);
+                // A leader that opens after all would refill an empty replica.
+                if !self.env.may_inject || !self.images(shard, best)[0].records.is_empty() {
+                    self.name_leader(shard, best);
+                }
                 has_acted = true;
             } else if let Some(halt) =
                 with(HaltReason::Diverged).filter(|_| self.has_looked_again())
             {
-                self.env.judge.count("replicas_deleted", 1);
-                let node = self.env.catalog.node_by_name(halt.follower.as_str());
-                let node = node.expect("a follower is in the catalog");
-                let nothing = vec![LogImage::default(); self.images(shard, node).len()];
-                self.replace_logs(shard, node, nothing);
+                let node = super::catalog::node_index(&halt.follower);
+                self.delete_replica(shard, node);
                 has_acted = true;
             }
         }

@@ -188,7 +188,7 @@ impl World {
     pub(super) fn is_level(&self, shard: usize) -> bool {
         let leader = self.env.catalog.current(shard).leader;
         let owner = &self.nodes[leader][shard % self.env.plan.cores];
-        owner.lag(shard) == Some(0)
+        owner.lag(shard) == Some(0) && !owner.journal.has_completions()
     }
 
     /// The successor holds what the leader held, and all that is committed.

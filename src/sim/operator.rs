@@ -203,8 +203,9 @@ impl World {
                 None => self.env.random.schedule.chance(reached_per_mille),
             };
             // A copy that is being made anew is no log to go by.
-            let is_mending = !self.mended(shard) && self.mending[&shard].0 == node;
-            if !is_reached || is_mending {
+            let is_mending =
+                !self.mended(shard) && self.mending.get(&shard).is_some_and(|it| it.0 == node);
+            if !is_reached || is_mending || self.is_refilling(shard, node) {
                 continue;
             }
             let images = self.nodes[node]

@@ -266,24 +266,22 @@ impl World {
         }
     }
 
-    fn start(&mut self, node: usize, mut journals: Vec<Journal>) {
+    fn make_cores(&mut self, node: usize, incarnation: u32, mut journals: Vec<Journal>) {
         let cores = self.env.plan.cores;
         journals.resize_with(cores, Journal::default);
+        let at = |core| CoreAt {
+            node,
+            core,
+            incarnation,
+        };
+        let start = |(core, journal)| Core::start(&mut self.env, at(core), cores, journal);
+        self.nodes[node] = (0..).zip(journals).map(start).collect();
+    }
+
+    fn start(&mut self, node: usize, journals: Vec<Journal>) {
         self.env.lives[node] += 1;
-        let incarnation = self.env.lives[node];
-        self.env.incarnation[node] = Some(incarnation);
-        self.nodes[node] = journals
-            .into_iter()
-            .enumerate()
-            .map(|(core, journal)| {
-                let at = CoreAt {
-                    node,
-                    core,
-                    incarnation,
-                };
-                Core::start(&mut self.env, at, cores, journal)
-            })
-            .collect();
+        self.env.incarnation[node] = Some(self.env.lives[node]);
+        self.make_cores(node, self.env.lives[node], journals);
         for core in &mut self.nodes[node] {
             core.on_input(&mut self.env, CoreInput::View(self.files[node]));
         }
@@ -350,26 +348,12 @@ impl World {
         self.env.disk_crash[node] = None;
         self.env.next_group_fails[node] = None;
         self.paused[node] = None;
-        let journals = self.take_journals(node);
-        let crashed = journals.into_iter().map(|mut journal| {
+        let mut journals = self.take_journals(node);
+        for journal in &mut journals {
             journal.crash(&mut self.env.random.disk);
-            journal
-        });
-        let crashed: Vec<Journal> = crashed.collect();
+        }
         // Cores of a broker that is down hold nothing but their disks.
-        let cores = self.env.plan.cores;
-        self.nodes[node] = crashed
-            .into_iter()
-            .enumerate()
-            .map(|(core, journal)| {
-                let at = CoreAt {
-                    node,
-                    core,
-                    incarnation: 0,
-                };
-                Core::start(&mut self.env, at, cores, journal)
-            })
-            .collect();
+        self.make_cores(node, 0, journals);
         let after_us = self.env.random.schedule.between(50_000, 4_000_000);
         let event = Event::Restart { node };
         self.env.queue.push(self.env.now_us + after_us, event);

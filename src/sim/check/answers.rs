@@ -1,10 +1,8 @@
 //! What an answer promises a client: committed where a majority is required, in the order of its
 //! stream, and for a read, what the log said while the request was in flight.
 
-use bytes::Bytes;
-
+use super::readings::{fold, Said};
 use super::{CacheEffect, Ended, Judge, Watched};
-use crate::proto::cache::record::{CounterRecord, ValueRecord};
 use crate::proto::cache::CacheReply;
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
@@ -47,17 +45,20 @@ impl Judge {
                 &it.records[..end.saturating_sub(it.base) as usize]
             })
         };
-        let mut ends = applied.unwrap_or(durable)..=durable;
-        let (invariant, found, end) = match effect {
-            CacheEffect::Get { found, now_ms } => {
-                let end = ends.find(|end| fold_value(below(*end), key, *now_ms) == *found);
-                (42, CacheReply::Value(found.clone()), end)
-            }
-            CacheEffect::Sum { sum } => {
-                let end = ends.find(|end| fold_sum(below(*end), key) == *sum);
-                (44, CacheReply::Sum(*sum), end)
-            }
+        let (invariant, found, now_ms) = match effect {
+            CacheEffect::Get { found, now_ms } => (42, CacheReply::Value(found.clone()), *now_ms),
+            CacheEffect::Sum { sum } => (44, CacheReply::Sum(*sum), 0),
         };
+        let expected = |end| match fold(at.log, below(end)).remove(key) {
+            Some(Said::Value {
+                bytes,
+                expires_at_ms: at,
+            }) => CacheReply::Value((at == 0 || at > now_ms).then_some(bytes)),
+            Some(Said::Sum(sum)) => CacheReply::Sum(Some(sum)),
+            None if at.log == SimLog::Counters => CacheReply::Sum(None),
+            None => CacheReply::Value(None),
+        };
+        let end = (applied.unwrap_or(durable)..=durable).find(|end| expected(*end) == found);
         let key = key.to_owned();
         match end {
             Some(end) => self.lookups.push(Lookup { key, found, end }),
@@ -129,35 +130,4 @@ impl Judge {
             self.fail(39, format!("requests {id} and {other} are out of order"));
         }
     }
-}
-
-fn fold_value(records: &[Bytes], wanted: &str, now_ms: u64) -> Option<Bytes> {
-    let mut held: Option<(Bytes, u64)> = None;
-    for record in records {
-        match ValueRecord::decode(record) {
-            Ok(ValueRecord::Put {
-                key,
-                expires_at_ms,
-                value,
-            }) if key == wanted => held = Some((Bytes::copy_from_slice(value), expires_at_ms)),
-            Ok(ValueRecord::Delete { key }) if key == wanted => held = None,
-            Ok(_) | Err(_) => {}
-        }
-    }
-    let (value, expires_at_ms) = held?;
-    (expires_at_ms == 0 || expires_at_ms > now_ms).then_some(value)
-}
-
-fn fold_sum(records: &[Bytes], wanted: &str) -> Option<i64> {
-    let mut sum = None;
-    for record in records {
-        match CounterRecord::decode(record) {
-            Ok(CounterRecord::Delta { key, delta }) if key == wanted => {
-                sum = Some(sum.unwrap_or(0) + delta);
-            }
-            Ok(CounterRecord::Checkpoint { key, sum: is }) if key == wanted => sum = Some(is),
-            Ok(_) | Err(_) => {}
-        }
-    }
-    sum
 }

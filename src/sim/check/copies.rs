@@ -53,6 +53,11 @@ impl Judge {
                 if (image.base(), image.tail()) != (*base, *base) {
                     self.forget_copy(node, key);
                 }
+                if self.legacy_nodes[node] || image.base() == image.tail() {
+                    let end = image.tail().min(self.committed_tail(key));
+                    let known = self.refilled.entry((node, key)).or_default();
+                    *known = end.max(*known);
+                }
                 self.forget_given_up(node, key);
                 self.on_placed(node, key, generation);
             }

@@ -64,7 +64,8 @@ impl Judge {
     /// A majority of a small set holds this, and one of them a record that its leader wrote behind it: nothing
     /// else may ever be at those offsets, although no leader has said so.
     pub fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
-        let Some(leader) = self.replication.leaders.get(&(key, generation)) else {
+        let mut leaders = self.replication.leaders.range((key, 0)..=(key, generation));
+        let Some((_, leader)) = leaders.next_back() else {
             return;
         };
         let committed = self.replication.committed.entry(key).or_default();

@@ -118,6 +118,8 @@ pub struct Judge {
     pub groups: GroupsWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
+    /// The former ends of rebuilt replicas that could not be compared: emptied by retention, or older peers.
+    pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
 
@@ -178,7 +180,8 @@ impl Judge {
             self.check_append(id, key, node, generation);
         }
         self.appending_to = Some((key, generation, records.len()));
-        self.on_leader_append(key, generation, records);
+        self.leader_records((key, generation))
+            .for_each(|log| log.extend_from_slice(records));
     }
 
     fn check_append(&mut self, id: u64, key: LogKey, node: usize, generation: u64) {
@@ -212,7 +215,8 @@ impl Judge {
     /// The append was not taken after all.
     pub fn on_append_refused(&mut self) {
         if let Some((key, generation, count)) = self.appending_to.take() {
-            self.take_back_leader_append(key, generation, count);
+            self.leader_records((key, generation))
+                .for_each(|log| log.truncate(log.len() - count));
         }
         for id in std::mem::take(&mut self.appending) {
             if let Some(watched) = self.requests.get_mut(&id) {

@@ -16,7 +16,7 @@ use crate::sim::disk::{Journal, LogImage, LogKey, SimLog};
 #[derive(Debug, Clone, Default)]
 pub(super) struct Whole {
     base: u64,
-    records: Vec<Bytes>,
+    pub records: Vec<Bytes>,
 }
 
 /// How often the readings of logs did what they are for, by name.
@@ -25,7 +25,7 @@ pub type ReadingCounts = BTreeMap<&'static str, u64>;
 /// What the judge knows of the logs with a state.
 #[derive(Debug, Default)]
 pub struct ReadingWatch {
-    whole: BTreeMap<(LogKey, u64), Whole>,
+    pub(super) whole: BTreeMap<(LogKey, u64), Whole>,
     /// Where compacted logs begin, and how far one must reach to say everything.
     given_up: BTreeMap<(LogKey, u64), u64>,
     /// Copies made anew, and how far each must reach to be what was discarded for it.
@@ -37,7 +37,7 @@ pub struct ReadingWatch {
 
 /// What a log says of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Said {
+pub(super) enum Said {
     Value { bytes: Bytes, expires_at_ms: u64 },
     Sum(i64),
 }
@@ -91,19 +91,6 @@ impl Judge {
             };
         }
         self.readings.whole.insert((key, generation), whole);
-    }
-
-    pub(super) fn extend_whole(&mut self, key: LogKey, generation: u64, records: &[Bytes]) {
-        if let Some(whole) = self.readings.whole.get_mut(&(key, generation)) {
-            whole.records.extend_from_slice(records);
-        }
-    }
-
-    pub(super) fn take_back_whole(&mut self, key: LogKey, generation: u64, count: usize) {
-        if let Some(whole) = self.readings.whole.get_mut(&(key, generation)) {
-            let keep = whole.records.len() - count;
-            whole.records.truncate(keep);
-        }
     }
 
     /// A companion begins at a cut and does not reach as far as what was written for it anew: a
@@ -266,7 +253,7 @@ impl Judge {
 }
 
 /// What records say, whether or not a value has expired: that is for readers to decide.
-fn fold(log: SimLog, records: &[Bytes]) -> Fold {
+pub(super) fn fold(log: SimLog, records: &[Bytes]) -> Fold {
     let mut fold = Fold::new();
     for record in records {
         match log {

@@ -125,20 +125,14 @@ impl Judge {
         }
     }
 
-    /// A leader appends at its generation.
-    pub(super) fn on_leader_append(&mut self, key: LogKey, generation: u64, records: &[Bytes]) {
-        self.extend_whole(key, generation, records);
-        if let Some(log) = self.replication.leaders.get_mut(&(key, generation)) {
-            log.records.extend_from_slice(records);
-        }
-    }
-
-    pub(super) fn take_back_leader_append(&mut self, key: LogKey, generation: u64, count: usize) {
-        self.take_back_whole(key, generation, count);
-        if let Some(log) = self.replication.leaders.get_mut(&(key, generation)) {
-            let keep = log.records.len() - count;
-            log.records.truncate(keep);
-        }
+    /// The judge's pictures of the log that a leader appends to.
+    pub(super) fn leader_records(
+        &mut self,
+        of: (LogKey, u64),
+    ) -> impl Iterator<Item = &mut Vec<Bytes>> {
+        let whole = self.readings.whole.get_mut(&of).map(|it| &mut it.records);
+        let log = self.replication.leaders.get_mut(&of);
+        whole.into_iter().chain(log.map(|it| &mut it.records))
     }
 
     /// A broker opens a shard for writes.

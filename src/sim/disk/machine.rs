@@ -14,6 +14,7 @@ use storage_uring::{
 use super::seam::KINDS;
 use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::ids::ShardId;
+use crate::sim::catalog::node_index;
 
 /// Payload of the record in which a bit is flipped.
 const ROTTING: &[u8] = b"this record rots";
@@ -87,13 +88,6 @@ pub(super) fn key_of(number: u32) -> LogKey {
         shard: number / KINDS.len(),
         log: KINDS[number % KINDS.len()].0,
     }
-}
-
-/// The place in the simulated catalog of the broker with this node id.
-pub(super) fn node_index(id: &str) -> usize {
-    id[1..]
-        .parse()
-        .expect("simulated brokers are named n0, n1, ...")
 }
 
 impl Disk {

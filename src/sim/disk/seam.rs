@@ -8,10 +8,11 @@ use storage_uring::{
     ReadError, Retention, StorageStats,
 };
 
-use super::machine::{key_of, node_index, number, Disk, Observed, SimStorage};
+use super::machine::{key_of, number, Disk, Observed, SimStorage};
 use super::{Change, LogKey, Operation, SimLog};
 use crate::driver::core::host::Storage;
 use crate::ids::{ShardId, ShardKind};
+use crate::sim::catalog::node_index;
 
 /// Every log of a shard, in the order of [`SimLog`].
 pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
