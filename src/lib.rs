@@ -5,9 +5,9 @@
 //! * [`ids`], [`limits`]: names and bounds shared by everything.
 //! * [`wire`]: pure bytes to and from typed messages.
 //! * [`proto`]: decisions without I/O, clocks or randomness.
-//! * [`sim`]: the machines of `proto` on virtual time, under faults, with checkers.
 //! * [`catalog`], [`auth`], [`config`], [`tls`]: what the broker is told, checked once.
 //! * `driver`: the event loop of a core (glommio, QUIC, storage).
+//! * [`sim`]: clusters of that event loop on virtual time, under faults, with checkers.
 //! * `admin`, `cluster`, `cli`: control thread, local clusters, commands.
 //!
 //! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.

@@ -295,7 +295,7 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::catalog::{shard_id, Acknowledge, Shard};
+    use crate::catalog::check_transition;
 
     #[test]
     fn a_version_is_a_file_that_its_successor_may_follow() {
@@ -317,7 +317,7 @@ mod tests {
         let first = vec![held_by(&[0, 1, 2]), held_by(&[1, 2, 0])];
         let mut catalog = SimCatalog::new(4, shards, first);
         let next = catalog.assign(0, 2, vec![2, 0]);
-        let (first, next) = (written(&catalog, 0), written(&catalog, next));
+        let (first, next) = (catalog.parsed(0), catalog.parsed(next));
         check_transition(&first, &next).expect("the leader may change with the generation");
         check_transition(&next, &first).expect_err("a generation may not go back");
     }

@@ -80,7 +80,7 @@ impl Journal {
         self.disk.iter()
     }
 
-    /// What the process sees, changes on their way included.
+    /// What the process sees, changes in flight included.
     pub fn seen(&self, key: LogKey) -> LogImageRef<'_> {
         match self.seen.get(&key).or_else(|| self.disk.get(&key)) {
             Some(image) => LogImageRef(Some(image)),
@@ -134,7 +134,7 @@ impl Journal {
         of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
     }
 
-    /// Whether changes of this log are on their way.
+    /// Whether changes of this log are in flight.
     pub fn is_busy(&self, key: LogKey) -> bool {
         self.pending.iter().any(|operation| operation.key == key)
     }

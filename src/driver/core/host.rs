@@ -98,11 +98,7 @@ pub(crate) enum Decision<'a, G> {
         record: &'a Bytes,
         now_ms: u64,
     },
-    Compaction {
-        shard: &'a ShardId,
-        log: CacheLog,
-        step: &'a CompactionStep<Staged>,
-    },
+    Compaction(&'a CompactionStep<Staged>),
     GroupRestored {
         shard: &'a ShardId,
         group: &'a str,

@@ -142,7 +142,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
                 }
             });
         }
-        Decision::Compaction { step, .. } => match *step {
+        Decision::Compaction(step) => match *step {
             CompactionStep::Append(ref copies) => {
                 let copies = copies.iter().map(|copy| copy.record().clone()).collect();
                 host.after_turn(|core, _| core.seen.copies = copies);
@@ -411,7 +411,8 @@ impl Core {
                 );
             }
             Change::RaiseBase { base } if key.log == SimLog::Stream => {
-                if env.catalog.needs_majority(key.shard) && base > env.judge.committed_tail(key) {
+                let committed = env.judge.committed_tail(key);
+                if env.catalog.needs_majority(key.shard) && base > committed {
                     env.judge
                         .fail(30, format!("n{node} trims uncommitted {key:?}"));
                 }

@@ -75,8 +75,7 @@ impl Caches {
                 index.stage_copy(offset, record)
             });
             if let Ok(step) = &step {
-                let log = cache.kind;
-                cx.host.observe(Decision::Compaction { shard, log, step });
+                cx.host.observe(Decision::Compaction(step));
             }
             match step {
                 Ok(CompactionStep::Busy) => return,

@@ -1,4 +1,4 @@
-//! Records on their way to subscribers: read once, encoded once, whoever gets them.
+//! Records for subscribers: read once, encoded once, whoever gets them.
 //!
 //! Subscribers that keep up are at the same place of a log in the same turn. The first of them that
 //! reads makes a run of the records; the others of that turn share it, and its frame with it, on
