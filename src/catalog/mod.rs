@@ -18,6 +18,8 @@
 mod assignments;
 mod declared;
 mod draft;
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+pub(crate) mod engine;
 mod fault;
 mod floor;
 // The simulator uses the rules; what they have to tell people is read by the driver alone.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::assignments::ByHandMap;
+use super::engine::view::View;
 use super::fault::CatalogError;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
@@ -130,7 +131,8 @@ pub struct Tenant {
 }
 
 /// When an acknowledged write counts as done.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Consistency {
     /// The leader has it on disk.
     Leader,
@@ -239,9 +241,15 @@ pub struct Catalog {
     pub(super) by_hand: ByHandMap,
     /// Shards that their leader must not serve yet; set by the guard, never by a file.
     pub(super) withheld: HashSet<ShardId>,
+    pub(super) view: Option<Arc<View>>,
 }
 
 impl Catalog {
+    /// What a catalog on etcd was made from. Leaders' later reports are not in it.
+    pub(crate) fn view(&self) -> Option<&View> {
+        self.view.as_deref()
+    }
+
     /// The name of the cluster, if the file gives one.
     pub fn cluster(&self) -> Option<&str> {
         self.cluster.as_deref()

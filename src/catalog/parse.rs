@@ -133,6 +133,7 @@ fn read_root(
         sharded,
         cluster: cluster.map(|name| name.value.to_owned()),
         by_hand,
+        view: None,
         withheld: HashSet::new(),
     }
 }

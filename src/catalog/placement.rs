@@ -57,14 +57,24 @@ pub(super) fn rank(hash: u64, nodes: &[(u64, &NodeId)], count: usize) -> Vec<Nod
     scored.into_iter().map(|(_, _, index)| index).collect()
 }
 
-/// The nodes that hold `shard` by default, leader first, `count` of them.
-pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeIdx> {
+fn hash_of(shard: &ShardId) -> u64 {
     let names = [
         shard.tenant.as_str(),
         shard.namespace.as_str(),
         shard.name.as_str(),
     ];
-    let hash = shard_hash(shard.kind, names, shard.shard);
+    shard_hash(shard.kind, names, shard.shard)
+}
+
+/// The best of `weight` scores, of which the first is the one that [`rank`] uses.
+pub(super) fn weighted_score(shard: &ShardId, node: &NodeId, weight: u8) -> u64 {
+    let hash = hash_of(shard) ^ node_hash(node);
+    (0..weight).fold(0, |best, draw| best.max(mix(hash ^ mix(draw.into()))))
+}
+
+/// The nodes that hold `shard` by default, leader first, `count` of them.
+pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeIdx> {
+    let hash = hash_of(shard);
     let hashed: Vec<(u64, &NodeId)> = nodes.iter().map(|id| (node_hash(id), id)).collect();
     rank(hash, &hashed, count)
 }
@@ -72,12 +82,7 @@ pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeId
 /// The core of a broker with `cores` cores that owns `shard`. It stays the same for as long as
 /// the number of cores does.
 pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
-    let names = [
-        shard.tenant.as_str(),
-        shard.namespace.as_str(),
-        shard.name.as_str(),
-    ];
     // Mixed once more: taken as it is, the node choice and the core choice would be correlated.
-    let hash = mix(shard_hash(shard.kind, names, shard.shard).rotate_left(32));
+    let hash = mix(hash_of(shard).rotate_left(32));
     CoreId((hash % u64::from(cores.max(1))) as u16)
 }

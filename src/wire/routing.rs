@@ -5,7 +5,10 @@
 //! nothing downstream notices.
 
 /// How a stream maps key hashes to shards; fixed when the stream is created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
 pub enum Routing {
     /// Hash modulo the shard count. The default, and what every cache uses.
     #[default]

@@ -16,6 +16,7 @@ use storage_uring::{
 };
 
 use super::context::{Control, CoreMessage};
+use crate::catalog::engine::notice::Notice;
 use crate::driver::quic::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
 };
@@ -49,6 +50,8 @@ pub(crate) trait Host {
     /// Numbers accepted peer connections, rising from 1 over all cores of the process.
     fn next_connection_serial(&mut self) -> u64;
     fn poll_control(&mut self) -> Option<Control>;
+    /// Tells the broker's member of a cluster on etcd. Only a notice that a newer one replaces may be lost.
+    fn notify(&mut self, notice: Notice);
     /// The gate of a leader that starts at this generation.
     fn gate(
         &mut self,

@@ -63,6 +63,10 @@ pub struct Settings {
     pub rebuilds: Arc<RebuildBudget>,
     /// How long a write waits for a majority.
     pub quorum_timeout: Duration,
+    /// With etcd: how long a broker may be silent before it is suspected.
+    pub suspect_after: Duration,
+    /// With etcd: how long commits wait for an in-sync replica that another follower could replace.
+    pub in_sync_patience: Duration,
     /// How long shards of streams keep their records.
     pub retention: Retention,
 }

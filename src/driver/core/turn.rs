@@ -162,6 +162,7 @@ impl<H: Host> EventLoop<H> {
                 self.forwards.handle_catalog(&mut self.cx, &mut self.links);
                 self.links.handle_catalog(&self.cx);
             }
+            Control::Stored(_) => {}
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
             Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
             Control::EndLog(why) => self.cx.storage.fail(why),

@@ -188,6 +188,8 @@ impl Host for SimHost {
         Some(control)
     }
 
+    fn notify(&mut self, _: crate::catalog::engine::notice::Notice) {}
+
     fn gate(&mut self, shard: &Arc<ShardId>, at: Generation, followers: &[NodeId]) -> SimGate {
         let shard = self.index_of(shard);
         let followers: Vec<usize> = followers.iter().map(node_index).collect();

@@ -95,6 +95,8 @@ pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> 
             ..ShipLimits::default()
         },
         rebuilds: Arc::new(RebuildBudget::new(1)),
+        suspect_after: Duration::from_secs(1),
+        in_sync_patience: Duration::from_millis(100),
         quorum_timeout: Duration::from_millis(*choices.pick(&[1_000, 5_000])),
         retention: Default::default(),
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
+use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::driver::quic::{EndpointId, StrayDatagram};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -105,6 +106,8 @@ pub enum Read {
 pub enum Control {
     /// A new catalog was taken over.
     Catalog(Arc<Catalog>),
+    /// A leader's proposal is stored in etcd.
+    Stored(ProposalId),
     /// A peer's name was resolved.
     Resolved {
         node: NodeId,

@@ -19,6 +19,7 @@ use storage_uring::Storage;
 use super::host::{Host, Limits, Mesh, ReportOutcome, CLIENT_ENDPOINT};
 use super::{Control, EventLoop, LaneMsg, Settings, Setup};
 use crate::admin::SharedState;
+use crate::catalog::engine::notice::Notice;
 use crate::catalog::Catalog;
 use crate::driver::dial_sockets::DialSockets;
 use crate::driver::quic::{
@@ -123,7 +124,10 @@ impl Core {
             logs: storage,
             finished_reads: Rc::default(),
         };
-        let host = System { inbox: parts.inbox };
+        let host = System {
+            inbox: parts.inbox,
+            notices: None,
+        };
         Ok(Self {
             signal: disk.logs.signal(),
             inner: EventLoop::new(setup, host, network, disk, parts.port),
@@ -225,6 +229,7 @@ async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
 
 /// The host of a real broker.
 struct System {
+    notices: Option<crossbeam_channel::Sender<Notice>>,
     inbox: Inbox<Control>,
 }
 
@@ -254,6 +259,12 @@ impl Host for System {
 
     fn poll_control(&mut self) -> Option<Control> {
         self.inbox.try_recv()
+    }
+
+    fn notify(&mut self, notice: Notice) {
+        if let Some(notices) = &self.notices {
+            let _ = notices.try_send(notice);
+        }
     }
 
     fn gate(&mut self, _: &Arc<ShardId>, _: Generation, _: &[NodeId]) -> MajorityAlone {

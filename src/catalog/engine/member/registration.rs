@@ -1,0 +1,281 @@
+//! The broker's lease and registration, the planner's election, and failure detection.
+//!
+//! A broker lists those it does not hear in its registration. A suspect that runs sees this and
+//! writes its own registration again. If it does not, the planner deletes that registration, just as
+//! the end of its lease would later. None of this is needed for safety.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Member, Task};
+use crate::catalog::engine::key::Key;
+use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step, MAX_STEPS};
+use crate::catalog::engine::values::{Holder, Intent, Live, Node, FEATURES};
+use crate::ids::NodeId;
+use crate::proto::MonoTime;
+
+/// A broker that has just registered may not have been dialled yet.
+const START_GRACE: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Life {
+    Running,
+    Stopping,
+    Released,
+}
+
+#[derive(Debug)]
+pub(super) struct Registration {
+    lease: Option<LeaseId>,
+    /// As granted.
+    pub ttl: Duration,
+    life: Life,
+    has_registered: bool,
+    /// In this epoch the key `node` has named this process.
+    owns_node: bool,
+    claimed_at: Option<MonoTime>,
+    /// When this broker's unanswered suspicions were first seen stored.
+    unanswered: BTreeMap<(NodeId, Revision), MonoTime>,
+}
+
+impl Registration {
+    pub fn new(ttl: Duration) -> Self {
+        Self {
+            lease: None,
+            ttl,
+            life: Life::Running,
+            has_registered: false,
+            owns_node: false,
+            claimed_at: None,
+            unanswered: BTreeMap::new(),
+        }
+    }
+
+    pub fn on_new_epoch(&mut self) {
+        (self.owns_node, self.claimed_at) = (false, None);
+    }
+}
+
+impl Member {
+    /// Whether this process has ever been registered.
+    pub fn has_registered(&self) -> bool {
+        self.registration.has_registered
+    }
+
+    /// Asks the other brokers to take over; see [`is_drained`](Self::is_drained).
+    pub fn stop(&mut self) {
+        self.registration.life = Life::Stopping;
+    }
+
+    /// Ends the registration, once the cores have stopped.
+    pub fn release(&mut self) {
+        self.registration.life = Life::Released;
+        self.pause(Task::Lease, Duration::ZERO);
+    }
+
+    pub fn is_released(&self) -> bool {
+        self.registration.life == Life::Released && self.registration.lease.is_none()
+    }
+
+    pub(super) fn keep_lease(&mut self) {
+        let request = match (self.registration.lease, self.registration.life) {
+            (Some(lease), Life::Released) => Request::Revoke(lease),
+            (Some(lease), _) => Request::KeepAlive(lease),
+            (None, Life::Running | Life::Stopping) if self.is_current() => {
+                Request::Grant(self.config.lease)
+            }
+            (None, _) => return,
+        };
+        if self.is_ready(Task::Lease) {
+            self.send(Task::Lease, request);
+        }
+    }
+
+    pub(super) fn on_lease(&mut self, id: LeaseId, ttl: Duration) {
+        (self.registration.lease, self.registration.ttl) = (Some(id), ttl);
+        if self.registration.life != Life::Released {
+            // Often, because this is also how a hung endpoint is noticed.
+            self.pause(Task::Lease, (ttl / 4).min(Duration::from_secs(1)));
+        }
+    }
+
+    pub(super) fn on_lease_ended(&mut self) {
+        self.registration.lease = None;
+        self.pause(Task::Lease, Duration::ZERO);
+        self.distrust_absences();
+    }
+
+    pub(super) fn check_registration(&mut self) {
+        let (me, process) = (&self.config.me, Some(self.config.process));
+        let Some(node) = self.view.nodes.get(me) else {
+            return;
+        };
+        let is_rejected = self
+            .view
+            .live
+            .get(me)
+            .is_some_and(|live| live.rejects == process);
+        if node.process == process {
+            self.registration.owns_node = true;
+            self.registration.has_registered = true;
+        } else if is_rejected || self.registration.owns_node {
+            self.fail(format!("another broker runs as {me}, at {}; give each broker its own node-id and data directory", node.internal));
+        }
+    }
+
+    pub(super) fn register(&mut self) {
+        let Some(lease) = self.registration.lease else {
+            return;
+        };
+        if self.registration.life == Life::Released || !self.is_ready(Task::Register) {
+            return;
+        }
+        let mut steps = Vec::new();
+        match self.view.live.get(&self.config.me).cloned() {
+            Some(live) if live.process != self.config.process => {
+                steps.extend(self.claim(&live, lease))
+            }
+            Some(live) if self.registration.owns_node => {
+                steps.extend(self.refresh(&live, live.revision, lease));
+                if self.view.planner().is_none() {
+                    steps.push(self.hold(&Key::Planner, lease));
+                }
+                steps.extend(self.confirm_suspicions(&live));
+                steps.truncate(MAX_STEPS);
+            }
+            Some(_) | None => steps.push(self.enter(lease)),
+        }
+        self.write(Task::Register, steps);
+    }
+
+    fn leased(&self, key: &Key, value: &impl serde::Serialize, lease: LeaseId) -> Step {
+        Step::new(
+            key,
+            self.view.revision_of(key),
+            Change::put(key, value, Some(lease)),
+        )
+    }
+
+    fn hold(&self, key: &Key, lease: LeaseId) -> Step {
+        self.leased(
+            key,
+            &Holder {
+                node: self.config.me.clone(),
+                process: self.config.process,
+            },
+            lease,
+        )
+    }
+
+    fn live(&self) -> Live {
+        Live {
+            storage: self.config.storage,
+            process: self.config.process,
+            started_s: self.config.started_s,
+            stopping: self.registration.life != Life::Running,
+            suspects: BTreeMap::new(),
+            rejects: None,
+        }
+    }
+
+    fn enter(&mut self, lease: LeaseId) -> Step {
+        self.distrust_absences();
+        let me = &self.config.me;
+        let known = self.view.nodes.get(me);
+        let node = Node {
+            storage: Some(self.config.storage),
+            process: Some(self.config.process),
+            intent: match known.map(|node| node.intent) {
+                Some(Intent::Draining) if !self.has_registered() => Intent::Active,
+                intent => intent.unwrap_or_default(),
+            },
+            features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
+            unknown: known.map(|node| node.unknown.clone()).unwrap_or_default(),
+            ..self.config.node.clone()
+        };
+        let key = Key::Node(me.clone());
+        let mut step = self.leased(&Key::Live(me.clone()), &self.live(), lease);
+        step.changes.push(Change::put(&key, &node, None));
+        step.changes
+            .push(Change::Delete(Key::Claim(me.clone()).to_string()));
+        step.if_unchanged(&key, self.view.revision_of(&key))
+    }
+
+    /// Another process is registered under this node id, and rejects the claim if it still runs.
+    /// Only a restart, with the same disk and address, does not wait for that registration to end.
+    fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
+        let me = &self.config.me;
+        if self
+            .view
+            .claims
+            .get(me)
+            .is_none_or(|claim| claim.process != self.config.process)
+        {
+            self.registration.claimed_at = None;
+            return Some(self.hold(&Key::Claim(me.clone()), lease));
+        }
+        let is_restart = other.storage == self.config.storage
+            && self.view.nodes.get(me)?.internal == self.config.node.internal;
+        let since = *self.registration.claimed_at.get_or_insert(self.now);
+        (is_restart && self.is_due(since + self.config.confirm_after)).then(|| self.enter(lease))
+    }
+
+    fn refresh(&mut self, stored: &Live, revision: Revision, lease: LeaseId) -> Option<Step> {
+        let mut live = self.live();
+        for node in self.presence.silent.clone() {
+            let since = self.presence.registered_at(&node);
+            if since.is_some_and(|since| self.is_due(since + START_GRACE)) {
+                let current = self.view.revision_of(&Key::Live(node.clone()));
+                let suspected_at = stored.suspects.get(&node).copied().unwrap_or(current);
+                live.suspects.insert(node, suspected_at);
+            }
+        }
+        let me = &self.config.me;
+        live.rejects = self
+            .view
+            .claims
+            .get(me)
+            .map(|claim| claim.process)
+            .or(stored.rejects);
+        let is_suspected = self
+            .view
+            .live
+            .values()
+            .any(|other| other.suspects.get(me) == Some(&revision));
+        (is_suspected || live != *stored).then(|| self.leased(&Key::Live(me.clone()), &live, lease))
+    }
+
+    /// The planner confirms, or anybody if the planner is itself a suspect.
+    fn confirm_suspicions(&mut self, mine: &Live) -> Vec<Step> {
+        let earlier = std::mem::take(&mut self.registration.unanswered);
+        let may_confirm = self.is_planner()
+            || self
+                .view
+                .planner()
+                .is_none_or(|holder| mine.suspects.contains_key(&holder.node));
+        let mut steps = Vec::new();
+        for node in mine.suspects.keys() {
+            let key = Key::Live(node.clone());
+            let revision = self.view.revision_of(&key);
+            let accusers = || {
+                self.view
+                    .live
+                    .values()
+                    .filter_map(|live| live.suspects.get(node))
+            };
+            if !self.presence.silent.contains(node) || !accusers().any(|at| *at == revision) {
+                continue;
+            }
+            // One accuser alone may be the broker that is cut off.
+            let is_seconded = accusers().count() >= 2 || self.view.live.len() <= 2;
+            let suspicion = (node.clone(), revision);
+            let since = earlier.get(&suspicion).copied().unwrap_or(self.now);
+            self.registration.unanswered.insert(suspicion, since);
+            if may_confirm && is_seconded && self.is_due(since + self.config.confirm_after) {
+                tracing::warn!(%node, "a broker answers neither its peers nor etcd; its registration is ended");
+                steps.push(Step::delete(&key, revision));
+            }
+        }
+        steps
+    }
+}

@@ -1,0 +1,354 @@
+//! Planned changes of one shard, a write at a time: set a goal, fill the new replicas, count them,
+//! hand over, drop the old ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Facts;
+use crate::catalog::engine::shard::{Goal, ShardState};
+use crate::catalog::engine::values::{Intent, PlannerLimits, Spec};
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::MonoTime;
+
+/// No replicas are placed anew for this long when more than a third of the brokers are lost.
+const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
+/// A hand-over that takes longer makes room for others, for as long again.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two returns of a shard to its preferred leader.
+const RETURN_PAUSE: Duration = Duration::from_secs(3600);
+/// A stopping broker has only its shutdown deadline.
+const HANDOVERS_AT_STOP: usize = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Filling(Generation),
+    HandingOver(Generation),
+    HandOverFailed,
+    /// Asked at this generation to go back to the preferred leader.
+    Returned(Generation),
+}
+
+/// When each began.
+#[derive(Debug, Default)]
+pub(super) struct Timers(BTreeMap<ShardId, BTreeMap<Timer, MonoTime>>);
+
+/// One round over all shards.
+pub(super) struct Moves<'a> {
+    facts: Facts<'a>,
+    limits: &'a PlannerLimits,
+    timers: &'a mut Timers,
+    /// Brokers whose replicas go elsewhere.
+    unwanted: BTreeSet<&'a NodeId>,
+    /// By receiving broker.
+    copies: BTreeMap<NodeId, usize>,
+    /// By leader.
+    handovers: BTreeMap<NodeId, usize>,
+}
+
+/// Whether a limit in seconds, of which 0 is none, has been reached.
+fn is_past(elapsed: Duration, limit_s: u64) -> bool {
+    limit_s > 0 && elapsed.as_secs() >= limit_s
+}
+
+impl<'a> Moves<'a> {
+    pub fn new(facts: Facts<'a>, limits: &'a PlannerLimits, timers: &'a mut Timers) -> Self {
+        let Facts {
+            view,
+            presence,
+            now,
+        } = facts;
+        timers.0.retain(|id, timers| {
+            let Some(state) = view.shards.get(id) else {
+                return false;
+            };
+            timers.retain(|timer, began| match *timer {
+                Timer::Filling(at) => at == state.generation,
+                Timer::HandingOver(at) => at == state.generation && state.successor.is_some(),
+                Timer::HandOverFailed => now.since(*began) < HANDOVER_TIMEOUT,
+                Timer::Returned(_) => now.since(*began) < RETURN_PAUSE,
+            });
+            !timers.is_empty()
+        });
+        let absences = view
+            .nodes
+            .keys()
+            .filter_map(|node| presence.absent_for(node, now));
+        let is_mass_loss =
+            absences.filter(|time| *time < MASS_LOSS_PAUSE).count() * 3 > view.nodes.len();
+        let is_lost = |node| {
+            let is_overdue = presence
+                .absent_for(node, now)
+                .is_some_and(|time| is_past(time, limits.replace_after_s));
+            is_overdue && !is_mass_loss && presence.is_gone(node, now)
+        };
+        let unwanted = view
+            .nodes
+            .iter()
+            .filter(|(id, node)| node.intent == Intent::Leaving || is_lost(*id));
+        let unwanted = unwanted.map(|(id, _)| id).collect();
+        let (mut copies, mut handovers) = (BTreeMap::new(), BTreeMap::new());
+        for state in view.shards.values() {
+            // A copy without a source must not keep others waiting.
+            for node in state
+                .joining
+                .iter()
+                .filter(|_| view.is_present(&state.leader))
+            {
+                *copies.entry(node.clone()).or_default() += 1;
+            }
+            if state.successor.is_some() {
+                *handovers.entry(state.leader.node.clone()).or_default() += 1;
+            }
+        }
+        Self {
+            facts,
+            limits,
+            timers,
+            unwanted,
+            copies,
+            handovers,
+        }
+    }
+
+    /// Starts the timer unless it runs, and reads it.
+    fn elapsed(&mut self, id: &ShardId, timer: Timer) -> Duration {
+        let now = self.facts.now;
+        now.since(
+            *self
+                .timers
+                .0
+                .entry(id.clone())
+                .or_default()
+                .entry(timer)
+                .or_insert(now),
+        )
+    }
+
+    fn has_timer(&self, id: &ShardId, matches: impl Fn(&Timer) -> bool) -> bool {
+        self.timers
+            .0
+            .get(id)
+            .is_some_and(|timers| timers.keys().any(matches))
+    }
+
+    pub fn next(&mut self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
+        let view = self.facts.view;
+        if !state.is_open() {
+            return None;
+        }
+        if state.leader.storage.is_none() && view.live.contains_key(&state.leader.node) {
+            let leader = view.replica(&state.leader.node);
+            return Some(ShardState {
+                leader,
+                ..state.clone()
+            });
+        }
+        if !view.is_present(&state.leader) {
+            return None;
+        }
+        if let Some(successor) = &state.successor {
+            return self.withdraw_handover(id, state, successor);
+        }
+        self.hand_over(id, state)
+            .or_else(|| self.revise_goal(id, state, spec))
+            .or_else(|| self.change_replicas(id, state))
+    }
+
+    fn can_take_over(&self, state: &ShardState, node: &NodeId) -> bool {
+        let (view, leader) = (self.facts.view, &state.leader.node);
+        node != leader
+            && state.replicas.contains(node)
+            && view.is_active(node)
+            && !view.is_cut(leader, node)
+            && self.facts.reaches_majority(state, node)
+    }
+
+    fn withdraw_handover(
+        &mut self,
+        id: &ShardId,
+        state: &ShardState,
+        successor: &NodeId,
+    ) -> Option<ShardState> {
+        if self.can_take_over(state, successor) {
+            if self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT {
+                return None;
+            }
+            self.elapsed(id, Timer::HandOverFailed);
+        }
+        Some(ShardState {
+            successor: None,
+            ..state.clone()
+        })
+    }
+
+    fn hand_over(&mut self, id: &ShardId, state: &ShardState) -> Option<ShardState> {
+        let Facts {
+            view,
+            presence,
+            now,
+        } = self.facts;
+        let (leader, target) = (&state.leader.node, state.target());
+        let preferred = target.first()?;
+        let is_active = view.is_active(leader);
+        if is_active
+            && (preferred == leader || self.has_timer(id, |timer| *timer == Timer::HandOverFailed))
+        {
+            return None;
+        }
+        let limit = match view.live.get(leader)?.stopping {
+            true => HANDOVERS_AT_STOP,
+            false => self.limits.handovers_at_once,
+        };
+        if self
+            .handovers
+            .get(leader)
+            .is_some_and(|count| *count >= limit)
+        {
+            return None;
+        }
+        let is_ready = self.can_take_over(state, preferred);
+        let is_filled = target.iter().all(|node| state.replicas.contains(node));
+        let successor =
+            if is_active && is_ready && state.goal.as_ref().is_some_and(|goal| goal.first_leads) {
+                preferred
+            } else if !is_active || (is_filled && !target.contains(leader)) {
+                let able = state
+                    .replicas
+                    .iter()
+                    .filter(|node| self.can_take_over(state, node));
+                able.filter(|node| !is_active || target.contains(node))
+                    .min_by_key(|node| (!state.is_in_sync(node), !target.contains(node)))?
+            } else {
+                let is_steady = is_past(
+                    now.since(presence.registered_at(preferred)?),
+                    self.limits.return_after_s,
+                );
+                let has_returned = self.has_timer(
+                    id,
+                    |timer| matches!(timer, Timer::Returned(at) if *at != state.generation),
+                );
+                if !is_ready || !is_steady || has_returned || state.goal.is_some() {
+                    return None;
+                }
+                self.elapsed(id, Timer::Returned(state.generation));
+                preferred
+            };
+        *self.handovers.entry(leader.clone()).or_default() += 1;
+        Some(ShardState {
+            successor: Some(successor.clone()),
+            ..state.clone()
+        })
+    }
+
+    /// Aims at as many replicas as declared, none of them on an unwanted broker.
+    fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
+        let (view, target) = (self.facts.view, state.target());
+        let is_unwanted =
+            |node: &NodeId| self.unwanted.contains(node) || !view.nodes.contains_key(node);
+        // An operator's goal may have fewer replicas ahead of the declaration.
+        let count = if state.goal.is_some() {
+            target.len()
+        } else {
+            usize::from(spec.replicas)
+        };
+        if target.len() >= count && !target.iter().any(is_unwanted) {
+            return None;
+        }
+        let replicas = view.place(id, view.replaced(id, target, is_unwanted), count);
+        if replicas
+            .iter()
+            .any(|node| is_unwanted(node) && !state.replicas.contains(node))
+        {
+            // Nobody can take the place of a newcomer that was lost.
+            return Some(ShardState {
+                goal: None,
+                ..state.clone()
+            });
+        }
+        let first_leads =
+            state.goal.as_ref().is_some_and(|goal| goal.first_leads) && replicas[0] == target[0];
+        (replicas != target).then(|| ShardState {
+            goal: Some(Goal {
+                replicas,
+                first_leads,
+            }),
+            ..state.clone()
+        })
+    }
+
+    fn change_replicas(&mut self, id: &ShardId, state: &ShardState) -> Option<ShardState> {
+        let (view, target) = (self.facts.view, state.target());
+        if let Some(joining) = state.joining.first() {
+            return self.finish_filling(id, state, joining);
+        }
+        let goal = state.goal.as_ref()?;
+        let mut missing = target
+            .iter()
+            .filter(|node| !state.replicas.contains(node))
+            .peekable();
+        if missing.peek().is_some() {
+            let has_room = |node| {
+                self.copies
+                    .get::<NodeId>(node)
+                    .is_none_or(|count| *count < self.limits.copies_at_once)
+            };
+            let node = missing.find(|node| view.is_active(node) && has_room(*node))?;
+            *self.copies.entry(node.clone()).or_default() += 1;
+            return state.held_by(state.replicas.clone(), vec![node.clone()]);
+        }
+        if state.replicas.len() > target.len() {
+            return state.held_by(target.to_vec(), Vec::new());
+        }
+        let is_done =
+            !goal.first_leads || state.leader.node == target[0] || !view.is_active(&target[0]);
+        is_done.then(|| ShardState {
+            replicas: target.to_vec(),
+            goal: None,
+            ..state.clone()
+        })
+    }
+
+    fn finish_filling(
+        &mut self,
+        id: &ShardId,
+        state: &ShardState,
+        joining: &NodeId,
+    ) -> Option<ShardState> {
+        let (view, target) = (self.facts.view, state.target());
+        let without_it = || state.held_by(state.replicas.clone(), Vec::new());
+        if !target.contains(joining) {
+            return without_it();
+        }
+        if !state.caught_up.contains(joining) || !view.live.contains_key(joining) {
+            if !is_past(
+                self.elapsed(id, Timer::Filling(state.generation)),
+                self.limits.move_timeout_s,
+            ) {
+                return None;
+            }
+            tracing::warn!(shard = %id, node = %joining, "a new replica has not caught up within the move timeout; the move is given up");
+            return Some(ShardState {
+                goal: None,
+                ..without_it()?
+            });
+        }
+        let grown: Vec<_> = state.replicas.iter().chain([joining]).cloned().collect();
+        let mut leaving: Vec<_> = state
+            .replicas
+            .iter()
+            .filter(|node| !target.contains(node))
+            .collect();
+        leaving.sort_by_key(|node| view.live.contains_key(*node));
+        let exchange = |old| {
+            state.held_by(
+                grown.iter().filter(|node| *node != old).cloned().collect(),
+                Vec::new(),
+            )
+        };
+        // A leader, or an in-sync replica that is still needed, leaves in a later step.
+        leaving
+            .into_iter()
+            .find_map(exchange)
+            .or_else(|| state.held_by(grown.clone(), Vec::new()))
+    }
+}
