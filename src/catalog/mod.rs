@@ -20,6 +20,8 @@ mod declared;
 mod draft;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub(crate) mod engine;
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+pub(crate) mod etcd;
 mod fault;
 mod floor;
 // The simulator uses the rules; what they have to tell people is read by the driver alone.

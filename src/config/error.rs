@@ -49,7 +49,8 @@ impl std::error::Error for ConfigErrors {}
 /// Text as it may be shown: somebody may have put a key or a token where a path belongs.
 pub(super) fn shown(value: &str) -> String {
     let is_token = value.starts_with("eyJ") && value.split('.').count() == 3;
-    if value.contains("-----BEGIN") || value.contains("PRIVATE KEY") || is_token {
+    let has_password = value.contains("://") && value.contains('@');
+    if value.contains("-----BEGIN") || value.contains("PRIVATE KEY") || is_token || has_password {
         return "(hidden: looks like a secret)".to_string();
     }
     if value.chars().count() > 200 {

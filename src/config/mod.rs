@@ -16,6 +16,8 @@ mod args;
 mod cores;
 mod cross;
 mod error;
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+mod etcd;
 mod gather;
 pub(crate) mod home;
 mod model;
@@ -28,6 +30,8 @@ mod variables;
 pub use args::ServeArgs;
 pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};
+#[cfg(feature = "runtime")]
+pub(crate) use etcd::EtcdArgs;
 pub use gather::{Origin, FAULTS_VARIABLE};
 pub use model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,

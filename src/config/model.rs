@@ -160,7 +160,7 @@ pub struct Config {
     pub node_id: NodeId,
     /// Directory of the logs.
     pub data_dir: PathBuf,
-    /// The catalog file.
+    /// The catalog file, or the URL of etcd.
     pub catalog: PathBuf,
     /// How long retention lowered in the catalog waits before it takes effect.
     pub retention_grace: Duration,
@@ -184,5 +184,9 @@ pub struct Config {
     pub client: ClientSettings,
     /// Where the certificate made at start is written for clients.
     pub tls_cert_export: Option<PathBuf>,
+    /// Set if `catalog` is an etcd URL.
+    pub(crate) etcd: Option<crate::catalog::etcd::Settings>,
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) member: super::etcd::MemberSettings,
     pub(super) values: Values,
 }

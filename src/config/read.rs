@@ -11,6 +11,7 @@ use crate::tls::PeerTlsPaths;
 
 use super::cores::CoreSelection;
 use super::error::ConfigError;
+use super::etcd;
 use super::gather::{about, Found, Values};
 use super::model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
@@ -59,14 +60,14 @@ impl<'a> ValueReader<'a> {
         found
     }
 
-    fn wrong(&self, name: &str, rule: &str, remedy: &str) {
+    pub(super) fn wrong(&self, name: &str, rule: &str, remedy: &str) {
         let error = about(self.values, name, rule, remedy);
         self.errors.borrow_mut().push(error);
     }
 
     /// A number in its declared range. A wrong one is reported and the default stands in for
     /// it, so that the other checks go on with something sensible.
-    fn whole(&self, name: &'static str) -> u64 {
+    pub(super) fn whole(&self, name: &'static str) -> u64 {
         let Some(Kind::Whole(min, max)) = Setting::find(name).map(|setting| setting.kind) else {
             return 0;
         };
@@ -94,7 +95,7 @@ impl<'a> ValueReader<'a> {
         u32::try_from(self.whole(name)).unwrap_or(u32::MAX)
     }
 
-    fn ms(&self, name: &'static str) -> Duration {
+    pub(super) fn ms(&self, name: &'static str) -> Duration {
         Duration::from_millis(self.whole(name))
     }
 
@@ -102,7 +103,7 @@ impl<'a> ValueReader<'a> {
         Duration::from_micros(self.whole(name))
     }
 
-    fn path(&self, name: &'static str) -> Option<PathBuf> {
+    pub(super) fn path(&self, name: &'static str) -> Option<PathBuf> {
         let found = self.find(name)?;
         if found.text.contains('\n') || found.text.contains("-----BEGIN") {
             self.wrong(
@@ -121,6 +122,10 @@ impl<'a> ValueReader<'a> {
             );
         }
         path
+    }
+
+    pub(super) fn text(&self, name: &'static str) -> Option<String> {
+        Some(self.find(name)?.text.trim().to_owned())
     }
 
     fn address(&self, name: &'static str) -> SocketAddr {
@@ -188,7 +193,10 @@ impl<'a> ValueReader<'a> {
     }
 
     /// All of these paths, or none; a part of them is a mistake.
-    fn together<const N: usize>(&self, names: [&'static str; N]) -> Option<[PathBuf; N]> {
+    pub(super) fn together<const N: usize>(
+        &self,
+        names: [&'static str; N],
+    ) -> Option<[PathBuf; N]> {
         let found = names.map(|name| self.path(name));
         if found.iter().all(Option::is_none) {
             return None;
@@ -212,7 +220,7 @@ pub(super) struct Draft {
     pub config: Config,
     /// The node id is the operator's, not a stand-in.
     pub has_node_id: bool,
-    /// The catalog's path is the operator's, not a stand-in.
+    /// The operator has named a catalog file.
     pub has_catalog: bool,
 }
 
@@ -221,7 +229,10 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     let node_id = reader.node_id("node-id");
     let data_dir = reader.path("data-dir");
     let catalog = reader.path("catalog");
-    let (has_node_id, has_catalog) = (node_id.is_some(), catalog.is_some());
+    let (has_node_id, has_catalog) = (
+        node_id.is_some(),
+        catalog.is_some() && etcd::url(values).is_none(),
+    );
     let stand_in = || NodeId::new("unset").expect("a DNS name");
     let config = Config {
         node_id: node_id.unwrap_or_else(stand_in),
@@ -241,6 +252,8 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         client: read_client(reader),
         retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
         tls_cert_export: reader.path("tls-cert-export"),
+        etcd: etcd::read_etcd(reader, values),
+        member: etcd::read_member(reader),
         values: values.clone(),
     };
     Draft {

@@ -84,6 +84,7 @@ use Kind::{Address, Choice, Cores, Path, Switch, Text, Whole};
 const BROKER: &str = "Broker";
 const LISTEN: &str = "Listeners";
 const TLS: &str = "Certificates";
+const ETCD: &str = "Cluster on etcd";
 const EXECUTOR: &str = "Cores";
 const STORAGE: &str = "Storage";
 const PEERS: &str = "Links between brokers";
@@ -103,7 +104,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(BROKER, "data-dir", Path, Required("/var/lib/felix-uring"),
         "Directory of the logs, on a local file system"),
     setting(BROKER, "catalog", Path, Required("/etc/felix-uring/catalog.toml"),
-        "File that names nodes, tenants, streams and caches"),
+        "File that names nodes, tenants, streams and caches; or etcd://HOST:PORT,HOST:PORT/PREFIX (etcds:// with TLS)"),
     setting(BROKER, "shutdown-deadline-ms", Whole(100, 10 * MINUTE_MS), Default("10000"),
         "Longest orderly stop in ms; what is left then is cut and counted"),
     setting(LISTEN, "client-listen", Address, Default("127.0.0.1:5000"),
@@ -126,6 +127,34 @@ pub const SETTINGS: &[Setting] = &[
         "Without client-cert: file that each start writes its certificate to, for clients to use as their CA file"),
     setting(TLS, "require-alpn", Switch, Default("false"),
         "Refuse clients that do not offer the protocol felix/1"),
+    setting(ETCD, "catalog-ca", Path, Unset,
+        "Authorities that issue etcd's certificates; required for etcds://"),
+    setting(ETCD, "catalog-cert", Path, Unset,
+        "Certificate shown to etcd; read again for each connection, like the other files"),
+    setting(ETCD, "catalog-key", Path, Unset,
+        "Private key of catalog-cert"),
+    setting(ETCD, "catalog-user", Text, Unset,
+        "User in etcd, who must be allowed to read and write the prefix"),
+    setting(ETCD, "catalog-password-file", Path, Unset,
+        "File with the password of catalog-user"),
+    setting(ETCD, "client-advertise", Text, Unset,
+        "HOST:PORT at which clients reach this broker; without it, the catalog's address or client-listen"),
+    setting(ETCD, "internal-advertise", Text, Unset,
+        "HOST:PORT at which other brokers reach it; without it, the catalog's address or internal-listen"),
+    setting(ETCD, "admin-advertise", Text, Unset,
+        "HOST:PORT at which the cluster commands reach it; without it, admin-listen"),
+    setting(ETCD, "zone", Text, Unset,
+        "Zone of this broker; the replicas of a shard are spread over zones, then over racks"),
+    setting(ETCD, "rack", Text, Unset,
+        "Rack of this broker"),
+    setting(ETCD, "weight", Whole(1, 16), Default("1"),
+        "This broker's share of the shards, relative to the others"),
+    setting(ETCD, "catalog-lease-s", Whole(3, 60), Default("10"),
+        "A broker that etcd has not heard for this long loses its leaderships, in s; below 5 an election in etcd may cause that"),
+    setting(ETCD, "suspect-after-ms", Whole(200, MINUTE_MS), Default("1000"),
+        "A peer that is silent for this long is suspected, in ms; it has half as long again to answer through etcd"),
+    setting(ETCD, "in-sync-patience-ms", Whole(10, MINUTE_MS), Default("100"),
+        "How long commits wait for an in-sync replica before a caught-up follower takes its place, in ms"),
     setting(EXECUTOR, "cores", Cores, Default("1"),
         "Number of data cores, or the list of CPUs to pin them to (0-3,6; one CPU: 6-6)"),
     setting(EXECUTOR, "queue-depth", Whole(32, 32_768), Default("128"),

@@ -18,6 +18,8 @@ mod check;
 mod client_chain;
 mod client_listener;
 mod dev;
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+mod etcd;
 #[cfg(feature = "runtime")]
 mod expiry;
 mod fault;
@@ -32,6 +34,7 @@ mod unauthenticated;
 
 pub use client_listener::{ClientCertSource, ClientTls};
 pub use dev::{DevCa, IssueRequest, IssuedCert};
+pub(crate) use etcd::EtcdTls;
 #[cfg(feature = "runtime")]
 pub(crate) use expiry::ExpiryWatch;
 pub use fault::{TlsFault, TlsFaultKind};

@@ -1,0 +1,224 @@
+//! gRPC to one member of etcd: TLS, the password, and what each error means.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::Mutex;
+use tokio_stream::Stream;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::{Code, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use super::messages::{AuthenticateRequest, AuthenticateResponse};
+use super::Settings;
+use crate::catalog::engine::store::StoreError;
+use crate::catalog::HostPort;
+use crate::tls::EtcdTls;
+
+/// A watch that catches up gets a thousand transactions in one message.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Connection {
+    pub endpoint: HostPort,
+    settings: Arc<Settings>,
+    channel: Channel,
+    token: Mutex<Option<AsciiMetadataValue>>,
+}
+
+impl Connection {
+    /// Connects at the first call.
+    pub fn new(settings: &Arc<Settings>, endpoint: &HostPort) -> Result<Self, StoreError> {
+        let unusable = |error| StoreError::Denied(root_cause(&error));
+        let scheme = if settings.url.has_tls {
+            "https"
+        } else {
+            "http"
+        };
+        let mut target =
+            Endpoint::from_shared(format!("{scheme}://{endpoint}")).map_err(unusable)?;
+        if let Some(ca) = &settings.ca {
+            let now_s = std::time::UNIX_EPOCH
+                .elapsed()
+                .unwrap_or_default()
+                .as_secs();
+            let files = EtcdTls::load(ca, settings.cert_and_key.as_ref(), now_s)
+                .map_err(|fault| StoreError::Denied(fault.to_string()))?;
+            let mut tls = ClientTlsConfig::new()
+                .domain_name(endpoint.host())
+                .timeout(CONNECT_TIMEOUT)
+                .ca_certificate(Certificate::from_pem(files.ca));
+            if let Some([cert, key]) = files.cert_and_key {
+                tls = tls.identity(Identity::from_pem(cert, key));
+            }
+            target = target.tls_config(tls).map_err(unusable)?;
+        }
+        Ok(Self {
+            endpoint: endpoint.clone(),
+            settings: Arc::clone(settings),
+            channel: target.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
+            token: Mutex::default(),
+        })
+    }
+
+    async fn send<Q: Message + 'static, A: Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        token: Option<AsciiMetadataValue>,
+        messages: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, Status> {
+        let mut request = tonic::Request::new(messages);
+        // A member that is cut off from its cluster then refuses calls and ends watches.
+        request
+            .metadata_mut()
+            .insert("hasleader", AsciiMetadataValue::from_static("true"));
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token);
+        }
+        let mut grpc =
+            Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        grpc.ready()
+            .await
+            .map_err(|error| Status::from_error(error.into()))?;
+        let path = PathAndQuery::from_static(method);
+        Ok(grpc
+            .streaming(request, path, ProstCodec::default())
+            .await?
+            .into_inner())
+    }
+
+    async fn exchange<A: Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        token: Option<AsciiMetadataValue>,
+        message: impl Message + 'static,
+    ) -> Result<A, Status> {
+        let mut responses = self
+            .send(method, token, tokio_stream::once(message))
+            .await?;
+        let response = responses.message().await?;
+        // A stream that is dropped before its end is reset.
+        responses.trailers().await?;
+        response.ok_or_else(|| Status::unavailable("the call ended without an answer"))
+    }
+
+    /// Authenticates when etcd asks for it, so that it can be switched on and off while brokers run.
+    pub async fn call<A: Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<A, StoreError> {
+        let token = self.token.lock().await.clone();
+        let mut result = self.exchange(method, token.clone(), message.clone()).await;
+        let has_user = self.settings.user_and_password_file.is_some();
+        if has_user && result.as_ref().is_err_and(is_about_credentials) {
+            let token = self.renew(token).await?;
+            result = self.exchange(method, token, message).await;
+        }
+        result.map_err(|status| self.error(&status))
+    }
+
+    /// Uses the token of an earlier [`call`](Self::call).
+    pub async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        messages: impl Stream<Item = Q> + Send + 'static,
+    ) -> Result<Streaming<A>, StoreError> {
+        let token = self.token.lock().await.clone();
+        self.send(method, token, messages)
+            .await
+            .map_err(|status| self.error(&status))
+    }
+
+    async fn renew(
+        &self,
+        refused: Option<AsciiMetadataValue>,
+    ) -> Result<Option<AsciiMetadataValue>, StoreError> {
+        let mut token = self.token.lock().await;
+        let user = self
+            .settings
+            .user_and_password()
+            .map_err(StoreError::Denied)?;
+        if let Some((name, password)) = user.filter(|_| *token == refused) {
+            let request = AuthenticateRequest { name, password };
+            let response = self
+                .exchange("/etcdserverpb.Auth/Authenticate", None, request)
+                .await;
+            let response: AuthenticateResponse = response.map_err(|status| self.error(&status))?;
+            *token = response.token.parse().ok();
+        }
+        Ok(token.clone())
+    }
+
+    pub fn error(&self, status: &Status) -> StoreError {
+        classify(&self.endpoint, status)
+    }
+}
+
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+/// Some of these come as `InvalidArgument`, and in a watch as text alone.
+fn is_about_credentials(status: &Status) -> bool {
+    let texts = [
+        "user name is empty",
+        "authentication failed",
+        "revision of auth store is old",
+        "invalid auth token",
+        "etcdserver: permission denied",
+    ];
+    matches!(
+        status.code(),
+        Code::Unauthenticated | Code::PermissionDenied
+    ) || texts.iter().any(|text| status.message().contains(text))
+}
+
+fn classify(endpoint: &HostPort, status: &Status) -> StoreError {
+    let cause = status
+        .source()
+        .map_or_else(|| status.message().to_owned(), root_cause);
+    let says = |text| cause.contains(text);
+    let text = format!("{endpoint}: {cause}");
+    match status.code() {
+        _ if is_about_credentials(status) || says("peer certificate") || says("fatal alert") => {
+            StoreError::Denied(text)
+        }
+        Code::FailedPrecondition => StoreError::Denied(text),
+        Code::InvalidArgument => StoreError::Invalid(text),
+        Code::ResourceExhausted if says("database space exceeded") => StoreError::Full,
+        Code::ResourceExhausted if says("larger than max") => StoreError::Invalid(text),
+        Code::NotFound if says("lease not found") => StoreError::LeaseExpired,
+        // Also a revision that a restored store has not reached: the remedy is the same.
+        Code::OutOfRange => StoreError::Compacted,
+        _ => StoreError::Unavailable(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_says_that_nothing_was_applied() {
+        let endpoint = HostPort::parse("a:1").unwrap();
+        for (code, text, kind) in [
+            (Code::InvalidArgument, "too many operations", "Invalid"),
+            (Code::InvalidArgument, "user name is empty", "Denied"),
+            (Code::ResourceExhausted, "database space exceeded", "Full"),
+            (Code::ResourceExhausted, "too many requests", "Unavailable"),
+            (Code::NotFound, "requested lease not found", "LeaseExpired"),
+            (Code::OutOfRange, "has been compacted", "Compacted"),
+            (Code::Unknown, "transport error", "Unavailable"),
+            (Code::Cancelled, "", "Unavailable"),
+        ] {
+            let error = classify(&endpoint, &Status::new(code, text));
+            assert!(format!("{error:?}").starts_with(kind), "{text}: {error:?}");
+        }
+    }
+}
