@@ -9,7 +9,7 @@
 //! * FWD-2: after an attempt that may have been applied, a publish, a put or an add is never sent
 //!   again, and no later answer turns it into "not applied".
 //! * FWD-3: at most [`ForwardLimits::max_attempts`] attempts, none begun after the span and what
-//!   owners used of the hold allowance.
+//!   owners used of the hold allowance. Attempts made while a failover is awaited are added.
 //! * FWD-4: a redirect to a (broker, generation) already sent to is never followed.
 
 use std::time::Duration;
@@ -19,6 +19,10 @@ use super::outcome::{
     Refused, SendResult, Target, UnknownCause,
 };
 use super::MonoTime;
+
+/// How long a request waits for a new leader, and how often it looks meanwhile.
+const FAILOVER_WAIT: Duration = Duration::from_secs(3);
+const FAILOVER_POLL: Duration = Duration::from_millis(25);
 
 /// What is being forwarded; decides whether it may be sent twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -124,6 +128,8 @@ pub struct Forward {
     doubt: Option<UnknownCause>,
     /// What the request comes to if the budget ends while waiting.
     last: Option<Refused>,
+    /// Until then a shard without a reachable leader is expected to get one.
+    failover_until: MonoTime,
 }
 
 impl Forward {
@@ -149,9 +155,15 @@ impl Forward {
             visited: Vec::new(),
             doubt: None,
             last: None,
+            failover_until: now,
         };
         let kind = forward.kind;
         (forward, Step::Send { target, kind })
+    }
+
+    /// The cluster replaces leaders by itself, so the request waits for that instead of failing.
+    pub(crate) fn expect_failover(&mut self) {
+        self.failover_until = self.sent_at + FAILOVER_WAIT;
     }
 
     /// The operation being forwarded.
@@ -338,6 +350,13 @@ impl Forward {
     /// Waits for the next place in the schedule, and not before `not_before`; gives up at once
     /// when the next attempt would be over a bound, because waiting could not change that.
     fn wait<R>(&mut self, now: MonoTime, not_before: MonoTime) -> Step<R> {
+        if now < self.failover_until && self.lacks_leader() && self.limits.max_attempts < u8::MAX {
+            let until = now + FAILOVER_POLL;
+            self.limits.max_attempts += 1;
+            self.deadline = self.deadline.max(until + self.limits.span);
+            self.phase = Phase::Waiting { until };
+            return Step::WaitUntil(until);
+        }
         let factor = 1u32.checked_shl(u32::from(self.waits)).unwrap_or(u32::MAX);
         let until = (now + self.limits.first_wait.saturating_mul(factor)).max(not_before);
         if self.attempts >= self.limits.max_attempts || until > self.deadline {
@@ -346,6 +365,15 @@ impl Forward {
         self.waits = self.waits.saturating_add(1);
         self.phase = Phase::Waiting { until };
         Step::WaitUntil(until)
+    }
+
+    /// Overload is not waited out: that would only move the queue here.
+    fn lacks_leader(&self) -> bool {
+        match &self.last {
+            Some(Refused::NotSent(cause)) => *cause != NotSentCause::InFlightFull,
+            Some(Refused::Peer(error)) => error.code != PeerCode::Overload,
+            Some(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) | None => true,
+        }
     }
 
     fn send<R>(&mut self, now: MonoTime) -> Step<R> {

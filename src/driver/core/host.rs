@@ -181,6 +181,7 @@ pub(crate) trait Network {
     fn dial(&mut self, addr: SocketAddr, node: &NodeId, now: Instant) -> Result<ConnId, String>;
     /// The names an accepted peer has proven; `None` when peers are not authenticated.
     fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>>;
+    fn ping(&mut self, conn: ConnId) -> Option<u64>;
     fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant);
 
     fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;

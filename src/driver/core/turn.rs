@@ -16,6 +16,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.open_kept_streams();
         self.cx.tick();
         self.leader.lead_assigned(&mut self.cx);
+        self.links.ping(&mut self.cx);
     }
 
     /// One turn. True when there is work left that waits for nothing.
@@ -137,6 +138,7 @@ impl<H: Host> EventLoop<H> {
         match timer {
             Timer::Forward { token } => self.forwards.handle_timer(cx, &mut self.links, token),
             Timer::Link { node } => self.links.handle_timer(cx, &node),
+            Timer::Ping => self.links.ping(cx),
             Timer::ClosePeer { conn, reason } => self.peers.handle_timer(cx, conn, reason),
             Timer::ClientConn { conn } => self.clients.handle_timer(cx, conn),
             Timer::ClientStream { conn, stream } => {

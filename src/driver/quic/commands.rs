@@ -196,6 +196,14 @@ impl Pump {
         self.queued_bytes
     }
 
+    /// Sends a ping, and counts the acknowledgements of any packets received so far.
+    pub(crate) fn ping(&mut self, id: ConnId) -> Option<u64> {
+        self.mark(id);
+        let conn = &mut self.live(id)?.proto;
+        conn.ping();
+        Some(conn.stats().frame_rx.acks)
+    }
+
     /// Closes a connection at once; what is queued on it is dropped. `Closed`
     /// follows, or `HandshakeFailed` if it was not connected yet.
     pub fn close(&mut self, id: ConnId, code: u32, reason: &[u8], now: Instant) {

@@ -211,6 +211,30 @@ impl<T: Copy, R> PeerLink<T, R> {
     /// The catalog names another address for the peer: what failed at the old one says nothing about
     /// it, so the next request dials at once. A connection that is up stays.
     pub fn on_address_changed(&mut self) {
+        self.end_backoff();
+    }
+
+    /// Dials if it may, and keeps a link that is up from being closed as unused.
+    pub(crate) fn keep_up(&mut self, now: MonoTime) {
+        if let State::Up { used, .. } = &mut self.state {
+            *used = now;
+        }
+        self.connect(now);
+    }
+
+    /// The peer's process is gone: ends the connection and its requests without waiting for timeouts.
+    pub(crate) fn reset(&mut self, now: MonoTime) {
+        if matches!(
+            self.state,
+            State::Connecting { .. } | State::Greeting { .. } | State::Up { .. }
+        ) {
+            self.close(LinkClose::Idle);
+            self.on_closed(self.epoch, now, CloseCause::Transport);
+        }
+        self.end_backoff();
+    }
+
+    pub(crate) fn end_backoff(&mut self) {
         match self.state {
             State::Backoff { .. } => {
                 self.backoff.forget();

@@ -7,6 +7,7 @@
 //! [`Streams`] places requests on the connection's streams, so that a large batch does not hold
 //! up the small requests behind it.
 
+mod heartbeat;
 mod link;
 mod streams;
 mod transitions;
@@ -19,6 +20,7 @@ use super::handshake::{CloseCause, HandshakeFailure};
 use super::outcome::{ForwardKind, NotLeader, PeerError, SendResult};
 use crate::ids::CorrelationId;
 
+pub(crate) use heartbeat::{Heartbeat, PINGS_TO_SILENCE};
 pub use link::PeerLink;
 pub use streams::{StreamSlot, Streams, ALL_STREAMS, MAX_STREAMS, REPLICATION_SLOT};
 

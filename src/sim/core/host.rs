@@ -341,6 +341,10 @@ impl Network for SimHost {
 
     fn inject(&mut self, _: EndpointId, _: StrayDatagram, _: Instant) {}
 
+    fn ping(&mut self, _: ConnId) -> Option<u64> {
+        None
+    }
+
     fn conn_stats(&self, _: ConnId) -> Option<ConnStats> {
         None
     }

@@ -103,6 +103,10 @@ impl<H: Host> Stream<'_, H> {
         router: &Router<'_, H>,
         shard: &ShardRoute,
     ) -> Result<Option<Target>, Refusal> {
+        if shard.is_local && router.forwards.is_unsettled(&shard.shard_id) {
+            let (node, generation) = (self.cx.me.clone(), shard.generation);
+            return Ok(Some(Target { node, generation }));
+        }
         let view = router.leader.view(self.cx, &self.cx.routes, shard);
         match route_local(Some(view), Load::Normal, true) {
             LocalRoute::Serve { .. } => Ok(None),

@@ -17,6 +17,8 @@ pub(crate) enum Timer {
     Forward { token: u64 },
     /// Look at a peer link's deadlines.
     Link { node: NodeId },
+    /// Ping the peers.
+    Ping,
     /// Close a connection whose refusal had time to leave.
     ClosePeer { conn: ConnId, reason: &'static str },
     /// Look at a client connection's deadline.

@@ -21,9 +21,9 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, Links, Requester};
 use super::replication::Leader;
-use crate::catalog::ShardRoute;
+use crate::catalog::{NameMap, ShardRoute};
 use crate::driver::quic::{ConnId, StreamId};
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ShardId};
 use crate::metrics::{self, CoreMetrics};
 use crate::proto::convert::{family_of_op, PeerReply};
 use crate::proto::forward::{Forward, Step};
@@ -54,6 +54,9 @@ pub(super) struct Forwards {
     pending: Slots<Pending>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
+    /// Shards of this broker that are opening or moving, with the rounds of housekeeping left until
+    /// they count as settled; `None` while a move lasts.
+    unsettled: NameMap<ShardId, Option<u8>>,
     /// One allocation serves the frame heads of many forwards.
     scratch: BytesMut,
 }
@@ -80,7 +83,10 @@ impl Forwards {
         body: ForwardBody,
     ) {
         let limits = cx.settings.forward_limits;
-        let (machine, step) = Forward::start(body.op(), target.clone(), cx.mono, limits);
+        let (mut machine, step) = Forward::start(body.op(), target.clone(), cx.mono, limits);
+        if cx.routes.catalog().view().is_some() {
+            machine.expect_failover();
+        }
         let (conn, stream) = body.origin;
         let is_ordered = matches!(body.work, ForwardWork::Publish(..));
         let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
@@ -112,6 +118,11 @@ impl Forwards {
             node: me.clone(),
             generation: shard.generation,
         })
+    }
+
+    /// Whether requests for this broker's own shard should be forwards too, which are tried again.
+    pub fn is_unsettled(&self, shard: &ShardId) -> bool {
+        !self.unsettled.is_empty() && self.unsettled.contains_key(shard)
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.
@@ -301,6 +312,19 @@ impl Forwards {
 
     /// Forwards that wait learn of a newer owner at once.
     pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
+        if let Some(view) = cx.routes.catalog().view() {
+            self.unsettled.clear();
+            for (id, state) in view
+                .shards
+                .iter()
+                .filter(|(_, state)| state.leader.node == cx.me)
+            {
+                let is_moving = state.goal.is_some() || state.successor.is_some();
+                if is_moving || !state.is_open() {
+                    self.unsettled.insert(id.clone(), (!is_moving).then_some(3));
+                }
+            }
+        }
         for id in self.pending.tokens() {
             let step = self.pending.get_mut(id).and_then(|pending| {
                 let owner = pending.current_owner(cx)?;
@@ -312,6 +336,10 @@ impl Forwards {
 
     pub fn housekeep(&mut self) {
         self.orders.sweep();
+        self.unsettled.retain(|_, rounds| {
+            *rounds = rounds.map(|left| left - 1);
+            *rounds != Some(0)
+        });
     }
 }
 
@@ -326,6 +354,9 @@ impl Pending {
     ) -> Result<(), NotSentCause> {
         let link = links.open(cx, &self.target.node);
         let link = link.ok_or(NotSentCause::UnknownPeer)?;
+        if links.is_silent(link) {
+            return Err(NotSentCause::Unreachable);
+        }
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
         let is_retry = self.machine.attempts() > 1;
         if is_retry {

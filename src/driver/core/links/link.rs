@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use super::liveness::Liveness;
 use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::driver::core::context::{Context, Timer};
@@ -24,6 +25,7 @@ pub(super) struct Link {
     pub addr: Option<SocketAddr>,
     pub errors: LinkErrors,
     pub timer_at: Option<MonoTime>,
+    pub liveness: Liveness,
     conn: Option<Connection>,
 }
 
@@ -42,6 +44,7 @@ impl Link {
             addr,
             errors: LinkErrors::default(),
             timer_at: None,
+            liveness: Liveness::default(),
             conn: None,
         }
     }

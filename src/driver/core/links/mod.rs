@@ -4,6 +4,7 @@
 //! [`Links::poll_forward`]. A frame is encoded only when its link can send it.
 
 mod link;
+mod liveness;
 mod report;
 
 use std::net::SocketAddr;
@@ -277,13 +278,18 @@ impl Links {
     /// Links to brokers that left the catalog close once their requests in flight have ended.
     pub fn handle_catalog(&mut self, cx: &Context<impl Host>) {
         for (node, &id) in &self.by_node {
-            if let (None, Some(link)) = (
+            let Some(link) = self.links.get_mut(id.0) else {
+                continue;
+            };
+            match (
                 cx.routes.node_by_id(node.as_str()),
-                self.links.get_mut(id.0),
+                cx.routes.catalog().view(),
             ) {
-                link.machine.shut_down(cx.mono);
-                self.woken.push(id);
+                (None, _) => link.machine.shut_down(cx.mono),
+                (Some(_), Some(view)) => link.follow_registration(cx, view),
+                (Some(_), None) => continue,
             }
+            self.woken.push(id);
         }
     }
 

@@ -63,6 +63,7 @@ impl Network for Quic {
         fn next_event(&mut self) -> Option<PumpEvent>;
         fn flush(&mut self, now: Instant) -> bool;
         fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant);
+        fn ping(&mut self, conn: ConnId) -> Option<u64>;
         fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant);
         fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
         fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
