@@ -13,8 +13,8 @@ use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::env::Fault;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
-    keep_panics_for_reports, run_seed, run_seed_with_unsafe_promotion, ReplicationCounts,
-    SeedReport,
+    keep_panics_for_reports, run_scenario, run_seed, run_seed_with_unsafe_promotion,
+    scenario_names, ReplicationCounts, SeedReport,
 };
 use storage_uring::sim::HistoryCounts;
 
@@ -50,6 +50,27 @@ struct Args {
     /// Run every seed twice and compare the traces.
     #[arg(long)]
     check_determinism: bool,
+    /// Run this script, whose timing the seed varies.
+    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = Vec::from_iter(scenario_names()))]
+    scenario: Option<String>,
+}
+
+impl Args {
+    fn run(&self, seed: u64, is_shown: bool) -> SeedReport {
+        match &self.scenario {
+            Some(name) => run_scenario(name, seed, is_shown).expect("the parser knows the names"),
+            None if self.unsafe_promotion => run_seed_with_unsafe_promotion(seed, is_shown),
+            None => run_seed(seed, is_shown),
+        }
+    }
+
+    /// The arguments that choose the kind of run.
+    fn family(&self) -> String {
+        match &self.scenario {
+            Some(name) => format!(" --scenario {name}"),
+            None => String::new(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -115,19 +136,18 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let kept = kept.into_iter().filter(|_| !args.no_kept);
+    let kept = kept
+        .into_iter()
+        .filter(|_| !args.no_kept && args.family().is_empty());
     let last = args.start.saturating_add(args.seeds);
     let seeds = kept.map(|kept| kept.seed).chain(args.start..last);
     let stop_after = args.failures.or(args.fail_fast.then_some(1));
     let started = Instant::now();
     let mut totals = Totals::default();
     for seed in seeds {
-        let mut report = match args.unsafe_promotion {
-            true => run_seed_with_unsafe_promotion(seed, args.trace),
-            false => run_seed(seed, args.trace),
-        };
+        let mut report = args.run(seed, args.trace);
         if args.check_determinism {
-            let again = run_seed(seed, false);
+            let again = args.run(seed, false);
             if again != report && report.failure.is_none() {
                 report.failure = Some("two runs of this seed differ".to_string());
             }
@@ -147,8 +167,10 @@ fn main() -> ExitCode {
 
 fn tell(args: &Args, report: &SeedReport) {
     if let Some(failure) = &report.failure {
-        let seed = report.seed;
-        println!("FAILED {failure}; replay: sim --no-kept --start {seed} --seeds 1 --trace");
+        let (seed, family) = (report.seed, args.family());
+        println!(
+            "FAILED {failure}; replay: sim --no-kept --start {seed} --seeds 1 --trace{family}"
+        );
     }
     if args.json {
         let object = serde_json::json!({

@@ -22,6 +22,9 @@ pub(crate) use machine::SimStorage;
 /// Token of the changes that retention makes; the event loop gets no completion for them.
 pub(crate) const TRIM_TOKEN: u64 = u64::MAX;
 
+/// Log, offset, most bytes and ticket of each.
+pub(super) type Reads = Vec<(storage_uring::LogRef, u64, usize, u64)>;
+
 #[derive(Debug, Clone)]
 struct Operation {
     key: LogKey,
@@ -114,6 +117,13 @@ impl Journal {
     pub fn damage(&mut self, key: LogKey) {
         self.damaged.insert(key);
         self.storage.disk().corrupt(key);
+        self.recover(|| false);
+    }
+
+    /// The same for these very bytes of it.
+    pub(super) fn damage_bytes(&mut self, key: LogKey, bytes: &[u8]) {
+        self.damaged.insert(key);
+        self.storage.disk().flip_bit(bytes);
         self.recover(|| false);
     }
 
@@ -233,6 +243,15 @@ impl Journal {
 
     pub(crate) fn pending_reads(&self) -> usize {
         self.storage.disk().reads.len()
+    }
+
+    /// Takes the reads in flight off the disk, until they are resumed.
+    pub(super) fn suspend_reads(&mut self) -> Reads {
+        std::mem::take(&mut self.storage.disk().reads)
+    }
+
+    pub(super) fn resume_reads(&mut self, reads: Reads) {
+        self.storage.disk().reads.extend(reads);
     }
 
     pub(crate) fn finish_read(&mut self, index: usize) {

@@ -234,6 +234,7 @@ pub struct Env {
     pub trace: Trace,
     pub consumers: Consumers,
     pub reports: Reports,
+    pub(super) wiretap: super::scenarios::Wiretap,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The life each broker is in; `None` while it is down.

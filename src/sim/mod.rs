@@ -31,6 +31,7 @@ pub mod operator;
 pub mod queue;
 pub mod random;
 pub mod reports;
+mod scenarios;
 pub mod seeds;
 pub mod storage;
 pub mod subscribers;
@@ -103,7 +104,7 @@ pub fn keep_panics_for_reports() {
 
 /// Runs one seed to its end, its cluster and its storage history. With `is_shown` every event is printed to standard error.
 pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
-    let mut report = run_world(World::new(seed, is_shown), seed);
+    let mut report = run_world(World::new(seed, is_shown), seed, World::run);
     report.faults.insert(Fault::ClonedLeader, 1);
     match storage::run(seed) {
         Ok(counts) => report.storage = counts,
@@ -124,16 +125,28 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
 pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
     let mut world = World::new(seed, is_shown);
     world.unsafe_promotion = true;
-    run_world(world, seed)
+    run_world(world, seed, World::run)
 }
 
-fn run_world(mut world: World, seed: u64) -> SeedReport {
-    let panicked = catch_unwind(AssertUnwindSafe(|| world.run())).err();
+/// The names of the scripted runs.
+pub fn scenario_names() -> impl Iterator<Item = &'static str> {
+    scenarios::all().map(|(name, ..)| *name)
+}
+
+/// Runs a script; `None` if there is none of that name.
+pub fn run_scenario(name: &str, seed: u64, is_shown: bool) -> Option<SeedReport> {
+    let (_, world, script) = scenarios::all().find(|it| it.0 == name)?;
+    Some(run_world(world(seed, is_shown), seed, *script))
+}
+
+fn run_world(mut world: World, seed: u64, run: fn(&mut World)) -> SeedReport {
+    let panicked = catch_unwind(AssertUnwindSafe(|| run(&mut world))).err();
     let env = &world.env;
     let failure = match (panicked, env.judge.violations.first()) {
         (Some(panic), None) => {
             let place = PANICKED_AT.with(|at| at.take());
             let text = panic_text(panic.as_ref());
+            let text = text.trim_start_matches("assertion `left == right` failed: ");
             let names_invariant = text.starts_with('I') && text[1..].starts_with(char::is_numeric);
             let prefix = if names_invariant { "" } else { "panic: " };
             Some(format!("{prefix}{text} {place}"))

@@ -30,6 +30,15 @@ impl<E> Queue<E> {
         self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 
+    /// The same, unless it is later than `end_us`.
+    pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, E)> {
+        let next = self
+            .events
+            .first_entry()
+            .filter(|next| next.key().0 <= end_us)?;
+        Some((next.key().0, next.remove()))
+    }
+
     pub fn len(&self) -> usize {
         self.events.len()
     }

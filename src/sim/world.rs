@@ -79,7 +79,32 @@ impl World {
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
         let catalog = first_catalog(&mut shape, nodes, plan.cores);
+        let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        world.plan_reports();
+        for node in 0..nodes {
+            world.start(node, Vec::new());
+        }
+        world.env.queue.push(1_000, Event::Request);
+        world.env.queue.push(2_000, Event::GroupRequest);
+        world.env.queue.push(5_000, Event::Strike);
+        world.env.queue.push(50_000, Event::Operator);
+        world.env.queue.push(300_000, Event::Incident);
+        world.plan_mistakes();
+        world.add_subscribers();
+        world
+    }
+
+    /// No broker runs yet, and nothing is planned.
+    pub(super) fn stopped(
+        seed: u64,
+        is_shown: bool,
+        (plan, random): (Plan, Random),
+        latency_us: Vec<Vec<u64>>,
+        catalog: SimCatalog,
+    ) -> Self {
+        let nodes = plan.nodes;
         let env = Env {
+            wiretap: Default::default(),
             now_us: 0,
             queue: Queue::default(),
             random,
@@ -104,7 +129,7 @@ impl World {
             lives: vec![0; nodes],
             plan,
         };
-        let mut world = Self {
+        Self {
             env,
             nodes: (0..nodes).map(|_| Vec::new()).collect(),
             paused: (0..nodes).map(|_| None).collect(),
@@ -126,19 +151,7 @@ impl World {
             strikes_made: 0,
             moves_made: 0,
             heal_at_us: None,
-        };
-        world.plan_reports();
-        for node in 0..nodes {
-            world.start(node, Vec::new());
         }
-        world.env.queue.push(1_000, Event::Request);
-        world.env.queue.push(2_000, Event::GroupRequest);
-        world.env.queue.push(5_000, Event::Strike);
-        world.env.queue.push(50_000, Event::Operator);
-        world.env.queue.push(300_000, Event::Incident);
-        world.plan_mistakes();
-        world.add_subscribers();
-        world
     }
 
     /// Runs to the end, or to the first broken invariant.
@@ -179,7 +192,7 @@ impl World {
         })
     }
 
-    fn dispatch(&mut self, event: Event) {
+    pub(super) fn dispatch(&mut self, event: Event) {
         match event {
             Event::Network(event) => {
                 if let Some((at, conn, side, arrival)) = self.env.on_network(event) {

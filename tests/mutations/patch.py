@@ -1,6 +1,7 @@
 """Reads the cases and compiles all of them into one copy of the sources.
 
-A case is `case NAME`, `invariants ...`, optionally `seed N` or `test CARGO TEST ARGUMENTS`, and one or more
+A case is `case NAME`, `invariants ...`, optionally `seed N` and `sim ARGUMENTS` or
+`test CARGO TEST ARGUMENTS`, and one or more
 changes: `file PATH`, then between `<<<` and `===` a text that occurs in the file exactly once, and between
 `===` and `>>>` its replacement. A change must lie in a function body. In the copy that function has one body
 for each case that changes it, and the environment variable MUTATION chooses among them at run time.
@@ -26,6 +27,7 @@ class Case:
     name: str
     invariants: list[str] = field(default_factory=list)
     test: list[str] = field(default_factory=list)
+    sim: list[str] = field(default_factory=list)
     seed: int | None = None
     changes: list[tuple[str, str, str]] = field(default_factory=list)
 
@@ -37,7 +39,7 @@ def read_cases(text: str) -> list[Case]:
         word, _, rest = line.partition(" ")
         if word == "case":
             cases.append(Case(rest))
-        elif word in ("invariants", "test"):
+        elif word in ("invariants", "test", "sim"):
             setattr(cases[-1], word, rest.split())
         elif word == "seed":
             cases[-1].seed = int(rest)

@@ -50,12 +50,13 @@ def copy_tree(cases: list[Case]) -> dict[str, str]:
     return rejected
 
 
-def simulate(first: int, count: int, mutation: str = "") -> subprocess.Popen[str]:
-    return start([*TIMEOUT, str(WORK / "sim"), "--no-kept", f"--start={first}", f"--seeds={count}"], mutation)
+def simulate(case: Case, first: int, count: int, mutation: str = "") -> subprocess.Popen[str]:
+    seeds = ["--no-kept", f"--start={first}", f"--seeds={count}"]
+    return start([*TIMEOUT, str(WORK / "sim"), *seeds, *case.sim], mutation)
 
 
-def passes(seed: int) -> bool:
-    process = simulate(seed, 1)
+def passes(case: Case, seed: int) -> bool:
+    process = simulate(case, seed, 1)
     process.communicate()
     return process.returncode == 0
 
@@ -64,7 +65,7 @@ def run_seeds(case: Case, options: argparse.Namespace) -> str:
     others: Counter[str] = Counter()
     hint = [] if case.seed is None else [(case.seed, 1)]
     for first, count in [*hint, (options.start, options.seeds)]:
-        with simulate(first, count, case.name) as process:
+        with simulate(case, first, count, case.name) as process:
             assert process.stdout
             label = ""
             for line in process.stdout:
@@ -73,7 +74,7 @@ def run_seeds(case: Case, options: argparse.Namespace) -> str:
                     if options.show:
                         print(f"  {case.name}: {line[:240].rstrip()}")
                 replay = re.search(r"replay: sim --no-kept --start (\d+)", line)
-                if not replay or not passes(int(replay[1])):
+                if not replay or not passes(case, int(replay[1])):
                     continue
                 if label in case.invariants:
                     process.terminate()

@@ -211,6 +211,9 @@ impl Judge {
 
     /// A follower gives up what its leader has given up: its own copy must hold what says the same.
     pub fn on_shortened(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
+        if base > journal.durable_tail(key) {
+            self.fail(6, format!("n{node} trims unsynced records of {key:?}"));
+        }
         let held = self.readings.stands_for_the_head(key, base);
         let image = journal.seen(key).image();
         let reaches = |image: &&LogImage| held.is_some_and(|held| held <= image.tail());

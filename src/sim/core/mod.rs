@@ -333,6 +333,11 @@ impl Core {
         }
     }
 
+    pub(super) fn suspend_reads(&mut self) -> super::disk::Reads {
+        self.reads_in_flight = 0;
+        self.journal.suspend_reads()
+    }
+
     fn finish_read(&mut self, env: &mut Env) {
         if self.reads_in_flight > 0 {
             self.journal

@@ -296,6 +296,15 @@ impl Core {
         before: &FollowerLog,
         request: FollowerRequest,
     ) {
+        if before.is_at_rest()
+            && before.state().base > self.journal.seen(key).base()
+            && !self.journal.has_failed()
+        {
+            env.judge.fail(
+                16,
+                format!("{self:?} holds records of {key:?} that it would not compare"),
+            );
+        }
         let view = self.view.map(|at| env.catalog.replica_view(at, key.shard));
         let accepted = crate::ids::Generation(self.journal.seen(key).accepted());
         let why = refused_for(

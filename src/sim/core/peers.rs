@@ -17,6 +17,7 @@ use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
 use crate::sim::disk::{LogKey, SimLog};
 use crate::sim::env::{Env, Fault};
 use crate::sim::network::{Arrival, ConnId, Side};
+use crate::sim::scenarios::Tamper;
 use crate::sim::workload::{token, RecordMark};
 use crate::wire::internal::{
     decode_body, encode, refusal, Credential, FrameReader, Message, NotLeader, Payloads, ReadEvent,
@@ -190,6 +191,25 @@ impl Core {
         if let ReplicateBody::Rebuild { .. } = request.body {
             env.judge
                 .check_unnamed(ends, key, env.reports.of(shard, generation));
+        }
+        match env.wiretap.on_request(wire.to, log, &request.body) {
+            Some(Tamper::Refuse(code)) => {
+                let refused = ReplicateAnswer::refused(code, "by script");
+                return wire.answer(refused.frame(request.correlation));
+            }
+            Some(Tamper::Append(bodies)) => {
+                wire.send(frame);
+                for body in bodies {
+                    let shard = request.shard.clone();
+                    wire.send(unawaited(&framed(RequestFrame {
+                        body,
+                        shard,
+                        ..request
+                    })));
+                }
+                return;
+            }
+            None => {}
         }
         if let ReplicateBody::Records { payloads, .. } | ReplicateBody::Committed { payloads, .. } =
             &mut request.body

@@ -30,7 +30,7 @@ pub enum ReaderAnswer {
 }
 
 impl Core {
-    pub(super) fn leader(&self, shard: usize) -> Option<&ShardLeader<SimGate>> {
+    pub(in crate::sim) fn leader(&self, shard: usize) -> Option<&ShardLeader<SimGate>> {
         self.running
             .as_ref()?
             .event_loop

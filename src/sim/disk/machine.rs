@@ -291,10 +291,14 @@ impl Disk {
             return;
         }
         self.sim.settle();
+        self.flip_bit(ROTTING);
+    }
+
+    pub fn flip_bit(&mut self, within: &[u8]) {
         for image in self.sim.durable.values_mut().rev() {
             if let Some(at) = image
-                .windows(ROTTING.len())
-                .position(|bytes| bytes == ROTTING)
+                .windows(within.len())
+                .position(|bytes| bytes == within)
             {
                 image[at] ^= 1;
                 return;

@@ -1,0 +1,324 @@
+//! Corners of replication, with a catalog file.
+
+use super::script::{key, Setup, Tamper, CACHE, STREAM};
+use crate::proto::group::GroupOp;
+use crate::proto::outcome::PeerCode;
+use crate::proto::replication::leader::FollowerIdx;
+use crate::proto::replication::ReplicateBody;
+use crate::sim::core::CoreInput;
+use crate::sim::disk::SimLog::{self, Cache, Counters, GroupCursors, GroupDeadLetters, Stream};
+use crate::sim::disk::{Change, GroupEnd};
+use crate::sim::world::World;
+use crate::wire::internal::Payloads;
+
+scenarios! {
+    a_conflict_without_a_majority: Setup::quorum(3),
+    a_dead_letter_during_a_read_of_positions: Setup::quorum(3),
+    a_dead_letter_of_a_lost_record: Setup::leader(3),
+    a_replica_that_trimmed_a_lost_record: Setup::leader(5),
+    retention_under_a_new_leader: Setup::quorum(3),
+    compaction_with_a_full_follower: Setup::quorum(3),
+    a_follower_that_refuses_empty_batches: Setup::quorum(3),
+    an_abandoned_read_of_trimmed_records: Setup::quorum(3),
+    a_trim_of_unsynced_records: Setup::quorum(3),
+    diverged_positions_behind_halted_dead_letters: Setup::quorum(3),
+    records_right_behind_a_rebuild: Setup::quorum(3),
+    followers_trim_compacted_positions: Setup::quorum(3),
+    a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
+    a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
+}
+
+impl World {
+    fn reassign(&mut self, leader: usize) {
+        for shard in [STREAM, CACHE] {
+            let replicas = self.env.catalog.current(shard).replicas.clone();
+            let version = self.env.catalog.assign(shard, leader, replicas);
+            self.distribute(version);
+        }
+        self.pass(1_000);
+    }
+
+    /// Afterwards the leader has to read its records from the disk.
+    fn restart_leader(&mut self) {
+        self.kill(0);
+        self.boot(0);
+        self.until_open();
+    }
+
+    /// Waits until the last of so many requests to broker 2 is being read from the leader's disk.
+    fn until_reading(&mut self, log: SimLog, requests: usize) {
+        self.until(|it| {
+            let core = &it.nodes[0][0];
+            let leader = core.leader(key(log).shard);
+            let cursor = leader.and_then(|it| it.cursor(FollowerIdx(1), log.wire()));
+            cursor.is_some_and(|it| it.in_flight() >= requests) && core.journal.pending_reads() > 0
+        });
+    }
+
+    fn overwrite_until_compaction_is_due(&mut self) {
+        (0..40).for_each(|_| self.update(0, "k"));
+        self.pass(3_000);
+    }
+
+    fn consume(&mut self, offset: u64) {
+        assert_eq!(self.poll(1), 1);
+        self.group(GroupOp::Ack { offset });
+    }
+
+    fn rebuilds(&self) -> u64 {
+        self.env.judge.replication.counts.rebuilds
+    }
+}
+
+/// The leader may be the one that is wrong.
+fn a_conflict_without_a_majority(w: &mut World) {
+    w.kill(2);
+    w.until_open();
+    w.publish(0, 2);
+    w.tamper(1, Stream, true, Tamper::Refuse(PeerCode::LogConflict));
+    w.publish(0, 1);
+    w.stop_tampering();
+    w.pass(3_000);
+    assert_eq!(
+        w.rebuilds(),
+        0,
+        "I32: committed records are left on one disk"
+    );
+    w.boot(2);
+    w.until_caught_up(1, Stream);
+}
+
+fn a_dead_letter_during_a_read_of_positions(w: &mut World) {
+    w.until_open();
+    w.publish(0, 2);
+    w.starve(2, GroupCursors);
+    w.starve(2, GroupDeadLetters);
+    w.consume(0);
+    w.restart_leader();
+    w.until_reading(GroupCursors, 1);
+    let reads = w.nodes[0][0].suspend_reads();
+    assert_eq!(w.poll(1), 1);
+    w.group(GroupOp::DeadLetter { offset: 1 });
+    w.nodes[0][0].journal.resume_reads(reads);
+    w.pass(1_000);
+    w.stop_tampering();
+    w.until_caught_up(2, GroupCursors);
+}
+
+fn a_dead_letter_of_a_lost_record(w: &mut World) {
+    w.until_open();
+    w.publish(0, 1);
+    w.starve(1, Stream);
+    w.starve(2, Stream);
+    w.publish(0, 1);
+    assert_eq!(w.poll(2), 2);
+    w.group(GroupOp::DeadLetter { offset: 1 });
+    w.until_caught_up(1, GroupDeadLetters);
+    w.kill(0);
+    w.stop_tampering();
+    w.reassign(1);
+    w.until_open();
+    w.publish(1, 1);
+    assert_eq!(
+        w.poll(2),
+        2,
+        "I46: another record's dead letter hides a new one"
+    );
+}
+
+fn a_replica_that_trimmed_a_lost_record(w: &mut World) {
+    w.until_open();
+    w.publish(0, 1);
+    (1..4).for_each(|node| w.starve(node, Stream));
+    w.publish(0, 1);
+    w.input(
+        4,
+        CoreInput::Trim {
+            key: key(Stream),
+            base: 2,
+        },
+    );
+    w.pass(100);
+    w.kill(0);
+    w.kill(4);
+    w.stop_tampering();
+    for _ in 0..2 {
+        w.reassign(1);
+        w.until_open();
+        w.publish(1, 1);
+    }
+    w.boot(4);
+    w.until_caught_up(4, Stream);
+    w.pass(100);
+    assert_eq!(w.log(4, Stream).records, w.log(1, Stream).records);
+}
+
+fn retention_under_a_new_leader(w: &mut World) {
+    let bound = |w: &World| w.nodes[2][0].may_forget_below(key(Stream));
+    w.until_open();
+    w.publish(0, 2);
+    assert_eq!(bound(w), 2);
+    w.kill(0);
+    w.kill(1);
+    w.reassign(1);
+    assert_eq!(
+        bound(w),
+        0,
+        "I16: it may trim what its leader has not compared"
+    );
+    w.boot(1);
+    w.until_open();
+    w.publish(1, 1);
+    assert_eq!(bound(w), 3);
+}
+
+/// That follower may lead as soon as it has space again.
+fn compaction_with_a_full_follower(w: &mut World) {
+    w.until_open();
+    w.env.disk_is_full[2] = true;
+    w.overwrite_until_compaction_is_due();
+    assert_eq!(
+        w.log(0, Counters).base,
+        0,
+        "I44: trimmed before all have the sums"
+    );
+    w.mend(2);
+    w.until(|w| w.log(2, Counters).base > 0);
+}
+
+fn a_follower_that_refuses_empty_batches(w: &mut World) {
+    w.tamper(2, Cache, false, Tamper::Refuse(PeerCode::Malformed));
+    w.starve(2, Cache);
+    w.until_open();
+    w.overwrite_until_compaction_is_due();
+    assert!(w.log(0, Cache).base > 0);
+    w.stop_tampering();
+    w.until_caught_up(2, Cache);
+}
+
+fn an_abandoned_read_of_trimmed_records(w: &mut World) {
+    w.starve(2, Cache);
+    w.until_open();
+    (0..8).for_each(|key| w.update(0, &key.to_string()));
+    w.restart_leader();
+    w.until_reading(Cache, 2);
+    let reads = w.nodes[0][0].suspend_reads();
+    w.stop_tampering();
+    w.until_caught_up(2, Cache);
+    w.overwrite_until_compaction_is_due();
+    assert!(w.log(0, Cache).base > 8);
+    let sent = w.env.wiretap.requests;
+    w.nodes[0][0].journal.resume_reads(reads);
+    w.pass(1_000);
+    assert_eq!(w.env.wiretap.requests, sent, "I40: a fetch ends twice");
+}
+
+fn a_trim_of_unsynced_records(w: &mut World) {
+    w.until_open();
+    w.update(0, "k");
+    let base_offset = w.log(2, Cache).tail() + 1;
+    w.tamper(
+        2,
+        Cache,
+        true,
+        Tamper::Append(vec![ReplicateBody::Trim { base_offset }]),
+    );
+    w.update(0, "k");
+    assert_eq!(w.log(2, Cache).records.len() as u64, base_offset);
+}
+
+/// Positions are filled only behind dead letters, which may need the one rebuild slot themselves.
+fn diverged_positions_behind_halted_dead_letters(w: &mut World) {
+    w.tamper(
+        2,
+        GroupDeadLetters,
+        false,
+        Tamper::Refuse(PeerCode::Unauthorized),
+    );
+    w.tamper(2, GroupCursors, true, Tamper::Refuse(PeerCode::LogConflict));
+    w.until_open();
+    w.publish(0, 1);
+    w.consume(0);
+    w.stop_tampering();
+    w.pass(3_000);
+    assert_eq!(
+        w.rebuilds(),
+        0,
+        "I46: positions are rebuilt before dead letters"
+    );
+    assert_eq!(w.nodes[0][0].halts(STREAM).len(), 2);
+    w.input(0, CoreInput::View(0));
+    w.until_caught_up(2, GroupCursors);
+}
+
+fn records_right_behind_a_rebuild(w: &mut World) {
+    w.until_open();
+    w.publish(0, 3);
+    w.input(
+        2,
+        CoreInput::Trim {
+            key: key(Stream),
+            base: 2,
+        },
+    );
+    w.pass(100);
+    let records = Payloads::from_slices(w.log(0, Stream).records).expect("short records");
+    let refill = vec![
+        ReplicateBody::Rebuild { base_offset: 0 },
+        ReplicateBody::records(0, records),
+    ];
+    w.tamper(2, Stream, true, Tamper::Append(refill));
+    w.publish(0, 1);
+    w.stop_tampering();
+    w.publish(0, 1);
+    w.until(|w| w.log(2, Stream).records.len() == 5);
+}
+
+fn followers_trim_compacted_positions(w: &mut World) {
+    w.until_open();
+    w.publish(0, 20);
+    (0..20).for_each(|offset| w.consume(offset));
+    w.pass(3_000);
+    let [leader, follower] = [0, 1].map(|node| w.log(node, GroupCursors).base);
+    assert!(leader > 0);
+    assert_eq!(follower, leader, "I46: a follower keeps every position");
+}
+
+/// Compaction never does that, so the script trims behind the checkers' backs. No follower may go along.
+fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
+    w.until_open();
+    (2..5).for_each(|node| w.starve(node, Cache));
+    w.update(0, "k");
+    w.update(0, "k");
+    let journal = &mut w.nodes[0][0].journal;
+    assert!(journal.trim(key(Cache), journal.durable_tail(key(Cache)) - 1));
+    journal.replay(false);
+    w.update(0, "other");
+    w.pass(500);
+    assert_eq!(w.log(1, Cache).base, 0);
+}
+
+/// Only a record still names the generation, and the power is cut right after the log is emptied.
+fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
+    w.kill(2);
+    let (journal, choices) = (&mut w.nodes[2][0].journal, &mut w.env.random.disk);
+    let (generation, leader, records) = (7, 424_242, vec!["record".into()]);
+    for change in [
+        Change::Accept { generation: 1 },
+        Change::Begin { generation, leader },
+        Change::Append {
+            generation,
+            first: 0,
+            records,
+        },
+        Change::Place { base: 3 },
+    ] {
+        if let Change::Place { .. } = change {
+            journal.damage_bytes(key(Stream), leader.to_string().as_bytes());
+        }
+        assert_eq!(journal.submit(key(Stream), change, 0, false), Ok(()));
+        journal.start_group(usize::MAX);
+        journal.finish_group(GroupEnd::Synced, choices);
+    }
+    journal.crash(choices);
+}

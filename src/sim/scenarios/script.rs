@@ -1,0 +1,250 @@
+//! What a script can do to a world in which nothing goes wrong by itself.
+
+use std::sync::Arc;
+
+use crate::ids::ShardKind;
+use crate::proto::group::{GroupOp, Poll};
+use crate::proto::outcome::PeerCode;
+use crate::proto::replication::ReplicateBody;
+use crate::sim::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
+use crate::sim::consumers::GroupAt;
+use crate::sim::core::{CoreInput, Work};
+use crate::sim::disk::{LogImage, LogKey, SimLog};
+use crate::sim::env::{Event, Plan};
+use crate::sim::random::{Choices, Random};
+use crate::sim::world::World;
+
+pub(super) const STREAM: usize = 0;
+pub(super) const CACHE: usize = 1;
+
+/// What becomes of a leader's request on its way.
+#[derive(Debug, Clone)]
+pub(crate) enum Tamper {
+    Refuse(PeerCode),
+    /// These follow it at once, as from a leader that does not wait for answers.
+    Append(Vec<ReplicateBody>),
+}
+
+/// Tampers with the batches of one log to one follower.
+#[derive(Debug)]
+struct Rule {
+    to: usize,
+    log: SimLog,
+    has_records: bool,
+    tamper: Tamper,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Wiretap {
+    rules: Vec<Rule>,
+    /// Requests that leaders have sent.
+    pub requests: u64,
+}
+
+impl Wiretap {
+    pub fn on_request(&mut self, to: usize, log: SimLog, body: &ReplicateBody) -> Option<Tamper> {
+        self.requests += 1;
+        let request = (to, log, !body.batch()?.2.is_empty());
+        let rule = self
+            .rules
+            .iter()
+            .find(|it| (it.to, it.log, it.has_records) == request);
+        rule.map(|it| it.tamper.clone())
+    }
+}
+
+/// Brokers of one core, a stream and a cache. The first brokers hold both, and broker 0 leads.
+#[derive(Clone, Copy)]
+pub(super) struct Setup {
+    pub nodes: usize,
+    pub replicas: usize,
+    pub acknowledge: Acknowledge,
+}
+
+impl Setup {
+    pub fn quorum(nodes: usize) -> Self {
+        Self {
+            nodes,
+            replicas: nodes,
+            acknowledge: Acknowledge::Quorum,
+        }
+    }
+
+    pub fn leader(nodes: usize) -> Self {
+        Self {
+            acknowledge: Acknowledge::Leader,
+            ..Self::quorum(nodes)
+        }
+    }
+
+    pub fn world(self, seed: u64, is_shown: bool) -> World {
+        let (mut shape, mut random) = (Choices::new(seed, 0), Random::new(seed));
+        let plan = Plan {
+            nodes: self.nodes,
+            cores: 1,
+            legacy_nodes: vec![false; self.nodes],
+            sync_us: 2_000,
+            ..Plan::draw(&mut shape, &mut random.upkeep)
+        };
+        let shards = [ShardKind::Stream, ShardKind::Cache].map(|kind| Shard {
+            id: placed_shard(kind, 0, 1),
+            acknowledge: self.acknowledge,
+        });
+        let first = Assignment {
+            generation: 0,
+            leader: 0,
+            replicas: (0..self.replicas).collect(),
+        };
+        let catalog = SimCatalog::new(self.nodes, shards.into(), vec![first; 2]);
+        let latency_us = vec![vec![200; self.nodes]; self.nodes];
+        let mut world = World::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        world.env.may_inject = false;
+        (0..self.nodes).for_each(|node| world.boot(node));
+        world
+    }
+}
+
+pub(super) fn key(log: SimLog) -> LogKey {
+    let shard = usize::from(matches!(log, SimLog::Cache | SimLog::Counters));
+    LogKey { shard, log }
+}
+
+impl World {
+    /// Runs until `is_done`, which it returns, or for that long.
+    pub(super) fn within(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
+        let end_us = self.env.now_us + ms * 1000;
+        while !is_done(self) {
+            let Some((at_us, event)) = self.env.queue.pop_until(end_us) else {
+                self.env.now_us = end_us;
+                return false;
+            };
+            self.env.now_us = self.env.now_us.max(at_us);
+            self.dispatch(event);
+            assert_eq!(self.env.judge.violations, []);
+        }
+        true
+    }
+
+    pub(super) fn pass(&mut self, ms: u64) {
+        self.within(ms, |_| false);
+    }
+
+    #[track_caller]
+    pub(super) fn until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        assert!(
+            self.within(40_000, is_done),
+            "I40: the script waits in vain"
+        );
+    }
+
+    #[track_caller]
+    pub(super) fn until_open(&mut self) {
+        self.until(|it| it.leads_openly(STREAM) && it.leads_openly(CACHE));
+        self.pass(200);
+    }
+
+    #[track_caller]
+    pub(super) fn until_caught_up(&mut self, node: usize, log: SimLog) {
+        self.until(|it| {
+            let [own, leaders] = [node, it.leader(key(log).shard)].map(|at| it.log(at, log));
+            (own.tail(), own.records.last()) == (leaders.tail(), leaders.records.last())
+        });
+    }
+
+    pub(super) fn leader(&self, shard: usize) -> usize {
+        self.env.catalog.current(shard).leader
+    }
+
+    pub(super) fn log(&self, node: usize, log: SimLog) -> LogImage {
+        self.nodes[node][0]
+            .journal
+            .on_disk(key(log))
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    pub(super) fn input(&mut self, node: usize, input: CoreInput) {
+        self.core_input(self.nodes[node][0].at, input);
+    }
+
+    pub(super) fn kill(&mut self, node: usize) {
+        self.held[node] = true;
+        self.crash(node);
+    }
+
+    pub(super) fn boot(&mut self, node: usize) {
+        self.held[node] = false;
+        self.dispatch(Event::Restart { node });
+    }
+
+    pub(super) fn tamper(&mut self, to: usize, log: SimLog, has_records: bool, tamper: Tamper) {
+        self.env.wiretap.rules.push(Rule {
+            to,
+            log,
+            has_records,
+            tamper,
+        });
+    }
+
+    /// The follower gets no more records of that log.
+    pub(super) fn starve(&mut self, to: usize, log: SimLog) {
+        self.tamper(to, log, true, Tamper::Refuse(PeerCode::Unavailable));
+    }
+
+    pub(super) fn stop_tampering(&mut self) {
+        self.env.wiretap.rules.clear();
+    }
+
+    /// Publishes single records through a broker. Returns how many were acknowledged meanwhile.
+    pub(super) fn publish(&mut self, node: usize, records: usize) -> u64 {
+        let before = self.env.judge.acked_records;
+        for _ in 0..records {
+            let request = self.extra_requests(STREAM).remove(0);
+            self.input(node, CoreInput::Request(request));
+            self.pass(30);
+        }
+        self.env.judge.acked_records - before
+    }
+
+    /// Puts a value and adds to a counter under that key.
+    pub(super) fn update(&mut self, node: usize, key: &str) {
+        for mut request in self.extra_requests(CACHE) {
+            if let Some(Work::Cache(it)) = Arc::get_mut(&mut request).map(|it| &mut it.work) {
+                it.key = key.into();
+            }
+            self.input(node, CoreInput::Request(request));
+        }
+        self.pass(30);
+    }
+
+    pub(super) fn group(&mut self, op: GroupOp) {
+        let (node, ticket) = (self.leader(STREAM), self.env.now_us);
+        let at = GroupAt {
+            shard: STREAM,
+            group: 0,
+        };
+        self.env
+            .judge
+            .on_group_ask(self.nodes[node][0].at, at, ticket, &op);
+        self.input(node, CoreInput::Group { at, ticket, op });
+        self.pass(40);
+    }
+
+    /// Returns how many records the group was given.
+    pub(super) fn poll(&mut self, max_records: usize) -> u64 {
+        let delivered = |it: &Self| {
+            *it.env
+                .judge
+                .readings
+                .counts
+                .get("group_deliveries")
+                .unwrap_or(&0)
+        };
+        let before = delivered(self);
+        self.group(GroupOp::Poll(Poll {
+            max_records,
+            ..Poll::default()
+        }));
+        delivered(self) - before
+    }
+}
