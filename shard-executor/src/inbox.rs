@@ -89,6 +89,11 @@ pub fn inbox<T: Send>(capacity: usize) -> (InboxSender<T>, Inbox<T>) {
 }
 
 impl<T> InboxSender<T> {
+    /// Items that the receiver has not taken yet.
+    pub fn depth(&self) -> usize {
+        self.queue.len()
+    }
+
     /// Places one item and wakes the core if it sleeps; never blocks.
     pub fn try_send(&self, value: T) -> Result<(), InboxFull<T>> {
         match self.queue.try_send(value) {

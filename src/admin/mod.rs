@@ -1,4 +1,4 @@
-//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/replication/halted` and `/metrics`.
+//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/catalog`, `/replication/halted` and `/metrics`.
 //!
 //! The admin listener runs on threads of its own and never touches a data core: cores publish a
 //! [`CoreSnapshot`] about once a second into [`SharedState`], control threads publish the
@@ -12,6 +12,8 @@
 
 #[cfg(feature = "runtime")]
 mod client;
+#[cfg(feature = "runtime")]
+mod notices;
 mod process;
 #[cfg(feature = "runtime")]
 mod routes;
@@ -25,6 +27,7 @@ pub use client::{get, HttpError, HttpResponse};
 pub use process::ProcessUsage;
 #[cfg(feature = "runtime")]
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
+pub(crate) use snapshot::MemberSnapshot;
 pub use snapshot::{
     AcceptedPeersSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot, HaltedSnapshot,
     HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure, ShardSnapshot,

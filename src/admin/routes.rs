@@ -21,6 +21,13 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/ready" => ready(state),
         "/status" => json(StatusCode::OK, &state.status()),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
+        "/catalog" => match state.catalog_copy() {
+            Some(copy) => json(StatusCode::OK, &copy),
+            None => text(
+                StatusCode::NOT_FOUND,
+                "this broker has no catalog from etcd\n",
+            ),
+        },
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,

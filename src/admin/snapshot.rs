@@ -1,7 +1,13 @@
 //! What cores and control threads publish for `/status`: plain data, made of text and numbers so
 //! that no type of the data path has to be shared with another thread.
 
+use std::sync::Arc;
+
 use serde::Serialize;
+
+use crate::catalog::engine::values::Id;
+use crate::catalog::engine::view::View;
+use crate::ids::NodeId;
 
 /// One core, as it saw itself when it published.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -185,4 +191,18 @@ pub struct CatalogSnapshot {
     /// Why the newest file was not taken; absent while the file in use is the newest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+/// What a broker on etcd adds to its [`CatalogSnapshot`].
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct MemberSnapshot {
+    pub storage: Id,
+    pub revision: u64,
+    pub planner: Option<NodeId>,
+    /// Why the catalog is not followed or written.
+    pub trouble: Option<String>,
+    pub trouble_for_s: Option<u64>,
+    /// Up to a second old.
+    #[serde(skip)]
+    pub view: Option<Arc<View>>,
 }

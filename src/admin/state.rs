@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{json, Value};
 
-use super::{CatalogSnapshot, CoreSnapshot, ProcessUsage};
+use super::{CatalogSnapshot, CoreSnapshot, MemberSnapshot, ProcessUsage};
+use crate::catalog::engine::key::Key;
 use crate::ids::{Generation, ShardId};
 use crate::metrics::MetricsHub;
 
@@ -64,10 +65,13 @@ pub struct SharedState {
     certificate_expiry: Mutex<Vec<(&'static str, i64)>>,
     cores: Vec<Mutex<Option<Published>>>,
     catalog: Mutex<Option<CatalogSnapshot>>,
+    member: Mutex<Option<MemberSnapshot>>,
+    #[cfg(feature = "runtime")]
+    pub(crate) notices: super::notices::Notices,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -87,6 +91,9 @@ impl SharedState {
             certificate_expiry: Mutex::default(),
             cores,
             catalog: Mutex::new(None),
+            member: Mutex::new(None),
+            #[cfg(feature = "runtime")]
+            notices: Default::default(),
             accepted: Mutex::new(HashMap::new()),
         })
     }
@@ -179,6 +186,39 @@ impl SharedState {
     /// The highest generation any log of `shard` has accepted, as far as this process knows.
     pub fn accepted(&self, shard: &ShardId) -> Option<Generation> {
         lock(&self.accepted).get(shard).copied()
+    }
+
+    pub(crate) fn all_accepted(&self) -> HashMap<ShardId, Generation> {
+        lock(&self.accepted).clone()
+    }
+
+    pub(crate) fn publish_member(&self, snapshot: MemberSnapshot) {
+        *lock(&self.member) = Some(snapshot);
+    }
+
+    fn catalog_status(&self) -> Value {
+        let mut status = json!(*lock(&self.catalog));
+        if let Value::Object(fields) = json!(*lock(&self.member)) {
+            for (key, value) in fields {
+                status[key] = value;
+            }
+        }
+        status
+    }
+
+    /// The object `/catalog` answers with: what a recovery needs of this broker.
+    pub(super) fn catalog_copy(&self) -> Option<Value> {
+        let member = lock(&self.member).clone()?;
+        let accepted = self
+            .all_accepted()
+            .into_iter()
+            .map(|(shard, generation)| (Key::Shard(shard).to_string(), generation));
+        Some(json!({
+            "node": self.info.node_id,
+            "storage": member.storage,
+            "snapshot": member.view?.snapshot(),
+            "accepted": accepted.collect::<BTreeMap<_, _>>(),
+        }))
     }
 
     pub fn readiness(&self) -> Readiness {
@@ -291,7 +331,7 @@ impl SharedState {
             "data_dir": self.info.data_dir,
             "process": ProcessUsage::read(),
             "storage": storage_summary(&totals),
-            "catalog": *lock(&self.catalog),
+            "catalog": self.catalog_status(),
             "failures": failures,
             "peers": peers,
             "cores": cores,

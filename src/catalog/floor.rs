@@ -39,3 +39,19 @@ pub fn check_accepted(
     }
     CatalogErrors::unless_empty(errors)
 }
+
+#[cfg(feature = "runtime")]
+impl Catalog {
+    /// The same rule on etcd, where a catalog cannot be refused: such shards are not led. Returns one of them.
+    pub(crate) fn withhold_below(&mut self, accepted: &super::guard::Stored) -> Option<ShardId> {
+        let states = &self.view()?.shards;
+        let older = accepted.iter().filter(|(id, floor)| {
+            states
+                .get(id)
+                .is_some_and(|state| state.generation < **floor)
+        });
+        let older: Vec<_> = older.map(|(id, _)| id.clone()).collect();
+        self.withheld.extend(older.iter().cloned());
+        older.into_iter().next()
+    }
+}

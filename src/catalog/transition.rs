@@ -106,7 +106,7 @@ pub(crate) fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fa
     })
 }
 
-fn generation_fault(ShardChange { was, is, .. }: &ShardChange) -> Option<Fault> {
+pub(super) fn generation_fault(ShardChange { was, is, .. }: &ShardChange) -> Option<Fault> {
     let (old, new) = (was.generation, is.generation);
     if new < old {
         return Some((

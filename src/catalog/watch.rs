@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::engine::view::View;
 use super::fault::{CatalogError, CatalogErrors};
 use super::model::Catalog;
 use super::parse::parse_catalog;
@@ -78,6 +79,14 @@ impl Catalog {
 }
 
 impl CatalogFile {
+    /// Stands in for a catalog on etcd, which is read only once the broker starts.
+    pub(crate) fn empty(source: &Path) -> Self {
+        Self {
+            catalog: Arc::new(View::default().catalog(source.into())),
+            content: Content::default(),
+        }
+    }
+
     #[cfg(feature = "runtime")]
     pub(crate) fn text(&self) -> &str {
         &self.content.text

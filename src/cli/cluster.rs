@@ -2,17 +2,18 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
 use super::exit::{output_error, CommandError, Exit};
 use super::status::fill;
 use crate::cluster::{
-    BrokerProgram, Cluster, ClusterError, ClusterSpec, NodeExit, PkiError, ShardedSpec,
+    BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit, PkiError, ShardedSpec,
+    CACHE, NAMESPACE, STREAM, TENANT,
 };
 
 /// How often signals and brokers are looked at.
@@ -32,11 +33,21 @@ enum ClusterCommand {
         felix-uring cluster up --nodes 3 --dir /tmp/felix\n\n  \
         # A replicated stream of 8 shards beside the standard one\n  \
         felix-uring cluster up --nodes 3 --dir /tmp/felix --shards 8 --replicas 3\n\n  \
+        # Three brokers that fail over by themselves; needs etcd on the PATH\n  \
+        felix-uring cluster up --nodes 3 --dir /tmp/felix --catalog etcd\n\n  \
         # For a script: the first line says where everything is\n  \
         felix-uring cluster up --nodes 2 --dir /tmp/felix --json\n\n\
         The directory keeps the CA, the signing key, the catalog and every broker's data and log;\n\
         starting again in it goes on with the same data on new ports. Not for production.")]
     Up(UpArgs),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum CatalogKind {
+    /// Fixed leaders
+    File,
+    /// Failover and quorum writes; streams are declared at the first start only
+    Etcd,
 }
 
 #[derive(Debug, Args)]
@@ -53,9 +64,12 @@ struct UpArgs {
     /// Add a stream named "sharded" with this many shards
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     shards: Option<u32>,
-    /// Brokers that hold each shard
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
-    replicas: u16,
+    /// Where the catalog is kept
+    #[arg(long, value_enum, default_value_t = CatalogKind::File)]
+    catalog: CatalogKind,
+    /// Brokers that hold each shard [default: 1; with etcd 3, if there are as many]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
+    replicas: Option<u16>,
     /// Submissions in flight a core's ring can hold
     #[arg(long, value_name = "N")]
     queue_depth: Option<u32>,
@@ -79,14 +93,16 @@ struct UpArgs {
 /// Runs until a signal arrives or a broker dies.
 pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let ClusterCommand::Up(args) = &args.command;
-    if args.replicas > args.nodes {
-        return Err(CommandError::usage(format!(
-            "--replicas {} needs as many brokers; --nodes is {}",
-            args.replicas, args.nodes
-        )));
-    }
+    let spec = spec_of(args)?;
     let stops = watch_signals()?;
-    let mut cluster = Cluster::start(&spec_of(args)?).map_err(cluster_error)?;
+    let mut cluster = Cluster::start(&spec).map_err(cluster_error)?;
+    let restart = Arc::new(AtomicBool::new(false));
+    if let Some(etcd) = cluster.etcd() {
+        signal_hook::flag::register(libc::SIGUSR1, Arc::clone(&restart))
+            .map_err(CommandError::failed)?;
+        etcd.wait_in_sync(spec.ready_timeout)
+            .map_err(cluster_error)?;
+    }
     let token = cluster
         .token(Duration::from_secs(args.token_hours * 3600))
         .map_err(cluster_error)?;
@@ -95,26 +111,48 @@ pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError
         writeln!(out, "{report}").map_err(output_error)?;
     } else {
         write!(out, "{}", page(&report)).map_err(output_error)?;
+        write!(out, "{}", failover_page(&cluster).unwrap_or_default()).map_err(output_error)?;
     }
     out.flush().map_err(output_error)?;
-    let died = wait_for_end(&mut cluster, &stops);
+    let died = match args.catalog {
+        CatalogKind::File => wait_for_end(&mut cluster, &stops),
+        CatalogKind::Etcd => supervise(&mut cluster, &stops, &restart).err(),
+    };
     stop(&mut cluster, &stops)?;
     died.map_or(Ok(Exit::Done), |error| Err(cluster_error(error)))
 }
 
 fn spec_of(args: &UpArgs) -> Result<ClusterSpec, CommandError> {
+    let is_on_etcd = args.catalog == CatalogKind::Etcd;
+    let replicas = args
+        .replicas
+        .unwrap_or(if is_on_etcd { args.nodes.min(3) } else { 1 });
+    if replicas > args.nodes {
+        return Err(CommandError::usage(format!(
+            "--replicas {replicas} needs as many brokers; --nodes is {}",
+            args.nodes
+        )));
+    }
     let program = BrokerProgram::current().map_err(CommandError::failed)?;
     let mut spec = ClusterSpec::new(&args.dir, usize::from(args.nodes), program);
     spec.cores_per_node = usize::from(args.cores_per_node);
-    spec.replicas = args.replicas;
+    spec.replicas = replicas;
     spec.queue_depth = args.queue_depth;
     spec.extra_args = args.serve_flags.clone();
     spec.ready_timeout = Duration::from_secs(args.ready_timeout_s);
     spec.stop_timeout = Duration::from_secs(args.stop_timeout_s);
-    spec.streams.extend(args.shards.map(|shards| ShardedSpec {
-        replicas: args.replicas,
-        ..ShardedSpec::new("sharded", shards)
-    }));
+    let sharded = |name, shards| ShardedSpec {
+        replicas,
+        consistency: is_on_etcd.then(|| "quorum".into()),
+        ..ShardedSpec::new(name, shards)
+    };
+    if is_on_etcd {
+        spec.etcd = Some(EtcdSpec::new(1));
+        spec.streams.push(sharded(STREAM, 1));
+        spec.caches.push(sharded(CACHE, 1));
+    }
+    spec.streams
+        .extend(args.shards.map(|shards| sharded("sharded", shards)));
     Ok(spec)
 }
 
@@ -146,6 +184,61 @@ fn wait_for_end(cluster: &mut Cluster, stops: &AtomicUsize) -> Option<ClusterErr
         std::thread::sleep(WATCH_STEP);
     }
     None
+}
+
+/// Until a stop signal: reports brokers that end, and starts them again on request.
+fn supervise(
+    cluster: &mut Cluster,
+    stops: &AtomicUsize,
+    restart: &AtomicBool,
+) -> Result<(), ClusterError> {
+    let say = |line: String| crate::logging::write_line((line + "\n").as_bytes());
+    while stops.load(Ordering::Acquire) == 0 {
+        let is_requested = restart.swap(false, Ordering::AcqRel);
+        for node in cluster.nodes_mut() {
+            if let Err(ClusterError::Died { exit, .. }) = node.check_alive() {
+                say(format!(
+                    "{} ended with {exit}; its log is {}",
+                    node.node_id(),
+                    node.log_path().display()
+                ));
+            }
+            if is_requested && node.pid().is_none() {
+                node.start()?;
+                say(format!(
+                    "{} started, pid {}",
+                    node.node_id(),
+                    node.pid().unwrap_or_default()
+                ));
+            }
+        }
+        std::thread::sleep(WATCH_STEP);
+    }
+    Ok(())
+}
+
+fn failover_page(cluster: &Cluster) -> Option<String> {
+    let etcd = cluster.etcd()?;
+    let state = etcd
+        .keys()
+        .ok()?
+        .remove(&format!("shard/stream/{TENANT}/{NAMESPACE}/{STREAM}/00000"))?;
+    let leader = cluster
+        .nodes()
+        .iter()
+        .find(|node| state["leader"]["node"] == node.node_id())?;
+    Some(format!(
+        "\nA failover, in another terminal:\n\n\
+         export FELIX_CATALOG={}\n\
+         kill -9 {}  # {}, which leads \"{STREAM}\"\n\
+         sleep 3; {} cluster status\n\
+         kill -USR1 {}  # starts it again\n",
+        etcd.url(),
+        leader.pid()?,
+        leader.node_id(),
+        std::env::current_exe().ok()?.display(),
+        std::process::id()
+    ))
 }
 
 /// Stops in order; a second signal kills at once.

@@ -70,6 +70,12 @@ enum LogCommand {
         Group positions, dead letters and counters go too; the accepted generation stays. Other\n\
         brokers keep their replicas. The space comes back while the broker runs.")]
     Delete(give_up::DeleteArgs),
+    /// Tell a cluster on etcd that this directory may lack records, as after restoring a backup
+    #[command(after_help = "Examples:\n  \
+        felix-uring log disown /var/lib/felix-uring --dry-run\n  \
+        felix-uring log disown /var/lib/felix-uring --yes\n\n\
+        The records stay. The broker follows, catches up, and may then lead again.")]
+    Disown(give_up::Target),
 }
 
 #[derive(Debug, Args)]
@@ -126,6 +132,7 @@ pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
         LogCommand::Verify(args) => verify(args, out),
         LogCommand::Dump(args) => dump(args, out),
         LogCommand::AcceptLoss(args) => give_up::accept_loss(args, out),
+        LogCommand::Disown(target) => give_up::disown(target, out),
         LogCommand::Delete(args) => give_up::delete(args, out),
     }
 }

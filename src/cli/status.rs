@@ -176,6 +176,9 @@ fn status_text(status: &Value) -> String {
         let form = "version <version>  <nodes> nodes  <streams> streams  <caches> caches  \
                     <shards_led> shards led here";
         line("catalog", fill(catalog, form));
+        if catalog["trouble"].is_string() {
+            line("etcd", fill(catalog, "for <trouble_for_s> s: <trouble>"));
+        }
         if let Some(error) = catalog["error"].as_str() {
             line("  not taken", error.to_string());
         }

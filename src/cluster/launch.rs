@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde_json::{json, Value};
 
 use super::error::ClusterError;
+use super::etcd::LocalEtcd;
 use super::node::{BrokerNode, NodeExit};
 use super::process::ChildSpec;
 use super::spec::{ClusterPlan, ClusterSpec, NodePlan, CACHE, KEY_ID, NAMESPACE, STREAM, TENANT};
@@ -17,6 +18,7 @@ use crate::auth::{mint, MintRequest};
 pub struct Cluster {
     plan: ClusterPlan,
     nodes: Vec<BrokerNode>,
+    etcd: Option<LocalEtcd>,
     stop_timeout: Duration,
 }
 
@@ -34,10 +36,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Writes the files and starts nothing; each node can be started by itself.
+    /// Writes the files and starts no broker; each node can be started by itself.
     pub fn prepare(spec: &ClusterSpec) -> Result<Self, ClusterError> {
         let plan = ClusterPlan::write(spec)?;
-        let nodes = plan
+        let mut nodes: Vec<_> = plan
             .nodes
             .iter()
             .enumerate()
@@ -46,7 +48,19 @@ impl Cluster {
                 BrokerNode::new(node.clone(), child, affinity(spec, index), spec)
             })
             .collect();
+        let etcd = spec
+            .etcd
+            .as_ref()
+            .map(|etcd| LocalEtcd::start(&plan.dir, etcd))
+            .transpose()?;
+        if let Some(etcd) = &etcd {
+            etcd.create_cluster(&plan.catalog)?;
+            for node in &mut nodes {
+                node.set_flag("--catalog", etcd.url());
+            }
+        }
         Ok(Self {
+            etcd,
             plan,
             nodes,
             stop_timeout: spec.stop_timeout,
@@ -69,6 +83,14 @@ impl Cluster {
 
     pub fn catalog(&self) -> &Path {
         &self.plan.catalog
+    }
+
+    pub fn etcd(&self) -> Option<&LocalEtcd> {
+        self.etcd.as_ref()
+    }
+
+    pub fn etcd_mut(&mut self) -> Option<&mut LocalEtcd> {
+        self.etcd.as_mut()
     }
 
     pub fn nodes(&self) -> &[BrokerNode] {
@@ -126,7 +148,7 @@ impl Cluster {
                 })
             })
             .collect();
-        json!({
+        let mut report = json!({
             "dir": self.dir(),
             "ca": self.ca(),
             "token": token,
@@ -137,7 +159,11 @@ impl Cluster {
             "signing_key": self.signing_key(),
             "key_id": KEY_ID,
             "nodes": nodes,
-        })
+        });
+        if let Some(etcd) = &self.etcd {
+            report["catalog"] = etcd.url().into();
+        }
+        report
     }
 
     /// Stops all brokers at once; those that do not stop in time are killed. Every one is

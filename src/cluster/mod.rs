@@ -7,6 +7,7 @@
 //! when its handle is dropped.
 
 mod error;
+mod etcd;
 mod launch;
 mod node;
 mod pki;
@@ -15,6 +16,7 @@ mod resume;
 mod spec;
 
 pub use error::ClusterError;
+pub use etcd::{EtcdMember, EtcdSpec, LocalEtcd};
 pub(crate) use launch::data_permissions;
 pub use launch::Cluster;
 pub use node::{BrokerNode, NodeExit};

@@ -105,6 +105,20 @@ impl BrokerNode {
         &self.plan.log
     }
 
+    /// What the next start runs.
+    pub fn command_mut(&mut self) -> &mut ChildSpec {
+        &mut self.child_spec
+    }
+
+    /// Sets a flag, such as `--catalog`, for the next start.
+    pub fn set_flag(&mut self, flag: &str, value: impl Into<std::ffi::OsString>) {
+        let args = &mut self.child_spec.args;
+        match args.iter_mut().skip_while(|arg| *arg != flag).nth(1) {
+            Some(old) => *old = value.into(),
+            None => args.extend([flag.into(), value.into()]),
+        }
+    }
+
     /// The process id, unless it is not running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(ChildProcess::pid)

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::pki::{write_public, Authority, NodeCertificates};
-use super::{open_or_create_signing_key, resume, ClusterError};
+use super::{open_or_create_signing_key, resume, ClusterError, EtcdSpec};
 use crate::auth::SigningKey;
 use crate::catalog::{CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant};
 use crate::ids::NodeId;
@@ -106,6 +106,8 @@ pub struct ClusterSpec {
     pub caches: Vec<ShardedSpec>,
     /// Replicas of the standard stream and cache.
     pub replicas: u16,
+    /// Keep the catalog in an etcd of its own. The file then only describes the first start.
+    pub etcd: Option<EtcdSpec>,
     pub program: BrokerProgram,
     /// Where each node runs; nodes without an entry run here, on loopback.
     pub sites: Vec<NodeSite>,
@@ -130,6 +132,7 @@ impl ClusterSpec {
             streams: Vec::new(),
             caches: Vec::new(),
             replicas: 1,
+            etcd: None,
             program,
             sites: Vec::new(),
             extra_args: Vec::new(),

@@ -82,8 +82,8 @@ pub(super) fn read_etcd(reader: &ValueReader, values: &Values) -> Option<Setting
     })
 }
 
-/// Reads the files as a connection would.
-pub(super) fn check_files(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigError> {
+/// What a broker needs beyond valid values. Reads the files as a connection would.
+pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigError> {
     let pair = etcd.cert_and_key.as_ref();
     let tls = etcd.ca.as_ref().and_then(|ca| {
         let fault = EtcdTls::load(ca, pair, now_s).err()?;
@@ -103,7 +103,11 @@ pub(super) fn check_files(etcd: &Settings, values: &Values, now_s: u64) -> Vec<C
             "name a readable file",
         )
     });
-    tls.into_iter().chain(password).collect()
+    let peers = (!values.contains_key("internal-tls-cert")).then(|| {
+let remedy = "set internal-tls-cert, internal-tls-key and internal-tls-ca: without them whoever reaches the internal port can rewrite the logs";
+about(values, "internal-tls-cert", "must be set for a cluster on etcd", remedy)
+});
+    tls.into_iter().chain(password).chain(peers).collect()
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]

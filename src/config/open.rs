@@ -17,7 +17,7 @@ use super::variables::ignored_warning;
 pub struct Loaded {
     /// The values.
     pub config: Config,
-    /// The catalog, ready to be watched.
+    /// The catalog, ready to be watched; empty if it is on etcd.
     pub catalog: CatalogFile,
     /// TLS between brokers.
     pub peer_tls: PeerTls,
@@ -84,7 +84,10 @@ pub fn load(
         .has_catalog
         .then(|| CatalogFile::load(&draft.config.catalog));
     let catalog = match catalog {
-        None => None,
+        None => draft.config.etcd.as_ref().map(|etcd| {
+            errors.extend(super::etcd::check(etcd, &draft.config.values, now_s));
+            CatalogFile::empty(&draft.config.catalog)
+        }),
         Some(Ok(file)) => {
             check_against_catalog(&draft, &file.catalog, &mut errors, &mut warnings);
             Some(file)
@@ -261,6 +264,13 @@ fn own_names(config: &Config, catalog: Option<&Catalog>) -> Vec<String> {
     if !config.client_listen.ip().is_unspecified() {
         names.push(config.client_listen.ip().to_string());
     }
+    names.extend(
+        config
+            .member
+            .client_advertise
+            .iter()
+            .map(|addr| addr.host().to_owned()),
+    );
     names.sort();
     names.dedup();
     names

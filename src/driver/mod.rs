@@ -17,6 +17,8 @@ mod data_dir;
 mod dial_sockets;
 #[cfg(feature = "runtime")]
 pub(crate) mod identity;
+#[cfg(feature = "runtime")]
+mod member;
 pub mod quic;
 #[cfg(feature = "runtime")]
 mod recover;

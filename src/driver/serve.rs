@@ -18,6 +18,7 @@ use storage_uring::{RecoveredSet, Storage};
 use super::core::{Control, Core, CoreEnd, CoreParts};
 use super::data_dir::DataDirWatch;
 use super::identity::CatalogKeeper;
+use super::member::Membership;
 use super::quic::{bind_reuseport, ServerTls};
 use super::recover::recover;
 use super::resolver::Resolver;
@@ -32,7 +33,7 @@ use crate::preflight::{self, PreflightInput};
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
 
 /// Control messages a core may have unread.
-const INBOX_CAPACITY: usize = 256;
+pub(super) const INBOX_CAPACITY: usize = 256;
 
 /// Why a broker did not start or did not end in order.
 #[derive(Debug, thiserror::Error)]
@@ -75,8 +76,12 @@ pub fn serve(loaded: Loaded) -> Result<ServeSummary, ServeError> {
         tracing::warn!("{warning}");
     }
     check_host(&loaded.config)?;
-    let broker = Broker::start(loaded)?;
-    broker.watch_until_stopped(&signals)
+    match Broker::start(loaded, &signals)? {
+        Some(broker) => broker.watch_until_stopped(&signals),
+        None => Ok(ServeSummary {
+            served_for: Duration::ZERO,
+        }),
+    }
 }
 
 pub(super) fn start_error(what: &str, error: &dyn std::fmt::Display) -> ServeError {
@@ -125,6 +130,11 @@ fn check_host(config: &Config) -> Result<(), ServeError> {
 
 type CoreResult = Result<CoreEnd, String>;
 
+pub(super) enum CatalogSource {
+    File(Box<CatalogKeeper>),
+    Etcd(Membership),
+}
+
 /// A broker whose cores run.
 pub(super) struct Broker {
     pub(super) shutdown_deadline: Duration,
@@ -135,7 +145,7 @@ pub(super) struct Broker {
     pub(super) ended: mpsc::Receiver<usize>,
     pub(super) cut: mpsc::Receiver<String>,
     pub(super) stalls: StallMonitor,
-    pub(super) catalog: CatalogKeeper,
+    pub(super) catalog: CatalogSource,
     pub(super) certificates: Vec<CertWatch>,
     pub(super) data_dir: DataDirWatch,
     /// Why no log takes writes any more, once the data directory is gone.
@@ -146,7 +156,8 @@ pub(super) struct Broker {
 }
 
 impl Broker {
-    fn start(loaded: Loaded) -> Result<Self, ServeError> {
+    /// `None` if a stop signal came while it waited for etcd.
+    fn start(loaded: Loaded, signals: &Signals) -> Result<Option<Self>, ServeError> {
         let Loaded {
             config,
             catalog,
@@ -180,8 +191,22 @@ impl Broker {
         let recovered = recover(&config, core_count, &state)?;
         let data_dir = DataDirWatch::new(&config.data_dir, now)
             .map_err(|error| start_error("cannot look at the data directory", &error))?;
-        let catalog = CatalogKeeper::open(&config, catalog, &recovered, &peer_tls, &state)?;
-        let in_force = catalog.in_force();
+        // Not earlier: recovery may use every CPU.
+        if let Err(error) = use_control_cpus(&placement.control) {
+            tracing::warn!(%error, "control threads stay unpinned");
+        }
+        let (senders, inboxes): (Vec<_>, Vec<_>) =
+            (0..core_count).map(|_| inbox(INBOX_CAPACITY)).unzip();
+        let (catalog, in_force) = if let Some(etcd) = &config.etcd {
+            match Membership::join(&config, etcd, &recovered, &state, &senders, signals)? {
+                Some((membership, first)) => (CatalogSource::Etcd(membership), first),
+                None => return Ok(None),
+            }
+        } else {
+            let keeper = CatalogKeeper::open(&config, catalog, &recovered, &peer_tls, &state)?;
+            let first = keeper.in_force();
+            (CatalogSource::File(Box::new(keeper)), first)
+        };
         let warm_up = prepare_warm_up_file(&config.data_dir)
             .map_err(|error| start_error("cannot write to the data directory", &error))?;
         let settings = Arc::new(settings::core_settings(&config));
@@ -194,22 +219,16 @@ impl Broker {
             },
         };
         export_certificate(&config, &client_tls)?;
-        // Not earlier: recovery may use every CPU.
-        if let Err(error) = use_control_cpus(&placement.control) {
-            tracing::warn!(%error, "control threads stay unpinned");
-        }
         let (ended_tx, ended) = mpsc::channel();
         let (cut_tx, cut) = mpsc::channel();
         let (ready_tx, ready) = mpsc::channel();
         let mut cores = Vec::with_capacity(core_count);
-        let mut senders = Vec::with_capacity(core_count);
         let dial_from = SocketAddr::new(config.internal_listen.ip(), 0);
-        for (index, port) in Mesh::new(core_count, config.executor.lane_capacity)
+        for (index, (port, inbox)) in Mesh::new(core_count, config.executor.lane_capacity)
             .into_iter()
+            .zip(inboxes)
             .enumerate()
         {
-            let (sender, inbox) = inbox(INBOX_CAPACITY);
-            senders.push(sender);
             let (client_socket, internal_socket) = sockets.remove(0);
             let parts = CoreParts {
                 index: index as u16,
@@ -251,6 +270,9 @@ impl Broker {
             let outcome = ready.recv().unwrap_or_else(ended);
             outcome.map_err(ServeError::Start)?;
         }
+        if let CatalogSource::Etcd(membership) = &catalog {
+            membership.serve();
+        }
         let watched = cores
             .iter()
             .map(|core| (core.core_index(), core.heartbeat()))
@@ -270,7 +292,7 @@ impl Broker {
             .map_err(|error| start_error("cannot start the resolver", &error))?;
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
-        Ok(Self {
+        Ok(Some(Self {
             shutdown_deadline: config.shutdown_deadline,
             state,
             admin,
@@ -286,7 +308,7 @@ impl Broker {
             resolver,
             expiry: ExpiryWatch::new(client_tls, peer_tls),
             ready_since: Instant::now(),
-        })
+        }))
     }
 }
 

@@ -91,8 +91,8 @@ pub(super) fn core_settings(config: &Config) -> Settings {
         token_cache_entries: client.token_cache_entries,
         ship_limits: ShipLimits::default(),
         rebuilds: Arc::new(RebuildBudget::new(peer.rebuilds_at_once)),
-        suspect_after: Duration::from_secs(1),
-        in_sync_patience: Duration::from_millis(100),
+        suspect_after: config.member.suspect_after,
+        in_sync_patience: config.member.in_sync_patience,
         quorum_timeout: client.quorum_timeout,
         retention: Retention {
             bytes: config.storage.retention_bytes,

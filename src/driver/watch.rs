@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::CoreHandle;
 
 use super::core::Control;
-use super::serve::{Broker, ServeError, ServeSummary};
+use super::serve::{Broker, CatalogSource, ServeError, ServeSummary};
 use super::signals::Signals;
 use crate::tls::CertEvent;
 
@@ -28,7 +28,7 @@ impl Broker {
             }
             signals.discard_set_aside();
             let now = Instant::now();
-            self.watch_catalog(now);
+            self.watch_catalog(now)?;
             self.watch_certificates(now);
             self.watch_data_dir(now);
             self.resolve_peers(now);
@@ -39,10 +39,15 @@ impl Broker {
         self.stop(signals).map(|()| ServeSummary { served_for })
     }
 
-    fn watch_catalog(&mut self, now: Instant) {
-        if let Some(catalog) = self.catalog.poll(now) {
+    fn watch_catalog(&mut self, now: Instant) -> Result<(), ServeError> {
+        let changed = match &mut self.catalog {
+            CatalogSource::File(keeper) => keeper.poll(now),
+            CatalogSource::Etcd(membership) => return membership.poll(now),
+        };
+        if let Some(catalog) = changed {
             self.tell_all(|| Control::Catalog(Arc::clone(&catalog)));
         }
+        Ok(())
     }
 
     fn watch_certificates(&mut self, now: Instant) {
@@ -99,7 +104,11 @@ impl Broker {
         if self.state.take_lookup_request() {
             self.resolver.look_soon();
         }
-        for (node, addrs) in self.resolver.poll(now, self.catalog.running()) {
+        let catalog = match &self.catalog {
+            CatalogSource::File(keeper) => keeper.running(),
+            CatalogSource::Etcd(membership) => membership.peers(),
+        };
+        for (node, addrs) in self.resolver.poll(now, catalog) {
             self.tell_all(|| Control::ResolvedAll {
                 node: node.clone(),
                 addrs: addrs.clone(),
@@ -115,10 +124,13 @@ impl Broker {
         }
     }
 
-    fn stop(self, signals: &Signals) -> Result<(), ServeError> {
+    fn stop(mut self, signals: &Signals) -> Result<(), ServeError> {
+        let deadline = Instant::now() + self.shutdown_deadline;
+        if let CatalogSource::Etcd(membership) = &self.catalog {
+            membership.hand_over(self.shutdown_deadline / 2, signals);
+        }
         self.state.start_draining();
         self.tell_all(|| Control::Drain);
-        let deadline = Instant::now() + self.shutdown_deadline;
         let mut running: BTreeSet<usize> = self.cores.iter().map(CoreHandle::core_index).collect();
         let mut cut_at = None;
         while !running.is_empty() {
@@ -137,6 +149,9 @@ impl Broker {
                 Some(since) if now.duration_since(since) >= CUT_LINGER => break,
                 None | Some(_) => {}
             }
+        }
+        if let CatalogSource::Etcd(membership) = &mut self.catalog {
+            membership.release();
         }
         let mut unfinished: Vec<String> = self.cut.try_iter().collect();
         unfinished.extend(self.data_dir_lost);

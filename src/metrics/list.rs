@@ -240,6 +240,11 @@ metrics! {
         counter admin_requests "admin_requests_total" "Requests to the admin listener.";
         counter admin_requests_refused "admin_requests_refused_total" "Requests to the admin listener that were not served.";
         counter log_lines_dropped "log_lines_dropped_total" "Log lines that standard error did not take.";
+        counter etcd_writes "etcd_writes_total" "Transactions sent to etcd.";
+        counter etcd_errors "etcd_errors_total" "Requests to etcd that failed or timed out.";
+        gauge catalog_trouble "catalog_trouble" "1 while the catalog on etcd cannot be followed or written; /status says why.";
+        gauge catalog_revision "catalog_revision" "Revision of etcd that this broker has reached.";
+        gauge catalog_planner "catalog_planner" "1 on the broker that is the elected planner.";
         gauge data_dir_lost "data_dir_lost" "1 once the data directory was removed or renamed under the broker; no log takes writes then.";
         gauge catalog_version "catalog_version" "Version of the catalog in use.";
     }

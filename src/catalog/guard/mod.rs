@@ -18,8 +18,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::declared::title;
+use super::engine::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
-use super::transition::{faults, shard_fault};
+use super::transition::{faults, generation_fault, shard_fault};
 use super::{Catalog, CatalogError, NodeInfo};
 use crate::ids::{Generation, ShardId};
 use crate::proto::MonoTime;
@@ -27,8 +28,7 @@ use crate::proto::MonoTime;
 #[cfg(feature = "runtime")]
 pub(crate) use cluster::fingerprint;
 use cluster::ClusterIdentity;
-use retention::Lowered;
-pub(crate) use retention::{Grace, Limits};
+pub(crate) use retention::{Grace, Limits, Lowered};
 
 /// The shards with a log in a data directory, and the highest generation each has accepted.
 pub(crate) type Stored = BTreeMap<ShardId, Generation>;
@@ -42,6 +42,9 @@ pub(crate) struct Identity {
     pub joined: bool,
     /// No peer has confirmed `layout`: it is only what the file said when the directory was new.
     unconfirmed: bool,
+    /// The cluster fails over by itself, which a leader that follows a file would make unsafe.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_on_etcd: bool,
     /// Of the last accepted catalog.
     pub layout: Layout,
     /// Names that left the catalog while this directory had their data.
@@ -123,14 +126,11 @@ impl Guard {
         let Some(known) = &self.identity else {
             return self.adoption_faults(next);
         };
-        let cluster = ClusterIdentity::of(next, &self.authorities);
-        let mut errors = Vec::new();
-        if known.node != self.node || known.cluster.is_other_than(&cluster) {
-            let cause = format!(
-                "the data directory belongs to {} of {}, but this broker is {} of {cluster}",
-                known.node, known.cluster, self.node
-            );
-            errors.push(next.error(None, cause, "correct data-dir, node-id or catalog".into()));
+        let mut errors = self.owner_faults(known, next);
+        if known.is_on_etcd {
+            let cause = "the data directory belongs to a cluster that runs on etcd";
+            let remedy = "set catalog to its URL, or run `felix-uring cluster export` while this broker runs on it";
+            errors.push(next.error(None, cause.into(), remedy.into()));
         }
         let mut before = known.layout.clone();
         for title in next.sharded.iter().map(|spec| spec.title()) {
@@ -144,6 +144,45 @@ impl Guard {
         let mut explained = known.declared_again(next);
         explained.retain(|note| errors.iter().any(|error| error.line == note.line));
         errors.extend(explained);
+        errors
+    }
+
+    fn owner_faults(&self, known: &Identity, next: &Catalog) -> Vec<CatalogError> {
+        let cluster = ClusterIdentity::of(next, &self.authorities);
+        let mut errors = Vec::new();
+        if known.node != self.node || known.cluster.is_other_than(&cluster) {
+            let cause = format!(
+                "the data directory belongs to {} of {}, but this broker is {} of {cluster}",
+                known.node, known.cluster, self.node
+            );
+            errors.push(next.error(None, cause, "correct data-dir, node-id or catalog".into()));
+        }
+        errors
+    }
+
+    /// Why the directory must not join the cluster on etcd that `next` is from.
+    pub fn judge_first_view(&self, next: &Catalog) -> Vec<CatalogError> {
+        let Some((known, view)) = self.identity.as_ref().zip(next.view()) else {
+            return self.adoption_faults(next);
+        };
+        let mut errors = self.owner_faults(known, next);
+        let mut before = known.layout.clone();
+        for name in view.gone.keys() {
+            before.names.remove(&title_of(&name.shard(0)));
+        }
+        let declared = Layout::of(next).names;
+        let mut stored = self.stored.keys().map(title_of);
+        if let Some(title) =
+            stored.find(|title| before.names.contains_key(title) && !declared.contains_key(title))
+        {
+            let cause =
+                format!("the data directory holds {title}, which this cluster does not know");
+            let remedy =
+                "correct data-dir or catalog; `felix-uring cluster import` moves a cluster to etcd";
+            errors.push(next.error(None, cause, remedy.into()));
+        }
+        before.names.retain(|title, _| declared.contains_key(title));
+        errors.extend(faults(&before, next, generation_fault));
         errors
     }
 
@@ -183,6 +222,14 @@ impl Guard {
         known.cluster.name = name;
         let before = std::mem::replace(&mut known.layout, Layout::of(next));
         known.unconfirmed &= !known.joined || before == known.layout;
+        let cluster = next.view().and_then(|view| view.cluster.as_ref());
+        known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
+        if let Some(view) = next.view() {
+            (known.joined, known.unconfirmed) = (true, false);
+            // A file from before the import must not pass for one that removes the newer streams.
+            let generations = view.shards.values().map(|state| state.generation.0);
+            known.layout.generation = generations.fold(before.generation, u64::max);
+        }
         let is_held = |shape: &Shape| shape.shards.iter().any(|shard| shard.holds(&self.node));
         known
             .removed
@@ -267,7 +314,7 @@ impl Guard {
     /// The accepted catalog as the cores are to follow it now.
     pub fn in_force(&self, accepted: &Catalog) -> Catalog {
         let mut catalog = accepted.clone();
-        catalog.withheld = self.withheld(accepted).into_iter().collect();
+        catalog.withheld.extend(self.withheld(accepted));
         for spec in &mut catalog.sharded {
             let known = self.identity.as_ref();
             if let Some(limits) = known.and_then(|known| known.retention.get(&spec.title())) {

@@ -1,5 +1,5 @@
-//! `log accept-loss` and `log delete`: the commands that give up data. Each prints what it would do, and does
-//! it only with `--yes`.
+//! `log accept-loss`, `log delete` and `log disown`: the commands that give up data. Each prints what it would
+//! do, and does it only with `--yes`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -10,7 +10,16 @@ use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
 use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
+use crate::catalog::engine::key::Name;
+use crate::catalog::engine::view::View;
 use crate::cli::exit::{output_error, CommandError, Exit};
+use crate::cli::serve::command_error;
+use crate::driver::core::shard_of;
+use crate::driver::identity::membership::{self, Remembered};
+use crate::ids::ShardId;
+
+const DISOWN_PLAN: &str = "The directory gets a new storage id: none of its replicas is in sync or leads until it has caught up.\n\
+    A shard without another in-sync replica then needs `felix-uring cluster promote --accept-loss`.";
 
 const REUSE_WARNING: &str = "WARNING: where the end of a log is lost, its offsets are given out again, and a log of which nothing is left\n\
     starts at 0. Reset the consumers of these streams, or start a shard above every offset they have seen with\n\
@@ -18,7 +27,7 @@ const REUSE_WARNING: &str = "WARNING: where the end of a log is lost, its offset
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("consent").required(true))]
-struct Target {
+pub(super) struct Target {
     /// Data directory of a stopped broker
     #[arg(value_name = "DIR")]
     dir: PathBuf,
@@ -69,21 +78,54 @@ pub(super) struct DeleteArgs {
 impl Target {
     /// With `--yes` the directory is locked first, so that what is printed is what is done.
     fn open(&self) -> Result<(Option<Editor>, Reader), CommandError> {
+        Ok((self.lock()?, open(&self.dir)?))
+    }
+
+    fn lock(&self) -> Result<Option<Editor>, CommandError> {
         check_data_dir(&self.dir)?;
         let editor = self.yes.then(|| Editor::lock(&self.dir, MAX_THREADS));
-        Ok((editor.transpose().map_err(storage_error)?, open(&self.dir)?))
+        editor.transpose().map_err(storage_error)
     }
 }
 
-/// Prints the plan and, given an editor, carries it out.
+/// Whether a cluster on etcd may count on the records of this directory: of these logs, or of any.
+fn is_relied_on(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<bool, CommandError> {
+    let Some(remembered) = Remembered::read(&target.dir).map_err(command_error)? else {
+        return Ok(false);
+    };
+    let view = View::of(&remembered.snapshot);
+    let is_replicated = |id: &ShardId| match view.shards.get(id) {
+        Some(state) => state.holders().count() > 1,
+        None => !view.gone.contains_key(&Name::of(id)),
+    };
+    Ok(match logs {
+        Some(logs) => logs
+            .iter()
+            .filter_map(|(log, _)| shard_of(log))
+            .any(|id| is_replicated(&id)),
+        None => view.shards.keys().any(is_replicated),
+    })
+}
+
+pub(super) fn disown(target: &Target, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    finish(Vec::new(), Some(target), target.lock()?, out, |_| Ok(()))
+}
+
+/// Prints the plan and, given an editor, carries it out. A directory is disowned before it loses anything.
 fn finish(
-    plan: &[String],
+    mut plan: Vec<String>,
+    disowned: Option<&Target>,
     editor: Option<Editor>,
     out: &mut dyn Write,
     change: impl FnOnce(Editor) -> Result<(), StorageError>,
 ) -> Result<Exit, CommandError> {
+    plan.extend(disowned.map(|_| DISOWN_PLAN.to_owned()));
     // A closed pipe must not pass for success here: nothing has been done yet.
     writeln!(out, "{}", plan.join("\n")).map_err(CommandError::failed)?;
+    if let Some(target) = disowned.filter(|_| editor.is_some()) {
+        membership::disown(&target.dir)
+            .map_err(|error| CommandError::failed(format!("{}: {error}", target.dir.display())))?;
+    }
     let outcome = match editor {
         Some(editor) => change(editor).map(|()| "done").map_err(storage_error)?,
         None => "nothing was changed; --yes does it",
@@ -124,7 +166,10 @@ pub(super) fn accept_loss(
     if damages.iter().any(|damage| damage.logs.is_empty()) {
         plan.push(REUSE_WARNING.to_owned());
     }
-    finish(&plan, editor, out, |editor| editor.accept_loss(keep))
+    let disowned = is_relied_on(&args.target, None)?.then_some(&args.target);
+    finish(plan, disowned, editor, out, |editor| {
+        editor.accept_loss(keep)
+    })
 }
 
 pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
@@ -179,5 +224,6 @@ pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, Com
         ));
         logs.push((log, next));
     }
-    finish(&plan, editor, out, |editor| editor.delete(&logs))
+    let disowned = is_relied_on(&args.target, Some(&logs))?.then_some(&args.target);
+    finish(plan, disowned, editor, out, |editor| editor.delete(&logs))
 }

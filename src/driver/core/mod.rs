@@ -35,13 +35,15 @@ use crate::proto::replication::leader::ShardLeader;
 use context::Context;
 use host::Host;
 
+#[cfg(feature = "runtime")]
+pub(crate) use context::shard_of;
 pub use context::{Control, CoreMessage as LaneMsg};
 #[cfg(feature = "runtime")]
 pub use runtime::{Core, CoreEnd, CoreParts};
 pub(crate) use settings::Setup;
 pub use settings::{RebuildBudget, Settings};
 #[cfg(feature = "runtime")]
-pub(in crate::driver) use {context::shard_of, logs::bulk_queued_bytes, runtime::wall_us};
+pub(in crate::driver) use {logs::bulk_queued_bytes, runtime::wall_us};
 
 /// Everything that lives on one core.
 pub(crate) struct EventLoop<H: Host> {

@@ -41,7 +41,7 @@ fn header(version: u32, body: &str) -> String {
     format!("{MAGIC}{version} {crc:08x}")
 }
 
-pub(super) fn write_identity(dir: &Path, identity: &Identity) -> io::Result<()> {
+pub(crate) fn write_identity(dir: &Path, identity: &Identity) -> io::Result<()> {
     let body = serde_json::to_string(identity)? + "\n";
     let text = format!("{}\n{body}", header(VERSION, &body));
     replace(&dir.join(IDENTITY), text.as_bytes())
@@ -58,10 +58,8 @@ fn verified(bytes: &[u8]) -> Option<(u32, &str)> {
 pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, ServeError> {
     let path = dir.join(IDENTITY);
     let name = path.display();
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(ServeError::Start(format!("cannot read {name}: {error}"))),
+    let Some(bytes) = read_if_present(&path)? else {
+        return Ok(None);
     };
     let damaged = || {
         ServeError::Damaged(format!(
@@ -91,8 +89,23 @@ pub(super) fn read_override(dir: &Path) -> Option<String> {
     std::fs::read_to_string(dir.join(OVERRIDE)).ok()
 }
 
-pub(super) fn remove_override(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(OVERRIDE)) {
+pub(crate) fn remove_override(dir: &Path) -> io::Result<()> {
+    remove(&dir.join(OVERRIDE))
+}
+
+pub(super) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ServeError> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ServeError::Start(format!(
+            "cannot read {}: {error}",
+            path.display()
+        ))),
+    }
+}
+
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

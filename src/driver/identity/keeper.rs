@@ -10,9 +10,12 @@ use std::time::{Duration, Instant};
 use storage_uring::RecoveredSet;
 
 use super::join::{Answer, Survey};
-use super::{authorities, files, is_overridden, judge, refused, stored_shards, warnings};
+use super::membership::Remembered;
+use super::{
+    files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
+};
 use crate::admin::SharedState;
-use crate::catalog::guard::{Grace, Guard, Identity, Limits};
+use crate::catalog::guard::{Guard, Identity};
 use crate::catalog::{Catalog, CatalogFile, CatalogWatch};
 use crate::config::Config;
 use crate::driver::serve::{catalog_snapshot, start_error};
@@ -59,31 +62,14 @@ impl CatalogKeeper {
         state: &Arc<SharedState>,
     ) -> Result<Self, ServeError> {
         let (dir, node) = (&config.data_dir, config.node_id.as_str());
-        let accepted = stored_shards(recovered.accepted().into_iter());
-        // A deleted log keeps its generation, but has no data to protect.
-        let mut stored = stored_shards(recovered.logs_with_data().into_iter().map(|log| (log, 0)));
-        for (shard, generation) in accepted {
-            state.note_accepted(&shard, generation);
-            stored.entry(shard).and_modify(|known| *known = generation);
-        }
-        let saved = files::read_identity(dir)?;
-        if saved.is_none() && stored.is_empty() {
-            let path = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
-            tracing::info!(
-                "{} is a new data directory: it holds no records",
-                path.display()
-            );
-        }
-        let defaults = Limits {
-            bytes: Some(config.storage.retention_bytes),
-            age_s: Some(config.storage.retention_age.as_secs()),
-        };
-        let grace = Grace::new(config.retention_grace, defaults);
-        let guard = Guard::new(node, authorities(config), saved.clone(), stored, grace);
+        let (guard, saved) = open_guard(config, recovered, state)?;
         judge(&guard, dir, node, &file.catalog, &|shard| {
             state.accepted(shard)
         })
         .map_err(refused)?;
+        // The directory has left etcd, if it was there, and may be imported into another cluster.
+        Remembered::forget(dir)
+            .map_err(|error| start_error("cannot remove catalog.json", &error))?;
         let started = Instant::now();
         let mut keeper = Self {
             node: config.node_id.clone(),
@@ -139,10 +125,8 @@ impl CatalogKeeper {
         let mut is_changed = is_reloaded | self.hear_peers();
         // A refused file may be the attempt to take a lower retention back.
         if is_due && self.refusal.is_none() {
-            for title in self.guard.on_time(self.mono(now)) {
-                tracing::warn!("the lower retention of {title} is now in force");
-                is_changed = true;
-            }
+            let now = self.mono(now);
+            is_changed |= tick_retention(&mut self.guard, now);
         }
         if is_changed || (is_due && self.is_save_owed) {
             self.save();
@@ -200,16 +184,7 @@ impl CatalogKeeper {
                 tracing::warn!("accepted by an operator's override: {}", error.cause);
             }
         }
-        for lowered in self.guard.accept(&catalog, self.mono(now)) {
-            tracing::warn!(
-                "the retention of {} is lowered: in {} s it will delete {} (until now: {}); restore the old \
-                 value before then to keep these records",
-                lowered.title,
-                self.grace.as_secs(),
-                lowered.to,
-                lowered.from
-            );
-        }
+        warn_lowered(self.guard.accept(&catalog, self.mono(now)), self.grace);
         if is_overridden {
             self.guard.join();
             if let Err(error) = files::remove_override(&self.dir) {

@@ -4,22 +4,26 @@
 pub(crate) mod files;
 mod join;
 mod keeper;
+pub(crate) mod membership;
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
 use storage_uring::offline::Reader;
-use storage_uring::LogName;
+use storage_uring::{LogName, RecoveredSet};
 
 use super::core::shard_of;
 use super::serve::start_error;
 use super::ServeError;
-use crate::catalog::guard::{fingerprint, Grace, Guard, Identity, Stored};
+use crate::admin::SharedState;
+use crate::catalog::guard::{fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored};
 use crate::catalog::{check_accepted, Catalog, CatalogErrors};
 use crate::config::Config;
 use crate::ids::{Generation, ShardId};
+use crate::proto::MonoTime;
 
 pub(super) use keeper::CatalogKeeper;
 
@@ -35,6 +39,10 @@ pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, S
         }
         found => found?,
     };
+    if config.etcd.is_some() {
+        check_node(config, identity.as_ref())?;
+        return membership::Remembered::read(dir).map(|_| Vec::new());
+    }
     let guard = Guard::new(
         node,
         authorities(config),
@@ -47,6 +55,69 @@ pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, S
     })
     .map_err(refused)?;
     Ok(warnings(&guard, catalog))
+}
+
+pub(super) fn check_node(config: &Config, identity: Option<&Identity>) -> Result<(), ServeError> {
+    match identity.filter(|known| known.node != config.node_id.as_str()) {
+        None => Ok(()),
+        Some(known) => Err(ServeError::CatalogTooOld(format!(
+            "the data directory belongs to {}, but this broker is {}; correct data-dir or node-id",
+            known.node, config.node_id
+        ))),
+    }
+}
+
+/// The guard of a start, and what the identity file holds. `recovered` holds the lock of the directory.
+pub(super) fn open_guard(
+    config: &Config,
+    recovered: &RecoveredSet,
+    state: &SharedState,
+) -> Result<(Guard, Option<Identity>), ServeError> {
+    let (dir, node) = (&config.data_dir, config.node_id.as_str());
+    let accepted = stored_shards(recovered.accepted().into_iter());
+    // A deleted log keeps its generation, but has no data to protect.
+    let mut stored = stored_shards(recovered.logs_with_data().into_iter().map(|log| (log, 0)));
+    for (shard, generation) in accepted {
+        state.note_accepted(&shard, generation);
+        stored.entry(shard).and_modify(|known| *known = generation);
+    }
+    let saved = files::read_identity(dir)?;
+    if saved.is_none() && stored.is_empty() {
+        let path = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
+        tracing::info!(
+            "{} is a new data directory: it holds no records",
+            path.display()
+        );
+    }
+    let defaults = Limits {
+        bytes: Some(config.storage.retention_bytes),
+        age_s: Some(config.storage.retention_age.as_secs()),
+    };
+    let grace = Grace::new(config.retention_grace, defaults);
+    let guard = Guard::new(node, authorities(config), saved.clone(), stored, grace);
+    Ok((guard, saved))
+}
+
+pub(super) fn warn_lowered(streams: Vec<Lowered>, grace: Duration) {
+    for lowered in streams {
+        tracing::warn!(
+            "the retention of {} is lowered: in {} s it will delete {} (until now: {}); restore the old \
+             value before then to keep these records",
+            lowered.title,
+            grace.as_secs(),
+            lowered.to,
+            lowered.from
+        );
+    }
+}
+
+/// True when a grace period has ended.
+pub(super) fn tick_retention(guard: &mut Guard, now: MonoTime) -> bool {
+    let titles = guard.on_time(now);
+    for title in &titles {
+        tracing::warn!("the lower retention of {title} is now in force");
+    }
+    !titles.is_empty()
 }
 
 /// What a directory holds, read beside a running broker too. The logs are scanned only if the verdict on

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{Member, Task};
 use crate::catalog::engine::key::Key;
 use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step, MAX_STEPS};
-use crate::catalog::engine::values::{Holder, Intent, Live, Node, FEATURES};
+use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
@@ -60,6 +60,15 @@ impl Member {
     /// Whether this process has ever been registered.
     pub fn has_registered(&self) -> bool {
         self.registration.has_registered
+    }
+
+    pub fn storage(&self) -> Id {
+        self.config.storage
+    }
+
+    /// Replaces [`MemberConfig::node`](super::MemberConfig::node), before the first registration.
+    pub fn advertise(&mut self, node: Node) {
+        self.config.node = node;
     }
 
     /// Asks the other brokers to take over; see [`is_drained`](Self::is_drained).

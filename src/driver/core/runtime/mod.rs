@@ -126,7 +126,7 @@ impl Core {
         };
         let host = System {
             inbox: parts.inbox,
-            notices: None,
+            state: Arc::clone(&setup.state),
         };
         Ok(Self {
             signal: disk.logs.signal(),
@@ -229,7 +229,7 @@ async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
 
 /// The host of a real broker.
 struct System {
-    notices: Option<crossbeam_channel::Sender<Notice>>,
+    state: Arc<SharedState>,
     inbox: Inbox<Control>,
 }
 
@@ -262,9 +262,7 @@ impl Host for System {
     }
 
     fn notify(&mut self, notice: Notice) {
-        if let Some(notices) = &self.notices {
-            let _ = notices.try_send(notice);
-        }
+        self.state.notices.push(notice);
     }
 
     fn gate(&mut self, _: &Arc<ShardId>, _: Generation, _: &[NodeId]) -> MajorityAlone {
