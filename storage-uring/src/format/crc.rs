@@ -8,7 +8,7 @@ use super::put_u64;
 
 /// Bytes from which on the general routine, which works on three places at once, is faster.
 #[cfg(target_arch = "x86_64")]
-const SHORT_MAX: usize = 512;
+const SHORT_MAX: usize = 4096;
 
 /// The checksum of a record: `len` is its first field, `rest` what follows the checksum field.
 pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
@@ -85,8 +85,8 @@ mod tests {
 
     #[test]
     fn every_way_gives_the_same_sum() {
-        let bytes: Vec<u8> = (0..1200u32).map(|i| (i * 7 + i / 251) as u8).collect();
-        for len in (0..80).chain(500..530).chain([1200]) {
+        let bytes: Vec<u8> = (0..5000u32).map(|i| (i * 7 + i / 251) as u8).collect();
+        for len in (0..80).chain(4080..4110).chain([1200]) {
             for start in 0..(bytes.len() - len).min(9) {
                 let rest = &bytes[start..start + len];
                 let (log, offset) = (0x0123_4567_89ab_cdef, 0xfedc_ba98 + len as u64);
