@@ -12,6 +12,7 @@
 
 #[cfg(feature = "runtime")]
 mod client;
+mod inquiries;
 #[cfg(feature = "runtime")]
 mod notices;
 mod process;

@@ -7,6 +7,7 @@ use hyper::{Response, StatusCode};
 use serde_json::json;
 
 use super::{ProcessUsage, Readiness, SharedState};
+use crate::catalog::engine::key::Name;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -16,6 +17,18 @@ pub(super) fn is_health_check(path: &str) -> bool {
 }
 
 pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
+    if let Some(shard) = path.strip_prefix("/shards/").and_then(Name::parse_shard) {
+        return match state.inquiries().ask(shard) {
+            Some(log) => json(
+                StatusCode::OK,
+                &json!({ "node_id": state.info().node_id, "log": log }),
+            ),
+            None => text(
+                StatusCode::ACCEPTED,
+                "the shard's core has been asked; ask again within a second\n",
+            ),
+        };
+    }
     match path {
         "/live" => live(state),
         "/ready" => ready(state),

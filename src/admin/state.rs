@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{json, Value};
 
+use super::inquiries::Inquiries;
 use super::{CatalogSnapshot, CoreSnapshot, MemberSnapshot, ProcessUsage};
 use crate::catalog::engine::key::Key;
 use crate::ids::{Generation, ShardId};
@@ -68,6 +69,7 @@ pub struct SharedState {
     member: Mutex<Option<MemberSnapshot>>,
     #[cfg(feature = "runtime")]
     pub(crate) notices: super::notices::Notices,
+    inquiries: Mutex<Inquiries>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
 
@@ -94,6 +96,7 @@ impl SharedState {
             member: Mutex::new(None),
             #[cfg(feature = "runtime")]
             notices: Default::default(),
+            inquiries: Mutex::default(),
             accepted: Mutex::new(HashMap::new()),
         })
     }
@@ -219,6 +222,10 @@ impl SharedState {
             "snapshot": member.view?.snapshot(),
             "accepted": accepted.collect::<BTreeMap<_, _>>(),
         }))
+    }
+
+    pub(crate) fn inquiries(&self) -> MutexGuard<'_, Inquiries> {
+        lock(&self.inquiries)
     }
 
     pub fn readiness(&self) -> Readiness {

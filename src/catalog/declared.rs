@@ -12,9 +12,9 @@ use super::names::plain;
 use super::section::{Located, Section};
 
 /// Most shards of one stream or cache.
-pub(super) const MAX_SHARDS: u64 = 16_384;
+pub(crate) const MAX_SHARDS: u64 = 16_384;
 /// Most nodes that hold one shard.
-pub(super) const MAX_REPLICAS: u64 = 9;
+pub(crate) const MAX_REPLICAS: u64 = 9;
 /// TOML's own largest whole number.
 pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 
@@ -149,7 +149,7 @@ fn read_age(text: Located<&str>, faults: &mut Faults) -> Option<Duration> {
     age.map(Duration::from_secs)
 }
 
-fn age_s(text: &str) -> Option<u64> {
+pub(crate) fn age_s(text: &str) -> Option<u64> {
     let unit = text.chars().last()?;
     let unit_s = match unit {
         's' => 1,

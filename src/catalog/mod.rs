@@ -54,3 +54,9 @@ pub use routes::{NameMap, RouteTable, ShardRoute, StreamRoute};
 pub use section::{Located, Section};
 pub use transition::check_transition;
 pub use watch::{CatalogFile, CatalogWatch};
+#[cfg(feature = "runtime")]
+pub(crate) use {
+    declared::{age_s, MAX_REPLICAS, MAX_SHARDS},
+    names::is_plain,
+    parse::MAX_KEYS_PER_TENANT,
+};

@@ -26,14 +26,17 @@ pub(super) fn named<T>(
 }
 
 /// Names that meet in a permission string must not contain what separates or matches there.
+pub(crate) fn is_plain(name: &str) -> bool {
+    !name.contains(|c: char| c == '/' || c == '*' || c.is_control())
+}
+
 pub(super) fn plain<T>(
     faults: &mut Faults,
     text: Option<Located<&str>>,
     make: impl Fn(&str) -> Result<T, NameError>,
 ) -> Option<T> {
     if let Some(found) = &text {
-        let bad = |c: char| c == '/' || c == '*' || c.is_control();
-        if found.value.contains(bad) {
+        if !is_plain(found.value) {
             faults.at(
                 found.line,
                 format!(

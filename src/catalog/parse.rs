@@ -19,7 +19,7 @@ use super::section::{Located, Section};
 /// Most nodes of one cluster.
 const MAX_NODES: usize = 1024;
 /// Most keys of one tenant: each may cost one signature check when a token names none of them.
-const MAX_KEYS_PER_TENANT: usize = 16;
+pub(crate) const MAX_KEYS_PER_TENANT: usize = 16;
 /// Most shards of the whole catalog.
 const MAX_SHARDS_IN_ALL: u64 = 1_000_000;
 

@@ -40,6 +40,8 @@ enum ClusterCommand {
         The directory keeps the CA, the signing key, the catalog and every broker's data and log;\n\
         starting again in it goes on with the same data on new ports. Not for production.")]
     Up(UpArgs),
+    #[command(flatten)]
+    Manage(Box<super::manage::Command>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -92,7 +94,10 @@ struct UpArgs {
 
 /// Runs until a signal arrives or a broker dies.
 pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let ClusterCommand::Up(args) = &args.command;
+    let args = match &args.command {
+        ClusterCommand::Up(args) => args,
+        ClusterCommand::Manage(command) => return super::manage::run(command, out),
+    };
     let spec = spec_of(args)?;
     let stops = watch_signals()?;
     let mut cluster = Cluster::start(&spec).map_err(cluster_error)?;

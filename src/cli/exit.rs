@@ -21,6 +21,8 @@ pub enum Exit {
     Damaged,
     /// This host lacks something a broker needs; see `check`.
     HostUnfit,
+    /// Refused because acknowledged records could be lost; nothing was changed.
+    WouldLoseData,
 }
 
 /// What the statuses mean, for `--help`.
@@ -31,7 +33,8 @@ pub const EXIT_HELP: &str = "Exit status:\n  \
     3  unreachable: nobody answered\n  \
     4  refused: credentials or permissions\n  \
     5  damaged data\n  \
-    6  this host cannot run a broker (see `check`)";
+    6  this host cannot run a broker (see `check`)\n  \
+    7  refused: acknowledged records could be lost; nothing was changed";
 
 impl Exit {
     pub fn code(self) -> u8 {
@@ -43,6 +46,7 @@ impl Exit {
             Self::Refused => 4,
             Self::Damaged => 5,
             Self::HostUnfit => EXIT_CODE_HOST_UNFIT,
+            Self::WouldLoseData => 7,
         }
     }
 }
@@ -105,6 +109,7 @@ mod tests {
             Exit::Refused,
             Exit::Damaged,
             Exit::HostUnfit,
+            Exit::WouldLoseData,
         ] {
             assert!(
                 EXIT_HELP.contains(&format!("  {}  ", exit.code())),

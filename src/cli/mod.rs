@@ -13,6 +13,7 @@ mod frame;
 mod generate;
 mod log;
 mod logging;
+mod manage;
 mod serve;
 mod status;
 mod token;
@@ -55,8 +56,8 @@ enum Command {
     /// Run one broker
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(crate::config::ServeArgs),
-    /// Run a local cluster
-    Cluster(cluster::ClusterArgs),
+    /// Run a local cluster, or manage a cluster on etcd
+    Cluster(Box<cluster::ClusterArgs>),
     /// Check a catalog, see what an edit would move, keep shards in place
     Catalog(catalog::CatalogArgs),
     /// Make development certificates and a token signing key

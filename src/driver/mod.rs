@@ -36,6 +36,6 @@ mod signals;
 mod watch;
 
 #[cfg(feature = "runtime")]
-pub(crate) use serve::preflight_input;
+pub(crate) use serve::{catalog_snapshot, preflight_input};
 #[cfg(feature = "runtime")]
 pub use serve::{serve, ServeError, ServeSummary};

@@ -376,7 +376,7 @@ fn node_info(config: &Config, cores: usize) -> NodeInfo {
     }
 }
 
-pub(super) fn catalog_snapshot(catalog: &Catalog, me: &NodeId, version: u64) -> CatalogSnapshot {
+pub(crate) fn catalog_snapshot(catalog: &Catalog, me: &NodeId, version: u64) -> CatalogSnapshot {
     let me = catalog.node_by_id(me.as_str());
     let assignments = || {
         catalog

@@ -4,6 +4,7 @@
 //! it, registers the broker, stores what the broker's leaders propose and, when elected, plans.
 //! Every write compares the revision it was decided on, so one that lands late or twice does nothing.
 
+pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod key;
 pub(crate) mod member;

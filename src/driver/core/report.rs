@@ -1,9 +1,14 @@
 //! What a core tells the control threads about itself, about once a second.
 
-use crate::admin::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
-use crate::driver::core::host::{Host, Network, Storage};
+use serde_json::{json, Value};
+use storage_uring::LogKind;
 
-use super::context::shard_of;
+use crate::admin::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
+use crate::catalog::core_of;
+use crate::driver::core::host::{Host, Network, Storage};
+use crate::ids::{ShardId, ShardKind};
+
+use super::context::{log_name, shard_of};
 use super::EventLoop;
 
 /// Shards listed in a status report; the rest is in the metrics.
@@ -18,6 +23,10 @@ impl<H: Host> EventLoop<H> {
     /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
     pub(super) fn report(&mut self) {
         self.copy_totals();
+        self.cx
+            .state
+            .inquiries()
+            .answer(|shard| self.describe_log(shard));
         let snapshot = CoreSnapshot {
             cpu: None,
             phase: if self.cx.is_draining {
@@ -42,6 +51,24 @@ impl<H: Host> EventLoop<H> {
         self.cx
             .state
             .publish_core(usize::from(self.cx.index), snapshot);
+    }
+
+    /// Null if this broker has no log of the shard.
+    fn describe_log(&self, shard: &ShardId) -> Option<Value> {
+        let storage = &self.cx.storage;
+        let name = log_name(
+            shard,
+            match shard.kind {
+                ShardKind::Stream => LogKind::Stream,
+                ShardKind::Cache => LogKind::Cache,
+            },
+        );
+        (core_of(shard, self.cx.settings.cores).0 == self.cx.index).then(|| {
+        let log = storage.holds(&name).then(|| storage.open_log(&name).ok()).flatten();
+        log.map(|log| storage.state(log)).map_or(Value::Null, |log| {
+            json!({ "generation": log.accepted, "base_offset": log.base, "durable_offset": log.durable_tail })
+        })
+    })
     }
 
     fn copy_totals(&self) {

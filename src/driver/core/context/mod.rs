@@ -32,7 +32,7 @@ pub use message::{Control, CoreMessage};
 pub(super) use message::{Failure, Read, ReadRequest, Reply, Request, Response, Work};
 pub(crate) use retention::{follower_bound, shard_of};
 pub(super) use slots::Slots;
-pub(super) use storage::{clip, ReadResult, Reader, Writer};
+pub(super) use storage::{clip, log_name, ReadResult, Reader, Writer};
 pub(super) use timers::Timer;
 pub(super) use waiter::*;
 

@@ -230,7 +230,7 @@ pub(crate) fn clip(mut batch: ReadBatch, end: u64) -> ReadBatch {
     batch
 }
 
-pub(super) fn log_name(shard: &ShardId, kind: LogKind) -> LogName {
+pub(crate) fn log_name(shard: &ShardId, kind: LogKind) -> LogName {
     LogName {
         kind,
         tenant: shard.tenant.as_str().to_owned(),

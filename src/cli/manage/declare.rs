@@ -1,0 +1,482 @@
+//! `init`, `create`, `set` and `remove`: what the cluster consists of.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{value_parser, Args};
+
+use super::moves::{aim, is_moving};
+use super::session::{expect_state, refuse_any, seconds, Consent, Plan};
+use super::Result;
+use crate::catalog::engine::import::tenant_keys;
+use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::shard::Goal;
+use crate::catalog::engine::store::{Change, Step};
+use crate::catalog::engine::values::{
+    Cluster, ClusterState, Gone, Id, Spec, TenantKeys, Unknown, MAX_SHARDS,
+};
+use crate::catalog::engine::view::View;
+use crate::catalog::{self, parse_jwks, Consistency};
+use crate::cli::exit::{CommandError, Exit};
+use crate::ids::{Generation, ShardKind, TenantId};
+use crate::limits::MAX_RETENTION_BYTES;
+use crate::wire::routing::Routing;
+
+/// Generations skipped at a removal, for promotions between reading the shards and deleting them.
+const REMOVAL_MARGIN: u64 = 1000;
+
+#[derive(Debug, Clone)]
+enum Subject {
+    Cluster,
+    Tenant(TenantId),
+    Sharded(Name),
+}
+
+fn subject(text: &str) -> std::result::Result<Subject, &'static str> {
+    let check = |names: &[&str]| {
+        names
+            .iter()
+            .all(|name| catalog::is_plain(name))
+            .then_some(())
+            .ok_or("names contain no '/', '*' or control characters")
+    };
+    match (Key::parse(text), Name::parse(text)) {
+        (Some(Key::Cluster), _) => Ok(Subject::Cluster),
+        (Some(Key::Tenant(id)), _) => check(&[id.as_str()]).map(|()| Subject::Tenant(id)),
+        (_, Some(name)) => {
+            check(&[name.namespace.as_str(), name.name.as_str()]).map(|()| Subject::Sharded(name))
+        }
+        _ => {
+            Err("write tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME")
+        }
+    }
+}
+
+fn one_of<T: Copy + Send + Sync + 'static>(
+    [first, second]: [(&'static str, T); 2],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new([first.0, second.0]).map(move |word| {
+        if word == first.0 {
+            first.1
+        } else {
+            second.1
+        }
+    })
+}
+
+fn usage_unless(is_right: bool, message: impl std::fmt::Display) -> Result<()> {
+    is_right
+        .then_some(())
+        .ok_or_else(|| CommandError::usage(message))
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Init {
+    /// The cluster's name, for display
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Init {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let cluster = Cluster::new(Id(rand::random()), self.name.clone(), ClusterState::Running);
+        let plan = |view: &View| {
+            let is_empty = view.snapshot().entries.is_empty() && view.unreadable.is_empty();
+            usage_unless(
+                is_empty,
+                "there is already a cluster under this prefix; use it, or give another prefix",
+            )?;
+            Ok(Plan::new(
+                format!("create cluster {}", cluster.id),
+                vec![Step::put(&Key::Cluster, 0, &cluster)],
+            ))
+        };
+        self.consent.run(out, plan, |_| 0)
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Args)]
+struct Sharding {
+    /// Brokers that hold each shard, the leader included [at creation: 1]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=catalog::MAX_REPLICAS as i64))]
+    replicas: Option<u16>,
+    /// Acknowledge from the leader's disk or from a majority's [at creation: leader]
+    #[arg(long, value_parser = one_of([("leader", Consistency::Leader), ("quorum", Consistency::Quorum)]))]
+    consistency: Option<Consistency>,
+    /// Followers kept in sync: those a majority needs, or all that keep up [at creation: majority]
+    #[arg(long, value_parser = one_of([("majority", false), ("all", true)]))]
+    in_sync: Option<bool>,
+    /// Bytes that each shard of a stream keeps at least; 0 is no limit
+    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(..=MAX_RETENTION_BYTES))]
+    retention_bytes: Option<u64>,
+    /// How long a stream keeps records at least; 0s is for ever
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    retention_age: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+struct Declaration {
+    /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME; for `set` also cluster
+    #[arg(value_parser = subject)]
+    name: Subject,
+    /// A JSON Web Key Set with all the keys that verify a tenant's tokens
+    #[arg(long, value_name = "FILE")]
+    jwks_file: Option<PathBuf>,
+    #[command(flatten)]
+    sharding: Sharding,
+}
+
+impl Declaration {
+    fn tenant(&self, view: &View, id: &TenantId) -> Result<Plan> {
+        let path = self
+            .jwks_file
+            .as_ref()
+            .filter(|_| self.sharding == Sharding::default());
+        let path = path.ok_or_else(|| {
+            CommandError::usage("a tenant takes --jwks-file and no other setting")
+        })?;
+        let fault =
+            |why: &dyn std::fmt::Display| CommandError::usage(format!("{}: {why}", path.display()));
+        let text = std::fs::read_to_string(path).map_err(|error| fault(&error))?;
+        let keys = parse_jwks(&text).map_err(|error| fault(&error))?;
+        let most = catalog::MAX_KEYS_PER_TENANT;
+        usage_unless(
+            (1..=most).contains(&keys.len()),
+            fault(&format!("a tenant needs 1 to {most} Ed25519 keys")),
+        )?;
+        let unknown = view
+            .tenants
+            .get(id)
+            .map(|old| old.unknown.clone())
+            .unwrap_or_default();
+        let (key, value) = (
+            Key::Tenant(id.clone()),
+            TenantKeys {
+                keys: tenant_keys(&keys),
+                unknown,
+            },
+        );
+        Ok(Plan::new(
+            format!("give tenant {id} the keys of {}", path.display()),
+            vec![Step::put(&key, view.revision_of(&key), &value)],
+        ))
+    }
+
+    fn applied_to(&self, view: &View, name: &Name, spec: Spec) -> Result<Spec> {
+        let Sharding {
+            replicas,
+            consistency,
+            in_sync,
+            retention_bytes,
+            retention_age,
+        } = self.sharding;
+        usage_unless(self.jwks_file.is_none(), "--jwks-file is for tenants")?;
+        let is_plain =
+            retention_bytes.or(retention_age).is_none() && spec.routing == Routing::Modulo;
+        usage_unless(
+            name.kind == ShardKind::Stream || is_plain,
+            "retention and routing are for streams",
+        )?;
+        let brokers = view.nodes.len();
+        usage_unless(usize::from(replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
+        Ok(Spec {
+            replicas: replicas.unwrap_or(spec.replicas),
+            consistency: consistency.unwrap_or(spec.consistency),
+            all_in_sync: in_sync.unwrap_or(spec.all_in_sync),
+            retention_bytes: retention_bytes.or(spec.retention_bytes),
+            retention_age_s: retention_age.or(spec.retention_age_s),
+            ..spec
+        })
+    }
+
+    fn pending(&self, view: &View) -> usize {
+        let Subject::Sharded(name) = &self.name else {
+            return 0;
+        };
+        view.specs.get(name).map_or(0, |spec| {
+            let ready = view.shards_of(name).filter(|(_, state)| {
+                !is_moving(state) && state.replicas.len() >= spec.replicas.into()
+            });
+            (spec.shards as usize).saturating_sub(ready.count())
+        })
+    }
+}
+
+fn describe(spec: &Spec) -> String {
+    format!(
+        "shards {}, replicas {}, consistency {}",
+        spec.shards,
+        spec.replicas,
+        spec.consistency.as_str()
+    )
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Create {
+    #[command(flatten)]
+    declaration: Declaration,
+    /// How many shards; fixed for the life of the name
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "jwks_file", value_parser = value_parser!(u32).range(1..=catalog::MAX_SHARDS as i64))]
+    shards: u32,
+    /// How a key finds its shard of a stream; fixed for the life of the name
+    #[arg(long, default_value = "modulo", conflicts_with = "jwks_file", value_parser = one_of([("modulo", Routing::Modulo), ("jump_hash", Routing::JumpHash)]))]
+    routing: Routing,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Create {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        self.consent.run(
+            out,
+            |view| self.plan(view),
+            |view| self.declaration.pending(view),
+        )
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        expect_state(view, ClusterState::Running)?;
+        let name = match &self.declaration.name {
+            Subject::Tenant(id) if !view.tenants.contains_key(id) => {
+                return self.declaration.tenant(view, id)
+            }
+            Subject::Sharded(name) if !view.specs.contains_key(name) => name,
+            _ => {
+                return Err(CommandError::usage(
+                    "it exists already; change it with `felix-uring cluster set`",
+                ))
+            }
+        };
+        let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
+        usage_unless(
+            view.revision_of(&tenant) > 0,
+            format!("there is no {tenant}; create it first"),
+        )?;
+        let shards = view
+            .specs
+            .values()
+            .map(|spec| spec.shards as usize)
+            .sum::<usize>()
+            + self.shards as usize;
+        usage_unless(
+            shards <= MAX_SHARDS,
+            format!("the cluster would have {shards} shards; at most {MAX_SHARDS} are allowed"),
+        )?;
+        let defaults = Spec {
+            shards: self.shards,
+            replicas: 1,
+            routing: self.routing,
+            consistency: Consistency::Leader,
+            retention_bytes: None,
+            retention_age_s: None,
+            all_in_sync: false,
+            first_generation: Generation(
+                view.gone.get(name).map_or(0, |gone| gone.generation.0 + 1),
+            ),
+            unknown: Unknown::new(),
+        };
+        let spec = self.declaration.applied_to(view, name, defaults)?;
+        let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
+            .if_unchanged(&tenant, view.revision_of(&tenant))
+            .if_unchanged(&gone, view.revision_of(&gone));
+        Ok(Plan::new(
+            format!("create {name} ({})", describe(&spec)),
+            vec![step],
+        ))
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Args)]
+struct Limits {
+    /// How long a broker may be gone before its replicas are placed elsewhere; 0s is never
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    replace_after: Option<u64>,
+    /// How long a broker must be back before it gets its leaderships again; 0s is never
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    return_after: Option<u64>,
+    /// How long a new replica may take to catch up; 0s is no limit
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    move_timeout: Option<u64>,
+    /// What a broker may send to new replicas; 0 is no limit
+    #[arg(long, value_name = "BYTES")]
+    move_bytes_per_second: Option<u64>,
+    /// New replicas that one broker fills at once
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    copies_at_once: Option<u16>,
+    /// Leaderships that one broker hands over at once
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    handovers_at_once: Option<u16>,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Set {
+    #[command(flatten)]
+    declaration: Declaration,
+    #[command(flatten)]
+    limits: Limits,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Set {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let Declaration {
+            name,
+            jwks_file,
+            sharding,
+        } = &self.declaration;
+        let given = (
+            self.limits != Limits::default(),
+            jwks_file.is_some() || *sharding != Sharding::default(),
+        );
+        let is_cluster = matches!(name, Subject::Cluster);
+        usage_unless(given == (is_cluster, !is_cluster), "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache")?;
+        self.consent.run(
+            out,
+            |view| self.plan(view),
+            |view| self.declaration.pending(view),
+        )
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        let cluster = expect_state(view, ClusterState::Running)?;
+        match &self.declaration.name {
+            Subject::Tenant(id) if view.tenants.contains_key(id) => {
+                self.declaration.tenant(view, id)
+            }
+            Subject::Sharded(name) if view.specs.contains_key(name) => self.sharded(view, name),
+            Subject::Cluster => {
+                let (mut next, given) = (Cluster::clone(cluster), &self.limits);
+                let limits = &mut next.limits;
+                limits.replace_after_s = given.replace_after.unwrap_or(limits.replace_after_s);
+                limits.return_after_s = given.return_after.unwrap_or(limits.return_after_s);
+                limits.move_timeout_s = given.move_timeout.unwrap_or(limits.move_timeout_s);
+                limits.move_bytes_per_second = given
+                    .move_bytes_per_second
+                    .unwrap_or(limits.move_bytes_per_second);
+                limits.copies_at_once = given
+                    .copies_at_once
+                    .map_or(limits.copies_at_once, usize::from);
+                limits.handovers_at_once = given
+                    .handovers_at_once
+                    .map_or(limits.handovers_at_once, usize::from);
+                let summary = format!("set the planner's limits to {}", serde_json::json!(limits));
+                Ok(Plan::new(
+                    summary,
+                    vec![Step::put(&Key::Cluster, cluster.revision, &next)],
+                ))
+            }
+            _ => Err(CommandError::usage(
+                "it does not exist; declare it with `felix-uring cluster create`",
+            )),
+        }
+    }
+
+    fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
+        let old = &view.specs[name];
+        let spec = self.declaration.applied_to(view, name, Spec::clone(old))?;
+        let step = Step::put(&Key::Spec(name.clone()), old.revision, &spec);
+        let mut plan = Plan::new(format!("change {name} ({})", describe(&spec)), vec![step]);
+        // Without a limit of its own a stream has the brokers', which is not known here.
+        let is_lowered = |old: Option<u64>, new: Option<u64>| {
+            new.is_some_and(|new| new > 0 && old.is_none_or(|old| old == 0 || new < old))
+        };
+        for (old, new, unit) in [
+            (old.retention_bytes, spec.retention_bytes, "bytes"),
+            (old.retention_age_s, spec.retention_age_s, "seconds"),
+        ] {
+            if is_lowered(old, new) {
+                plan.details.push(format!(
+                    "all but the newest {} {unit} of each shard are deleted at once",
+                    new.unwrap_or(0)
+                ));
+                plan.password = Some(name.to_string());
+            }
+        }
+        // The planner adds replicas by itself, but never takes any away.
+        let count = self
+            .declaration
+            .sharding
+            .replicas
+            .map_or(usize::MAX, usize::from);
+        for (id, state) in view
+            .shards_of(name)
+            .filter(|(_, state)| state.target().len() > count)
+        {
+            aim(
+                &mut plan,
+                id,
+                state,
+                Goal {
+                    replicas: view.narrowed(id, state, count),
+                    first_leads: false,
+                },
+            );
+        }
+        Ok(plan)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Remove {
+    /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME
+    #[arg(value_parser = subject)]
+    name: Subject,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Remove {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        self.consent.run(out, |view| self.plan(view), |_| 0)
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        expect_state(view, ClusterState::Running)?;
+        match &self.name {
+            Subject::Tenant(id) if view.tenants.contains_key(id) => {
+                let owned: Vec<_> = view
+                    .specs
+                    .keys()
+                    .filter(|name| name.tenant == *id)
+                    .map(Name::to_string)
+                    .collect();
+                refuse_any(Exit::Usage, "first remove what the tenant owns:", &owned)?;
+                let key = Key::Tenant(id.clone());
+                Ok(Plan::new(
+                    format!("remove {key}"),
+                    vec![Step::delete(&key, view.revision_of(&key))],
+                ))
+            }
+            Subject::Sharded(name) if view.specs.contains_key(name) => {
+                let spec = &view.specs[name];
+                let highest = view
+                    .shards_of(name)
+                    .fold(spec.first_generation, |highest, (_, state)| {
+                        highest.max(state.generation)
+                    });
+                let gone = Gone {
+                    generation: Generation(highest.0 + REMOVAL_MARGIN),
+                };
+                let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision);
+                step.changes
+                    .push(Change::put(&Key::Gone(name.clone()), &gone, None));
+                step.changes
+                    .push(Change::DeletePrefix(format!("shard/{name}/")));
+                Ok(Plan {
+                    password: Some(name.to_string()),
+                    ..Plan::new(
+                        format!("remove {name} and give up all it holds"),
+                        vec![step],
+                    )
+                })
+            }
+            _ => Err(CommandError::usage(
+                "there is no such tenant, stream or cache",
+            )),
+        }
+    }
+}

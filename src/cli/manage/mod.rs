@@ -1,0 +1,105 @@
+//! The commands that look at and change a cluster whose catalog is on etcd.
+
+mod brokers;
+mod declare;
+mod migrate;
+mod moves;
+mod recover;
+mod session;
+mod status;
+
+use std::io::Write;
+
+use clap::Subcommand;
+
+use super::exit::{CommandError, Exit};
+
+type Result<T> = std::result::Result<T, CommandError>;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create an empty cluster in etcd
+    #[command(
+        after_help = "Example:\n  felix-uring cluster init --name prod --catalog etcd://10.0.0.1:2379/felix-uring/prod"
+    )]
+    Init(declare::Init),
+    /// Show the brokers, and the shards that need attention
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster status --check\n  felix-uring cluster status --shard stream/t1/default/orders/17"
+    )]
+    Status(status::Status),
+    /// List the moves in progress and those that wait
+    #[command(after_help = "Example:\n  felix-uring cluster plan")]
+    Plan(session::Access),
+    /// Declare a tenant, a stream or a cache
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster create tenant/t1 --jwks-file jwks.json\n  felix-uring cluster create stream/t1/default/orders --shards 24 --replicas 3 --consistency quorum --wait"
+    )]
+    Create(declare::Create),
+    /// Change a tenant, a stream, a cache, or the limits of the planner
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster set stream/t1/default/orders --replicas 5 --wait\n  felix-uring cluster set cluster --replace-after 1h"
+    )]
+    Set(declare::Set),
+    /// Remove a tenant, or a stream or cache with its records
+    #[command(after_help = "Example:\n  felix-uring cluster remove stream/t1/default/orders")]
+    Remove(declare::Remove),
+    /// Move all leaderships off a broker, so that it can be stopped
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster drain b02 --wait\n  felix-uring cluster drain b02 --remove --dry-run"
+    )]
+    Drain(moves::Drain),
+    /// Take back a drain or a replacement
+    #[command(after_help = "Example:\n  felix-uring cluster undrain b02")]
+    Undrain(moves::Broker),
+    /// Place the replicas of a lost broker elsewhere now, and forget it
+    #[command(after_help = "Example:\n  felix-uring cluster replace b03 --wait")]
+    Replace(moves::Broker),
+    /// Move a shard's leadership or one of its replicas
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster move stream/t1/default/orders/17 --leader b05\n  felix-uring cluster move stream/t1/default/orders/17 --from b02 --to b11 --wait"
+    )]
+    Move(moves::Move),
+    /// Spread replicas and leaderships over the active brokers
+    #[command(after_help = "Example:\n  felix-uring cluster rebalance --dry-run")]
+    Rebalance(session::Consent),
+    /// Name the leader of a shard that has none. This can give up records
+    #[command(
+        after_help = "Example:\n  felix-uring cluster promote stream/t1/default/orders/17 --to b11 --accept-loss"
+    )]
+    Promote(recover::Promote),
+    /// Move a cluster from a catalog file to etcd
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster import catalog.toml --admin 10.0.0.1:5002,10.0.0.2:5002,10.0.0.3:5002\n  felix-uring cluster import --finish"
+    )]
+    Import(migrate::Import),
+    /// Move a cluster from etcd to a catalog file, or back the catalog up
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster export --yes > catalog.toml\n  felix-uring cluster export --snapshot catalog-backup.json"
+    )]
+    Export(migrate::Export),
+    /// Rebuild the catalog from the brokers after etcd was restored or lost
+    #[command(after_help = "Example:\n  felix-uring cluster recover --dry-run")]
+    Recover(recover::Recover),
+}
+
+pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
+    match command {
+        Command::Status(args) => return args.run(out),
+        Command::Plan(access) => status::plan(access, out),
+        Command::Init(args) => args.run(out),
+        Command::Create(args) => args.run(out),
+        Command::Set(args) => args.run(out),
+        Command::Remove(args) => args.run(out),
+        Command::Drain(args) => args.run(out),
+        Command::Undrain(args) => args.undrain(out),
+        Command::Replace(args) => args.remove(out),
+        Command::Move(args) => args.run(out),
+        Command::Rebalance(consent) => moves::rebalance(consent, out),
+        Command::Promote(args) => args.run(out),
+        Command::Import(args) => args.run(out),
+        Command::Export(args) => args.run(out),
+        Command::Recover(args) => args.run(out),
+    }?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,291 @@
+//! `drain`, `undrain`, `replace`, `move` and `rebalance`. They write intents and goals; the planner does the work.
+
+use std::io::Write;
+
+use clap::{ArgGroup, Args};
+
+use super::session::{
+    expect_state, names, refuse_any, shard_id, shard_name, state_of, Consent, Plan,
+};
+use super::Result;
+use crate::catalog::engine::key::Key;
+use crate::catalog::engine::shard::{min_in_sync, Goal, ShardState};
+use crate::catalog::engine::store::Step;
+use crate::catalog::engine::values::{ClusterState, Intent, Node};
+use crate::catalog::engine::view::{Versioned, View};
+use crate::cli::exit::{CommandError, Exit};
+use crate::ids::{NodeId, ShardId};
+
+/// Until it is open again and could fail over.
+pub(super) fn is_moving(state: &ShardState) -> bool {
+    let is_protected = state.in_sync.len() >= min_in_sync(state.replicas.len());
+    state.goal.is_some()
+        || state.successor.is_some()
+        || !state.joining.is_empty()
+        || !state.is_open()
+        || !is_protected
+}
+
+pub(super) fn count(view: &View, matches: impl Fn(&ShardState) -> bool) -> usize {
+    view.shards.values().filter(|state| matches(state)).count()
+}
+
+fn line(id: &ShardId, from: &[NodeId], to: &[NodeId]) -> String {
+    format!("{}: {} -> {}", shard_name(id), names(from), names(to))
+}
+
+/// Adds a shard's new goal to the plan.
+pub(super) fn aim(plan: &mut Plan, id: &ShardId, state: &Versioned<ShardState>, goal: Goal) {
+    if state.goal.as_ref() != Some(&goal) {
+        plan.details.push(line(id, &state.replicas, &goal.replicas));
+        let next = ShardState {
+            goal: Some(goal),
+            ..ShardState::clone(state)
+        };
+        plan.steps
+            .push(Step::put(&Key::Shard(id.clone()), state.revision, &next));
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Broker {
+    /// The broker's node id
+    #[arg(value_parser = NodeId::new)]
+    node: NodeId,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Broker {
+    fn intend(&self, view: &View, intent: Intent, summary: String) -> Result<Plan> {
+        expect_state(view, ClusterState::Running)?;
+        let unknown = || {
+            CommandError::usage(format!(
+                "there is no broker {}; the cluster has {}",
+                self.node,
+                names(view.nodes.keys())
+            ))
+        };
+        let node = view.nodes.get(&self.node).ok_or_else(unknown)?;
+        let step = Step::put(
+            &Key::Node(self.node.clone()),
+            node.revision,
+            &Node {
+                intent,
+                ..Node::clone(node)
+            },
+        );
+        Ok(Plan::new(summary, vec![step]))
+    }
+
+    pub fn undrain(&self, out: &mut dyn Write) -> Result<()> {
+        let plan = |view: &View| {
+            self.intend(
+                view,
+                Intent::Active,
+                format!("let {} lead and take replicas again", self.node),
+            )
+        };
+        self.consent.run(out, plan, |_| 0)
+    }
+
+    fn drain(&self, out: &mut dyn Write) -> Result<()> {
+        let me = &self.node;
+        // With fewer than three replicas there is no majority without this one, whatever is moved.
+        let is_needed =
+            |state: &ShardState| state.replicas.contains(me) && state.replicas.len() < 3;
+        let plan = |view: &View| {
+            let leads = count(view, |state| {
+                state.leader.node == *me && state.replicas.len() > 1
+            });
+            let mut plan = self.intend(
+                view,
+                Intent::Draining,
+                format!("drain {me}: hand over {leads} leaderships and leave every in-sync set"),
+            )?;
+            let needed = view.shards.iter().filter(|(_, state)| is_needed(state));
+            plan.details.extend(needed.map(|(id, _)| {
+                format!(
+                    "{} has fewer than 3 replicas and no majority while {me} is stopped",
+                    shard_name(id)
+                )
+            }));
+            Ok(plan)
+        };
+        let has_duty = |view: &View, state: &ShardState| {
+            let others = state
+                .in_sync
+                .iter()
+                .filter(|it| view.is_present(it))
+                .count();
+            let is_relied_on = state.is_in_sync(me) || others < min_in_sync(state.replicas.len());
+            state.replicas.contains(me)
+                && state.replicas.len() > 1
+                && (state.leader.node == *me || (is_relied_on && !is_needed(state)))
+        };
+        self.consent
+            .run(out, plan, |view| count(view, |state| has_duty(view, state)))
+    }
+
+    pub fn remove(&self, out: &mut dyn Write) -> Result<()> {
+        let me = &self.node;
+        let holds =
+            |state: &ShardState| state.holders().chain(state.target()).any(|node| node == me);
+        let plan = |view: &View| {
+            let summary = format!(
+                "copy the {} replicas of {me} to other brokers, and forget it once it has stopped",
+                count(view, holds)
+            );
+            let mut plan = self.intend(view, Intent::Leaving, summary)?;
+            let mut without = view.clone();
+            without.live.remove(me);
+            let mut stuck = Vec::new();
+            for (id, state) in view.shards.iter().filter(|(_, state)| holds(state)) {
+                let next = without.replaced(id, state.target(), |node| node == me);
+                match next.contains(me) {
+                    true => stuck.push(shard_name(id)),
+                    false => plan.details.push(line(id, &state.replicas, &next)),
+                }
+            }
+            refuse_any(Exit::Failed, "no active broker is free to take these shards; start another broker, or lower their replicas:", &stuck)?;
+            Ok(plan)
+        };
+        self.consent.run(out, plan, |view| count(view, holds))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Drain {
+    /// Move its replicas too, and forget the broker once it has stopped
+    #[arg(long)]
+    remove: bool,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+impl Drain {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        match self.remove {
+            true => self.broker.remove(out),
+            false => self.broker.drain(out),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("what").required(true).multiple(true)))]
+pub(in crate::cli) struct Move {
+    /// stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache
+    #[arg(value_parser = shard_id)]
+    shard: ShardId,
+    /// The replica that is to lead, now and by preference
+    #[arg(long, value_name = "NODE", value_parser = NodeId::new, group = "what")]
+    leader: Option<NodeId>,
+    /// The broker that gives up its replica
+    #[arg(long, value_name = "NODE", value_parser = NodeId::new, group = "what", requires = "to")]
+    from: Option<NodeId>,
+    /// The broker that takes it
+    #[arg(long, value_name = "NODE", value_parser = NodeId::new, requires = "from")]
+    to: Option<NodeId>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Move {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let has_arrived = |state: &ShardState| {
+            !is_moving(state)
+                && self.leader.iter().all(|node| *node == state.leader.node)
+                && self.to.iter().all(|node| state.replicas.contains(node))
+        };
+        let pending = |view: &View| {
+            view.shards
+                .get(&self.shard)
+                .is_some_and(|state| !has_arrived(state))
+                .into()
+        };
+        self.consent.run(out, |view| self.plan(view), pending)
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        expect_state(view, ClusterState::Running)?;
+        let state = state_of(view, &self.shard)?;
+        if let Some(node) = self
+            .to
+            .iter()
+            .chain(&self.leader)
+            .find(|node| !view.is_active(node))
+        {
+            return Err(CommandError::usage(format!(
+                "{node} is not an active broker; see `felix-uring cluster status`"
+            )));
+        }
+        let place = |replicas: &[NodeId], node: &NodeId| {
+            let found = replicas.iter().position(|it| it == node);
+            found.ok_or_else(|| {
+                CommandError::usage(format!(
+                    "{node} is not among the shard's replicas ({})",
+                    names(replicas)
+                ))
+            })
+        };
+        let mut replicas = state.target().to_vec();
+        if let (Some(from), Some(to)) = (&self.from, &self.to) {
+            if replicas.contains(to) {
+                return Err(CommandError::usage(format!(
+                    "{to} is a replica already; choose another broker"
+                )));
+            }
+            let at = place(&replicas, from)?;
+            replicas[at] = to.clone();
+        }
+        if let Some(leader) = &self.leader {
+            let at = place(&replicas, leader)?;
+            replicas.swap(0, at);
+        }
+        let first_leads = self.leader.is_some() || !replicas.contains(&state.leader.node);
+        let mut plan = Plan::new("move one shard (preferred leader first)", Vec::new());
+        aim(
+            &mut plan,
+            &self.shard,
+            state,
+            Goal {
+                replicas,
+                first_leads,
+            },
+        );
+        Ok(plan)
+    }
+}
+
+pub(super) fn rebalance(consent: &Consent, out: &mut dyn Write) -> Result<()> {
+    let plan = |view: &View| {
+        expect_state(view, ClusterState::Running)?;
+        let away = view
+            .nodes
+            .iter()
+            .filter(|(id, node)| node.intent != Intent::Leaving && !view.is_active(id));
+        let away: Vec<_> = away.map(|(id, _)| id.to_string()).collect();
+        refuse_any(
+            Exit::Failed,
+            "these brokers would lose all their replicas; first start, undrain or replace them:",
+            &away,
+        )?;
+        let (mut plan, mut copies) = (Plan::new("", Vec::new()), 0);
+        for (id, goal) in view.rebalance() {
+            let state = state_of(view, &id)?;
+            copies += goal
+                .replicas
+                .iter()
+                .filter(|node| !state.replicas.contains(node))
+                .count();
+            aim(&mut plan, &id, state, goal);
+        }
+        plan.summary = format!(
+            "move {} shards, copying {copies} replicas (preferred leader first)",
+            plan.steps.len()
+        );
+        Ok(plan)
+    };
+    consent.run(out, plan, |view| count(view, is_moving))
+}

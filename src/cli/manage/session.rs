@@ -1,0 +1,357 @@
+//! What all commands share: read the catalog, plan, ask, write, wait, report.
+
+use std::collections::BTreeSet;
+use std::io::{IsTerminal, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{json, Value};
+
+use super::Result;
+use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::shard::ShardState;
+use crate::catalog::engine::store::{Body, Change, Request, Step, StoreError, MAX_STEPS};
+use crate::catalog::engine::values::{Cluster, ClusterState};
+use crate::catalog::engine::view::{Versioned, View};
+use crate::catalog::etcd;
+use crate::cli::exit::{output_error, CommandError, Exit};
+use crate::ids::ShardId;
+
+/// Plans made before a command gives up on keys that keep changing.
+const ATTEMPTS: usize = 10;
+const WAIT_STEP: Duration = Duration::from_millis(200);
+/// Lines of a list in text; JSON has all.
+const LISTED: usize = 20;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Access {
+    #[command(flatten)]
+    catalog: crate::config::EtcdArgs,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Consent {
+    #[command(flatten)]
+    pub access: Access,
+    /// Say what would change, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask; needed without a terminal
+    #[arg(long)]
+    yes: bool,
+    /// Return only when the brokers have carried the change out
+    #[arg(long)]
+    wait: bool,
+    /// How long --wait waits; the change goes on afterwards
+    #[arg(long, value_name = "TIME", default_value = "30m", value_parser = seconds)]
+    timeout: u64,
+}
+
+pub(super) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+    let seconds =
+        crate::catalog::age_s(text).filter(|it| *it <= crate::limits::MAX_RETENTION_AGE_S);
+    seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
+}
+
+pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str> {
+    Name::parse_shard(text)
+        .ok_or("write stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache")
+}
+
+/// A shard as commands take it.
+pub(super) fn shard_name(id: &ShardId) -> String {
+    format!("{}/{}", Name::of(id), id.shard)
+}
+
+pub(super) fn state_of<'a>(view: &'a View, id: &ShardId) -> Result<&'a Versioned<ShardState>> {
+    view.shards
+        .get(id)
+        .ok_or_else(|| CommandError::usage(format!("there is no shard {}", shard_name(id))))
+}
+
+pub(super) fn cluster_of(view: &View) -> Result<&Versioned<Cluster>> {
+    view.cluster.as_ref().ok_or_else(|| CommandError::usage(match view.unreadable.get(&Key::Cluster) {
+        Some(why) => format!("the key `cluster` {why}"),
+        None => "there is no cluster under this prefix; check --catalog. Run `felix-uring cluster init` for a new one, or `felix-uring cluster recover` if etcd has lost it".to_owned(),
+    }))
+}
+
+pub(super) fn expect_state(view: &View, wanted: ClusterState) -> Result<&Versioned<Cluster>> {
+    let cluster = cluster_of(view)?;
+    let why = match cluster.state {
+        state if state == wanted => return Ok(cluster),
+        ClusterState::Running => "the cluster is running on etcd; no migration is in progress",
+        ClusterState::Importing => {
+            "the cluster is being imported; first run `felix-uring cluster import --finish`"
+        }
+        ClusterState::Frozen => {
+            "the cluster was exported; first run `felix-uring cluster export --undo`"
+        }
+        ClusterState::Recovering => "an import or a recovery has not finished; run it again",
+    };
+    Err(CommandError::failed(why))
+}
+
+pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> Step {
+    Step::put(
+        &Key::Cluster,
+        cluster.revision,
+        &Cluster {
+            state,
+            ..Cluster::clone(cluster)
+        },
+    )
+}
+
+pub(super) fn names<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
+    all.into_iter()
+        .map(|it| it.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// A heading, and the first lines of a list under it.
+pub(super) fn listing(heading: &str, lines: &[String]) -> String {
+    let more = (lines.len() > LISTED).then(|| format!("and {} more", lines.len() - LISTED));
+    lines
+        .iter()
+        .take(LISTED)
+        .chain(&more)
+        .fold(heading.to_owned(), |text, line| text + "\n  " + line)
+}
+
+/// Fails with the list, unless it is empty.
+pub(super) fn refuse_any(exit: Exit, heading: &str, lines: &[String]) -> Result<()> {
+    lines
+        .is_empty()
+        .then_some(())
+        .ok_or_else(|| CommandError::new(exit, listing(heading, lines)))
+}
+
+/// What a command will do.
+pub(super) struct Plan {
+    /// Completes "would ...".
+    pub summary: String,
+    pub details: Vec<String>,
+    /// A transaction is sent only if those before it were applied whole.
+    pub steps: Vec<Step>,
+    /// To be typed in place of "yes", because data is given up.
+    pub password: Option<String>,
+}
+
+impl Plan {
+    pub fn new(summary: impl Into<String>, steps: Vec<Step>) -> Self {
+        Self {
+            summary: summary.into(),
+            details: Vec::new(),
+            steps,
+            password: None,
+        }
+    }
+}
+
+pub(super) struct Store(pub etcd::BlockingClient);
+
+fn store_error(error: StoreError) -> CommandError {
+    let exit = match error {
+        StoreError::Unavailable(_) => Exit::Unreachable,
+        StoreError::Denied(_) => Exit::Refused,
+        _ => Exit::Failed,
+    };
+    CommandError::new(exit, error)
+}
+
+impl Store {
+    pub fn load(&self) -> Result<View> {
+        self.0.load().map_err(store_error)
+    }
+
+    /// Returns whether every step was applied.
+    pub fn write(&self, view: &View, steps: &[Step]) -> Result<bool> {
+        for steps in steps.chunks(MAX_STEPS) {
+            let cluster = view
+                .cluster
+                .as_ref()
+                .map(|cluster| Arc::clone(&cluster.text));
+            let response = self.0.call(Request::Write { cluster, steps: steps.to_vec() }).map_err(|error| {
+                let error = store_error(error);
+                CommandError::new(error.exit, format!("{error}\nthe change may have been made in part or whole; run the command again"))
+            })?;
+            if !matches!(response.body, Body::Written(results) if results.iter().all(|it| it.is_ok()))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Plans anew for as long as others write first.
+    pub fn apply(&self, mut steps: impl FnMut(&View) -> Result<Vec<Step>>) -> Result<()> {
+        for _ in 0..ATTEMPTS {
+            let view = self.load()?;
+            if self.write(&view, &steps(&view)?)? {
+                return Ok(());
+            }
+        }
+        Err(CommandError::failed("the catalog kept changing, or holds values of a newer release; see `felix-uring cluster status` and try again"))
+    }
+
+    /// Replaces the whole catalog in the epoch of `cluster`. `content` runs once all other writers are shut out.
+    pub fn rewrite(
+        &self,
+        before: &View,
+        cluster: &Cluster,
+        mut content: impl FnMut(&View) -> Result<Vec<Step>>,
+    ) -> Result<()> {
+        let closed = Cluster {
+            state: ClusterState::Recovering,
+            ..cluster.clone()
+        };
+        let mut close = Step::put(&Key::Cluster, before.revision_of(&Key::Cluster), &closed);
+        close.changes.push(Change::DeletePrefix("live/".to_owned()));
+        let overtaken = || {
+            CommandError::failed(
+                "another command is changing the cluster; try again when it has ended",
+            )
+        };
+        self.write(before, &[close])?
+            .then_some(())
+            .ok_or_else(overtaken)?;
+        let ours = |view: &View| {
+            view.cluster
+                .clone()
+                .filter(|it| **it == closed)
+                .ok_or_else(overtaken)
+        };
+        self.apply(|view| {
+            // The epoch is this command's alone, so damaged values can be overwritten too.
+            let unchanged = vec![(Key::Cluster.to_string(), ours(view)?.revision)];
+            let steps = content(view)?;
+            let kept: BTreeSet<_> = steps
+                .iter()
+                .flat_map(|step| &step.unchanged)
+                .chain(&unchanged)
+                .map(|(key, _)| key.clone())
+                .collect();
+            let stale = view
+                .snapshot()
+                .entries
+                .into_iter()
+                .filter(|entry| !kept.contains(&entry.key) && !entry.key.starts_with("gone/"));
+            let changes = steps
+                .into_iter()
+                .map(|step| step.changes)
+                .chain(stale.map(|entry| vec![Change::Delete(entry.key)]));
+            Ok(changes
+                .map(|changes| Step {
+                    unchanged: unchanged.clone(),
+                    changes,
+                })
+                .collect())
+        })?;
+        self.apply(|view| Ok(vec![set_state(&ours(view)?, cluster.state)]))
+    }
+
+    /// Until `pending` counts no shards; etcd may be away meanwhile.
+    pub fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(timeout_s);
+        loop {
+            let began = Instant::now();
+            match self.load().map(|view| pending(&view)) {
+                Ok(0) => return Ok(()),
+                left if Instant::now() >= deadline => {
+                    return Err(CommandError::failed(format!("not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`", left?)));
+                }
+                _ => std::thread::sleep(WAIT_STEP.max(began.elapsed())),
+            }
+        }
+    }
+}
+
+impl Access {
+    pub(super) fn open(&self) -> Result<Store> {
+        let settings = self.catalog.settings().map_err(CommandError::usage)?;
+        etcd::BlockingClient::new(settings)
+            .map(Store)
+            .map_err(CommandError::failed)
+    }
+
+    pub(super) fn print(&self, out: &mut dyn Write, json: &Value, text: &str) -> Result<()> {
+        match self.json {
+            true => writeln!(out, "{json}"),
+            false => writeln!(out, "{text}"),
+        }
+        .map_err(output_error)
+    }
+}
+
+impl Consent {
+    /// Returns whether to go ahead, which a dry run does not.
+    pub(super) fn confirm(&self, plan: &Plan) -> Result<bool> {
+        if self.dry_run || self.yes {
+            return Ok(!self.dry_run);
+        }
+        let would = listing(&format!("this would {}", plan.summary), &plan.details);
+        if !std::io::stdin().is_terminal() {
+            return Err(CommandError::usage(format!("{would}\nadd --yes to do it")));
+        }
+        let password = plan.password.as_deref().unwrap_or("yes");
+        eprint!("{would}\nType {password} to go on: ");
+        let mut answer = String::new();
+        std::io::stdin()
+            .read_line(&mut answer)
+            .map_err(CommandError::failed)?;
+        (answer.trim() == password)
+            .then_some(true)
+            .ok_or_else(|| CommandError::failed("nothing was changed"))
+    }
+
+    /// Waits if asked to, and reports. `pending` counts the shards that are not yet as planned.
+    pub(super) fn finish(
+        &self,
+        out: &mut dyn Write,
+        store: &Store,
+        plan: &Plan,
+        pending: impl Fn(&View) -> usize,
+    ) -> Result<()> {
+        let began = Instant::now();
+        let (outcome, opening) = if self.dry_run {
+            ("dry_run", "would".to_owned())
+        } else if self.wait {
+            store.wait(self.timeout, pending)?;
+            (
+                "done",
+                format!("done in {:.1} s:", began.elapsed().as_secs_f64()),
+            )
+        } else if store.load().is_ok_and(|view| pending(&view) == 0) {
+            ("done", "done:".to_owned())
+        } else {
+            ("started", "started:".to_owned())
+        };
+        let json = json!({ "outcome": outcome, "change": plan.summary, "details": plan.details });
+        self.access.print(
+            out,
+            &json,
+            &listing(&format!("{opening} {}", plan.summary), &plan.details),
+        )
+    }
+
+    /// The whole of a command that only writes keys.
+    pub(super) fn run(
+        &self,
+        out: &mut dyn Write,
+        plan: impl Fn(&View) -> Result<Plan>,
+        pending: impl Fn(&View) -> usize,
+    ) -> Result<()> {
+        let store = self.access.open()?;
+        let first = plan(&store.load()?)?;
+        if !first.steps.is_empty() && self.confirm(&first)? {
+            store.apply(|view| Ok(plan(view)?.steps))?;
+        }
+        self.finish(out, &store, &first, pending)
+    }
+}
