@@ -10,6 +10,7 @@ use felix_uring::cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
 use crate::append::{run_append, AppendArgs};
 use crate::cache::{run_cache, CacheArgs};
 use crate::compare::{run_compare, CompareArgs};
+use crate::failover::{run_failover, FailoverArgs};
 use crate::forward::{run_beside, run_forward, BesideArgs, ForwardArgs};
 use crate::idle::{run_idle, IdleArgs};
 use crate::limits::{run_limits, LimitsArgs};
@@ -52,6 +53,8 @@ enum Command {
     Beside(BesideArgs),
     /// Kill the owner under load: how long until its waiters are answered
     Lose(LoseArgs),
+    /// Kill brokers of a cluster on etcd: the pause that clients see
+    Failover(FailoverArgs),
     /// Let a follower fall behind, and measure how it catches up
     Replicate(ReplicateArgs),
     /// Leave replicated shards alone, and measure what they cost
@@ -132,6 +135,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::Forward(args) => run_forward(args, out),
         Command::Generate(args) => args.run(Cli::command()),
         Command::Beside(args) => run_beside(args, out),
+        Command::Failover(args) => run_failover(args, out),
         Command::Lose(args) => run_lose(args, out),
         Command::Replicate(args) => run_replicate(args, out),
         Command::Idle(args) => run_idle(args, out),

@@ -17,6 +17,7 @@ pub mod client;
 pub mod compare;
 pub mod cpu;
 pub mod disk;
+mod failover;
 pub mod forward;
 pub mod idle;
 pub mod limits;

@@ -28,7 +28,7 @@ const LEAD: Duration = Duration::from_secs(1);
 /// How often the broker is asked whether it has noticed.
 const STEP: Duration = Duration::from_millis(2);
 /// Longer than any idle timeout worth measuring.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Connections to the owner declared lost, and the seconds until their last waiter was answered.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
 const RELEASE: &str = "felix_link_loss_release_seconds_sum";
@@ -218,7 +218,7 @@ fn watch(
     })
 }
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while !is_so()? {
         if Instant::now() >= deadline {

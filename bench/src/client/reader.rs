@@ -18,12 +18,15 @@ use felix_uring::wire::client::{
 use felix_uring::wire::routing::Routing;
 use shard_executor::rt;
 
+use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
 use super::speak::{auth_message, FelixNames};
-use super::spec::LoadError;
+use super::spec::{LoadError, Progress};
 
 /// A broker that says nothing for this long is given up.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// The same for a subscriber that expects records all the time.
+const FOLLOW_PATIENCE: Duration = Duration::from_millis(250);
 /// Redirects followed.
 const MAX_REDIRECTS: usize = 4;
 
@@ -54,7 +57,7 @@ pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
-        let mut session = Session::connect(&plan, plan.addr).await?;
+        let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
         let question = encode_message(&StreamShards {
             tenant_id: names.tenant,
             namespace: names.namespace,
@@ -80,7 +83,7 @@ pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError>
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
-        let mut session = Session::connect(&plan, plan.addr).await?;
+        let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
         let question = encode_message(&ShardOwners {
             tenant_id: names.tenant,
             namespace: names.namespace,
@@ -109,23 +112,58 @@ pub fn read_shard<S: Send + 'static>(
 ) -> Result<S, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
-        read_on_core(plan, shard, from, |offset, payload| {
-            each(&mut state, offset, payload);
-        })
-        .await?;
+        let (mut session, end) = subscribe(&plan, shard, from, PATIENCE).await?;
+        session
+            .read_events(from, end, &mut |offset, payload| {
+                each(&mut state, offset, payload)
+            })
+            .await?;
         Ok(state)
     })
 }
 
-async fn read_on_core(
+/// Reads a shard from `next` on, over changes of its leader, until the run ends and falls silent.
+pub(crate) fn follow_shard(
     plan: ReadPlan,
     shard: u32,
-    from: u64,
-    mut each: impl FnMut(u64, &[u8]),
+    mut next: u64,
+    gaps: Arc<Gaps>,
+    run: Arc<Progress>,
 ) -> Result<(), LoadError> {
+    on_core("reader", None, async move || {
+        let mut fault = None;
+        while !run.is_ending() && fault.is_none() {
+            let from = next;
+            let Ok((mut session, _)) = subscribe(&plan, shard, from, FOLLOW_PATIENCE).await else {
+                rt::sleep(FOLLOW_PATIENCE / 10).await;
+                continue;
+            };
+            let mut each = |offset, _: &[u8]| {
+                if offset != next {
+                    fault = Some(format!(
+                        "a subscriber of shard {shard} got offset {offset} in place of {next}"
+                    ));
+                }
+                next = offset + 1;
+                gaps.note(shard, Instant::now());
+            };
+            // It ends only by losing its leader.
+            let _ = session.read_events(from, u64::MAX, &mut each).await;
+        }
+        fault.map_or(Ok(()), |fault| Err(LoadError::Setup(fault)))
+    })
+}
+
+/// A session with the shard's leader, and the shard's live end.
+async fn subscribe(
+    plan: &ReadPlan,
+    shard: u32,
+    from: u64,
+    patience: Duration,
+) -> Result<(Session, u64), LoadError> {
     let mut addr = plan.addr;
     for _ in 0..MAX_REDIRECTS {
-        let mut session = Session::connect(&plan, addr).await?;
+        let mut session = Session::connect(plan, addr, patience).await?;
         let question = encode_message(&Subscribe {
             tenant_id: plan.names.tenant.clone(),
             namespace: plan.names.namespace.clone(),
@@ -140,7 +178,7 @@ async fn read_on_core(
                 let end = answer.live_offset.ok_or_else(|| {
                     LoadError::Setup("the broker does not tell where the live end is".into())
                 })?;
-                return session.read_events(from, end, &mut each).await;
+                return Ok((session, end));
             }
             Answer::NotLeader(owner) => {
                 let next = owner.addr.and_then(|addr| addr.parse().ok());
@@ -182,10 +220,15 @@ struct Session {
     answers: FrameReader,
     events: FrameReader,
     last_heard: Instant,
+    patience: Duration,
 }
 
 impl Session {
-    async fn connect(plan: &ReadPlan, addr: SocketAddr) -> Result<Self, LoadError> {
+    async fn connect(
+        plan: &ReadPlan,
+        addr: SocketAddr,
+        patience: Duration,
+    ) -> Result<Self, LoadError> {
         let (mut pump, dial, endpoints) = load_pump(&plan.tls, [addr.is_ipv4()].into_iter())?;
         let now = Instant::now();
         let conn = pump
@@ -202,6 +245,7 @@ impl Session {
             answers: FrameReader::new(ReadLimits::AUTHENTICATED),
             events: FrameReader::new(ReadLimits::AUTHENTICATED),
             last_heard: now,
+            patience,
         };
         while !session.turn().await? {}
         session.request = session.pump.open_bi(conn).map_err(LoadError::setup)?;
@@ -243,7 +287,7 @@ impl Session {
             }
         }
         self.pump.flush(Instant::now());
-        if now > self.last_heard + PATIENCE {
+        if now > self.last_heard + self.patience {
             return Err(self.gone("no answer".into()));
         }
         rt::yield_if_needed().await;

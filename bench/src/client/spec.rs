@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::gaps::Gaps;
 use super::speak::Protocol;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
@@ -179,9 +180,18 @@ pub struct Progress {
     unknown: AtomicU64,
     failed: AtomicU64,
     is_ending: AtomicBool,
+    pub(super) gaps: Option<Arc<Gaps>>,
 }
 
 impl Progress {
+    /// Also notes each acknowledgement there.
+    pub(crate) fn with_gaps(gaps: Arc<Gaps>) -> Self {
+        Self {
+            gaps: Some(gaps),
+            ..Self::default()
+        }
+    }
+
     /// When the first batch went out; every connection was up then.
     pub fn started(&self) -> Option<Instant> {
         self.started.get().copied()

@@ -116,6 +116,9 @@ pub struct ForwardArgs {
     /// When a record is answered
     #[arg(long, value_enum, default_value = "leader")]
     pub ack: Ack,
+    /// Where the brokers keep their catalog; etcd must be on the PATH
+    #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with = "addr")]
+    pub catalog: String,
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{anyhow, Result};
 use bytes::Bytes;
 use felix_uring::cluster::{
-    BrokerProgram, Cluster, ClusterSpec, NodeExit, ShardedSpec, NAMESPACE, TENANT,
+    BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NodeExit, ShardedSpec, NAMESPACE, TENANT,
 };
 use felix_uring::wire::routing::{shard_for_key, Routing};
 
@@ -79,8 +79,19 @@ pub(crate) fn own_names(cluster: &Cluster) -> Result<FelixNames> {
 impl Destination {
     /// Starts brokers: the shards live on all but the first, which forwards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
+        Self::start_led_by(args, dir, plan, None)
+    }
+
+    pub(crate) fn start_led_by(
+        args: &ForwardArgs,
+        dir: &Path,
+        plan: &CpuPlan,
+        leaders: Option<Vec<usize>>,
+    ) -> Result<Self> {
         let brokers = usize::from(args.brokers);
         let (mut spec, owners) = spec_of_own(dir, plan, brokers)?;
+        let owners = leaders.unwrap_or(owners);
+        spec.etcd = (args.catalog == "etcd").then(|| EtcdSpec::new(1));
         spec.cores_per_node = usize::from(args.cores_per_broker);
         spec.queue_depth = Some(args.queue_depth);
         spec.extra_args = args.serve.serve_flags.clone();
@@ -92,6 +103,9 @@ impl Destination {
         });
         spec.streams = vec![stream];
         let cluster = Cluster::start(&spec)?;
+        if let Some(etcd) = cluster.etcd() {
+            etcd.wait_in_sync(Duration::from_secs(60))?;
+        }
         let owner_of: Vec<usize> = (0..args.shards as usize)
             .map(|shard| owners[shard % owners.len()])
             .collect();

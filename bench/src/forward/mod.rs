@@ -19,6 +19,7 @@ pub(crate) use cluster::{own_names, OWN_STREAM};
 pub use copies::compare_copies;
 pub use drive::{drive, Edge};
 pub use path::{one_outstanding, PathProbe, PathSample};
+pub(crate) use readback::read_back;
 pub use readback::read_back_shard;
 
 use std::io::Write;
@@ -33,7 +34,6 @@ use crate::limits;
 use crate::place::WorkDir;
 use crate::report::{self, describe_host, CopyCounts, RunReport, Workload, SCHEMA};
 use crate::run_args::failed;
-use readback::read_back;
 use rounds::Rounds;
 
 /// How long followers may take to become level after the load.

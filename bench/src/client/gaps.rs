@@ -1,0 +1,37 @@
+//! The longest time that each shard made no progress.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// By shard: its last progress, and its longest gap.
+#[derive(Debug, Default)]
+pub(crate) struct Gaps(Mutex<BTreeMap<u32, (Instant, Duration)>>);
+
+impl Gaps {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, (Instant, Duration)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn note(&self, shard: u32, now: Instant) {
+        let mut shards = self.lock();
+        let (last, longest) = shards.entry(shard).or_insert((now, Duration::ZERO));
+        (*last, *longest) = (now, (now - *last).max(*longest));
+    }
+
+    /// How many shards have made progress since then.
+    pub fn moved_since(&self, then: Instant) -> usize {
+        self.lock()
+            .values()
+            .filter(|(last, _)| *last > then)
+            .count()
+    }
+
+    pub fn longest(&self) -> Duration {
+        self.lock()
+            .values()
+            .map(|(_, longest)| *longest)
+            .max()
+            .unwrap_or_default()
+    }
+}

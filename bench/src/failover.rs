@@ -1,0 +1,284 @@
+//! `failover`: kills brokers of a cluster on etcd under load, and measures the pause that clients see.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, ensure, Context, Result};
+use clap::{value_parser, Args};
+use felix_uring::cli::{CommandError, Exit};
+use felix_uring::cluster::Cluster;
+use serde::Serialize;
+
+use crate::client::{ask_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
+use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
+use crate::forward::{read_back, Destination, ForwardArgs, Verify};
+use crate::lose::{wait_until, PATIENCE};
+use crate::meter::Spread;
+use crate::place::random_u64;
+use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::schedule::Pace;
+use crate::units::parse_rate;
+use crate::verify::{Ledger, VerifyCounts};
+
+const BATCH: u32 = 10;
+const PAYLOAD_BYTES: usize = 100;
+/// With more shards, the load goes to about this many, evenly spaced.
+const LOADED_SHARDS: usize = 64;
+/// The load runs this long before a kill, and up to as long again at random.
+const LEAD: Duration = Duration::from_millis(500);
+/// What a broker sent before it died has arrived by then.
+const AFTERMATH: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    # Twenty kills; needs etcd on the PATH\n  \
+    felix-bench failover\n\n  \
+    # How long a broker with thousands of shards takes to be replaced\n  \
+    felix-bench failover --shards 10000 --kills 1\n\n\
+    Each kill hits the broker that leads the most shards of a quorum stream with three replicas.\n\
+    Publishers use another broker; their pause is the longest time a shard acknowledged nothing.\n\
+    A subscriber reads from the victim, and asks for the leader again after 250 ms of silence.")]
+pub(crate) struct FailoverArgs {
+    /// How often a broker is killed and started again
+    #[arg(long, default_value_t = 20, value_name = "N", value_parser = value_parser!(u32).range(1..=10_000))]
+    kills: u32,
+    /// Broker processes to start
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = value_parser!(u16).range(3..=16))]
+    brokers: u16,
+    /// Shards of the stream
+    #[arg(long, default_value_t = 12, value_name = "N", value_parser = value_parser!(u32).range(1..=16_384))]
+    shards: u32,
+    /// Records of 100 bytes a second, in batches of 10
+    #[arg(long, default_value = "20k", value_name = "R/s", value_parser = parse_rate)]
+    rate: f64,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Kill {
+    node: String,
+    shards_led: usize,
+    publisher_pause_s: f64,
+    subscriber_pause_s: f64,
+    /// Until every shard was seen open and with an in-sync replica.
+    all_open_s: f64,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    schema: &'static str,
+    kills: Vec<Kill>,
+    publisher_pause_s: Spread,
+    subscriber_pause_s: Spread,
+    acknowledged: u64,
+    batches: Tally,
+    verify: VerifyCounts,
+}
+
+struct Run {
+    destination: Destination,
+    plan: CpuPlan,
+    pace: Pace,
+    ledger: Ledger,
+    tally: Tally,
+    next_writer: u32,
+}
+
+pub(crate) fn run_failover(args: &FailoverArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let dir = args.output.work_dir(1)?;
+    let report = measure(args, dir.path(), out).map_err(failed)?;
+    print(&report, out).map_err(CommandError::failed)?;
+    args.output.save(&report).map_err(failed)?;
+    let is_whole = report.verify.is_clean() && report.verify.checked >= report.acknowledged;
+    Ok(if is_whole { Exit::Done } else { Exit::Damaged })
+}
+
+fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> Result<Report> {
+    let cluster = ForwardArgs {
+        brokers: args.brokers,
+        shards: args.shards,
+        serve: args.serve.clone(),
+        ..ForwardArgs::of(&["--replicas=3", "--ack=quorum", "--catalog=etcd"])?
+    };
+    let plan = plan_cpus(&usable_cpus(), args.brokers.into(), 1);
+    let everybody = (0..args.brokers.into()).collect();
+    let mut run = Run {
+        destination: Destination::start_led_by(&cluster, dir, &plan, Some(everybody))?,
+        plan,
+        pace: Pace::Open {
+            batches_per_s: args.rate / f64::from(BATCH),
+        },
+        ledger: Ledger::new(random_u64(), BATCH, args.shards),
+        tally: Tally::default(),
+        next_writer: 0,
+    };
+    let mut kills = Vec::new();
+    for _ in 0..args.kills {
+        let kill = run.kill_once()?;
+        writeln!(out, "killed {}, leader of {} shards: publishers paused {:.2} s, subscriber {:.2} s; all open after {:.2} s",
+            kill.node, kill.shards_led, kill.publisher_pause_s, kill.subscriber_pause_s, kill.all_open_s)?;
+        kills.push(kill);
+    }
+    let acknowledged = run.ledger.acked_records();
+    let verify = read_back(&run.destination, run.ledger, Verify::Subscribe)?;
+    run.destination.stop()?;
+    Ok(Report {
+        schema: "felix-bench-failover/1",
+        publisher_pause_s: Spread::of(kills.iter().map(|kill| kill.publisher_pause_s)),
+        subscriber_pause_s: Spread::of(kills.iter().map(|kill| kill.subscriber_pause_s)),
+        kills,
+        acknowledged,
+        batches: run.tally,
+        verify,
+    })
+}
+
+impl Run {
+    fn cluster(&mut self) -> Result<&mut Cluster> {
+        self.destination
+            .own
+            .as_mut()
+            .context("no cluster of our own")
+    }
+
+    fn kill_once(&mut self) -> Result<Kill> {
+        let owners = ask_owners(&self.destination.read_plan())?;
+        let addrs: Vec<_> = self
+            .cluster()?
+            .nodes()
+            .iter()
+            .map(|node| node.client_addr())
+            .collect();
+        let led_by = |node: usize| -> Vec<u32> {
+            (0..)
+                .zip(&owners)
+                .filter(|(_, owner)| **owner == Some(addrs[node]))
+                .map(|(shard, _)| shard)
+                .collect()
+        };
+        let victim = (0..addrs.len())
+            .max_by_key(|node| led_by(*node).len())
+            .context("no broker")?;
+        let led = led_by(victim);
+        // The last is also the last to be promoted.
+        let watched = *led.last().context("no shard has a leader")?;
+        let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
+        let target = &mut self.destination.targets[0];
+        target.addr = addrs[(victim + 1) % addrs.len()];
+        target.shards = spaced
+            .filter(|shard| *shard != watched)
+            .chain([watched])
+            .collect();
+        let loaded = target.shards.len();
+
+        let spec = LoadSpec {
+            connections: 4,
+            in_flight: 64,
+            batch: BATCH,
+            payload_bytes: PAYLOAD_BYTES,
+            pace: self.pace,
+            // Ended when the round is over.
+            duration: 10 * PATIENCE,
+            first_writer: self.next_writer,
+            ..self.destination.load_spec(self.ledger.run(), &self.plan)
+        };
+        let (acked, read) = (Arc::<Gaps>::default(), Arc::<Gaps>::default());
+        let progress = Arc::new(Progress::with_gaps(Arc::clone(&acked)));
+        let (reading, from) = (
+            self.destination.read_plan(),
+            self.ledger.shards()[watched as usize].end_offset,
+        );
+        let (kill, load, followed) = std::thread::scope(|scope| {
+            let load = scope.spawn(|| run_load(spec, Arc::clone(&progress), Arc::default()));
+            let follow = scope.spawn(|| {
+                follow_shard(
+                    reading,
+                    watched,
+                    from,
+                    Arc::clone(&read),
+                    Arc::clone(&progress),
+                )
+            });
+            let kill = self.kill_and_restart(victim, |since| {
+                wait_until("progress on every shard", || {
+                    ensure!(
+                        !load.is_finished() && !follow.is_finished(),
+                        "a client ended early"
+                    );
+                    Ok(acked.moved_since(since) == loaded && read.moved_since(since) == 1)
+                })
+            });
+            progress.end_soon();
+            (kill, load.join(), follow.join())
+        });
+        followed.map_err(|_| anyhow!("the subscriber panicked"))??;
+        let load = load.map_err(|_| anyhow!("the load generator panicked"))??;
+        self.next_writer = load.next_writer;
+        self.tally.absorb(&load.tally);
+        self.ledger.absorb(load.ledger);
+        Ok(Kill {
+            all_open_s: kill?.as_secs_f64(),
+            node: self.cluster()?.node(victim).node_id().to_string(),
+            shards_led: led.len(),
+            publisher_pause_s: acked.longest().as_secs_f64(),
+            subscriber_pause_s: read.longest().as_secs_f64(),
+        })
+    }
+
+    /// Returns how long it took until all shards were open again.
+    fn kill_and_restart(
+        &mut self,
+        victim: usize,
+        await_progress: impl Fn(Instant) -> Result<()>,
+    ) -> Result<Duration> {
+        let cluster = self.cluster()?;
+        await_progress(Instant::now())?;
+        std::thread::sleep(LEAD + LEAD * (random_u64() % 100) as u32 / 100);
+        let killed = Instant::now();
+        cluster.node_mut(victim).kill()?;
+        await_progress(Instant::now() + AFTERMATH)?;
+        cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?;
+        let all_open = killed.elapsed();
+        cluster.node_mut(victim).start()?;
+        cluster.node_mut(victim).wait_ready()?;
+        await_progress(Instant::now() + LEAD)?;
+        Ok(all_open)
+    }
+}
+
+fn print(report: &Report, out: &mut dyn Write) -> std::io::Result<()> {
+    for (who, pause) in [
+        ("publishers", &report.publisher_pause_s),
+        ("subscriber", &report.subscriber_pause_s),
+    ] {
+        writeln!(
+            out,
+            "{who}    pause: median {:.2} s, worst {:.2} s",
+            pause.median, pause.max
+        )?;
+    }
+    let Report {
+        acknowledged,
+        batches,
+        verify,
+        ..
+    } = report;
+    writeln!(
+        out,
+        "outcomes      {acknowledged} records acknowledged; batches: {} unknown, {} refused",
+        batches.unknown, batches.refusals
+    )?;
+    writeln!(
+        out,
+        "verification  {} records checked: {} missing, {} duplicated, {} reordered, {} corrupt",
+        verify.checked, verify.missing, verify.duplicated, verify.reordered, verify.corrupt
+    )?;
+    verify
+        .findings
+        .iter()
+        .try_for_each(|finding| writeln!(out, "              {finding}"))
+}
