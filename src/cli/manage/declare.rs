@@ -390,7 +390,7 @@ impl Set {
         ] {
             if is_lowered(old, new) {
                 plan.details.push(format!(
-                    "all but the newest {} {unit} of each shard are deleted at once",
+                    "all but the newest {} {unit} of each shard are deleted after the brokers' retention-grace-s",
                     new.unwrap_or(0)
                 ));
                 plan.password = Some(name.to_string());
