@@ -17,6 +17,8 @@ impl<H: Host> EventLoop<H> {
         loop {
             if let Some((id, reply)) = self.cx.poll_reply() {
                 self.deliver(id, reply);
+            } else if let Some((ticket, request)) = self.leader.poll_released() {
+                self.serve(ticket, request);
             } else if let Some((ticket, request)) = self.cx.poll_request() {
                 self.serve(ticket, request);
             } else if let Some((work, outcome)) = self.forwards.poll_outcome() {
@@ -38,7 +40,13 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Work on a shard of this core, from any core.
-    pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
+    pub(super) fn serve(&mut self, ticket: Ticket, mut request: Request) {
+        if self.cx.is_on_etcd() {
+            match self.leader.admit(&mut self.cx, ticket, request) {
+                Some(admitted) => request = admitted,
+                None => return,
+            }
+        }
         let (shard, generation) = (request.shard, request.generation);
         let (logs, caches) = (&mut self.logs, &mut self.caches);
         let cx = &mut self.leader.with(&mut self.cx);

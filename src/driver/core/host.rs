@@ -44,6 +44,10 @@ pub(crate) trait Host {
 
     /// Monotonic time. Only differences are used.
     fn now(&self) -> Instant;
+    /// How long the host has been suspended in all, which [`Self::now`] does not count.
+    fn suspended(&self) -> Duration {
+        Duration::ZERO
+    }
     /// Microseconds since the epoch.
     fn wall_us(&self) -> u64;
     fn random_u64(&mut self) -> u64;
@@ -128,6 +132,8 @@ pub(crate) struct ReportOutcome {
 pub(crate) struct Limits {
     /// How often slow deadlines are checked.
     pub housekeeping_period: Duration,
+    /// How long a follower's answer lets its leader serve alone. A new leader waits a third longer.
+    pub lease: Duration,
     pub subscriptions: SubscriptionLimits,
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
@@ -159,6 +165,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             housekeeping_period: Duration::from_secs(1),
+            lease: Duration::from_secs(6),
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
             groups: GroupLimits::default(),

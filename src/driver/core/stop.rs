@@ -9,7 +9,7 @@ impl<H: Host> EventLoop<H> {
         self.pending().iter().all(|(count, _)| *count == 0) && !self.cx.has_backlog()
     }
 
-    fn pending(&self) -> [(usize, &'static str); 8] {
+    fn pending(&self) -> [(usize, &'static str); 9] {
         [
             (self.cx.pending_writes(), "appends not durable yet"),
             (
@@ -29,6 +29,10 @@ impl<H: Host> EventLoop<H> {
             (
                 self.follower.pending_requests(),
                 "batches of leaders without an answer",
+            ),
+            (
+                self.leader.held_requests(),
+                "requests that wait for their shard",
             ),
             (self.leader.uncommitted(), "writes without a majority"),
         ]

@@ -16,12 +16,13 @@ impl<H: Host> EventLoop<H> {
         self.cx.open_kept_streams();
         self.cx.tick();
         self.leader.lead_assigned(&mut self.cx);
-        self.links.ping(&mut self.cx);
+        self.links.ping(&mut self.cx, &mut self.leader);
     }
 
     /// One turn. True when there is work left that waits for nothing.
     pub(crate) fn turn(&mut self) -> bool {
         self.cx.tick();
+        self.cx.tick_leases();
         self.cx.metrics.loop_turns.inc();
         let mut is_busy = self.cx.pump.poll_io(self.cx.now);
         while let Some(event) = self.cx.pump.next_event() {
@@ -59,6 +60,8 @@ impl<H: Host> EventLoop<H> {
             .run(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
         self.dispatch();
+        self.leader
+            .hand_over(&mut self.cx, |shard| self.logs.has_batches(shard));
         is_busy |= self.logs.is_piece_due(&self.cx);
         self.logs.end_turn();
         self.cx.storage.kick();
@@ -138,7 +141,7 @@ impl<H: Host> EventLoop<H> {
         match timer {
             Timer::Forward { token } => self.forwards.handle_timer(cx, &mut self.links, token),
             Timer::Link { node } => self.links.handle_timer(cx, &node),
-            Timer::Ping => self.links.ping(cx),
+            Timer::Ping => self.links.ping(cx, &mut self.leader),
             Timer::ClosePeer { conn, reason } => self.peers.handle_timer(cx, conn, reason),
             Timer::ClientConn { conn } => self.clients.handle_timer(cx, conn),
             Timer::ClientStream { conn, stream } => {
@@ -155,6 +158,10 @@ impl<H: Host> EventLoop<H> {
         match control {
             Control::Catalog(catalog) => {
                 self.cx.handle_catalog(&catalog);
+                if self.cx.is_on_etcd() {
+                    self.leader
+                        .note_followed(self.follower.leaving(&self.cx.routes));
+                }
                 self.leader.handle_catalog(&mut self.cx, self.caches.logs());
                 self.follower.handle_catalog(&mut self.cx);
                 let cx = &mut self.leader.with(&mut self.cx);
@@ -164,7 +171,7 @@ impl<H: Host> EventLoop<H> {
                 self.forwards.handle_catalog(&mut self.cx, &mut self.links);
                 self.links.handle_catalog(&self.cx);
             }
-            Control::Stored(_) => {}
+            Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
             Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
             Control::EndLog(why) => self.cx.storage.fail(why),

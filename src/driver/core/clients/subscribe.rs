@@ -73,7 +73,11 @@ impl<H: Host> Stream<'_, H> {
                 Some(StartAt::Offset(at)) => StartPosition::At(Offset(at)),
             },
         });
-        self.submit(shard, Work::Read(ReadRequest::Bounds), waiter);
+        let read = match m.start {
+            None | Some(StartAt::Latest) => ReadRequest::Latest,
+            Some(StartAt::Earliest | StartAt::Offset(_)) => ReadRequest::Bounds,
+        };
+        self.submit(shard, Work::Read(read), waiter);
         Ok(())
     }
 

@@ -63,6 +63,8 @@ pub enum Work {
 pub enum ReadRequest {
     /// Answered at once with [`Read::Bounds`].
     Bounds,
+    /// The same for a subscriber that starts at the end, which a deposed leader must not answer.
+    Latest,
     /// A [`Read::Run`], as soon as there is a record.
     Records { from: u64, max_bytes: usize },
     /// The same as a [`Read::Batch`].

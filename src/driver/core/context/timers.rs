@@ -4,8 +4,9 @@
 //! work that is over finds nothing.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::GroupKey;
+use super::{Context, GroupKey, Host};
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
@@ -41,6 +42,34 @@ pub(crate) struct Timers {
     /// By time, then in the order they were set.
     due: BTreeMap<(MonoTime, u64), Timer>,
     sequence: u64,
+    /// [`Host::suspended`] as of this turn.
+    suspended: Duration,
+}
+
+impl<H: Host> Context<H> {
+    pub fn tick_leases(&mut self) {
+        if self.is_on_etcd() {
+            self.timers.suspended = self.host.suspended();
+        }
+    }
+
+    pub fn is_on_etcd(&self) -> bool {
+        self.routes.catalog().view().is_some()
+    }
+
+    /// The time of this turn on the clock of leases, which runs on while the host is suspended.
+    pub fn lease_time(&self) -> MonoTime {
+        self.mono + self.timers.suspended
+    }
+
+    /// Reads the clock: the process may have stood still since the turn began.
+    pub fn exact_mono(&self) -> MonoTime {
+        MonoTime::ZERO + self.host.now().saturating_duration_since(self.started)
+    }
+
+    pub fn exact_lease_time(&self) -> MonoTime {
+        self.exact_mono() + self.timers.suspended
+    }
 }
 
 impl Timers {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{Link, Links};
+use super::{Leader, Link, Links};
 use crate::catalog::engine::notice::Notice;
 use crate::catalog::engine::values::Id;
 use crate::catalog::engine::view::View;
@@ -23,7 +23,7 @@ pub(super) struct Liveness {
 
 impl Links {
     /// Call it once at the start; it sets its own timer.
-    pub fn ping(&mut self, cx: &mut Context<impl Host>) {
+    pub fn ping<H: Host>(&mut self, cx: &mut Context<H>, leader: &mut Leader<H>) {
         let routes = Arc::clone(&cx.routes);
         let Some(view) = routes.catalog().view() else {
             return;
@@ -38,6 +38,7 @@ impl Links {
             }
             if let Some(link) = self.open(cx, node).and_then(|id| self.wake(id)) {
                 link.ping(cx, view);
+                leader.handle_reachable(cx, node, !link.liveness.heartbeat.is_silent());
             }
         }
     }

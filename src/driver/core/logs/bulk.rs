@@ -260,6 +260,10 @@ impl Logs {
         }
     }
 
+    pub fn has_batches(&self, shard: &ShardId) -> bool {
+        self.bulk.queues.contains_key(shard)
+    }
+
     pub fn pending_batches(&self) -> usize {
         self.bulk.len()
     }

@@ -46,10 +46,10 @@ impl Logs {
         let (from, max_bytes, is_shared) = match request {
             ReadRequest::Records { from, max_bytes } => (from, max_bytes, true),
             ReadRequest::Batch { from, max_bytes } => (from, max_bytes, false),
-            ReadRequest::Bounds if readable == Readable::NoMark => {
+            ReadRequest::Bounds | ReadRequest::Latest if readable == Readable::NoMark => {
                 return cx.reply(ticket, Err(Failure::NotReady))
             }
-            ReadRequest::Bounds => {
+            ReadRequest::Bounds | ReadRequest::Latest => {
                 let bounds = Read::Bounds {
                     base,
                     readable_end: end,

@@ -171,6 +171,8 @@ pub struct FollowerLog {
     confirmed: Option<(Generation, u64)>,
     /// The generation whose leader disagreed with a record a majority holds.
     below_commit: Option<Generation>,
+    /// An operator gave up what was committed before this generation and its leader lacked.
+    accepted_loss: Option<Generation>,
     waiting: VecDeque<FollowerRequest>,
     waiting_bytes: usize,
     current: Option<Current>,
@@ -196,6 +198,7 @@ impl FollowerLog {
             matched: None,
             confirmed: None,
             below_commit: None,
+            accepted_loss: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             current: None,
@@ -284,6 +287,10 @@ impl FollowerLog {
             self.leader_since = new.generation;
         }
         self.view = view;
+    }
+
+    pub(crate) fn on_accepted_loss(&mut self, generation: Option<Generation>) {
+        self.accepted_loss = generation;
     }
 
     /// What storage holds: at opening, and in answer to [`FollowerAction::ReportState`].

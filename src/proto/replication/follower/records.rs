@@ -143,7 +143,8 @@ impl FollowerLog {
             Ok(()) => self.wait(request, Stage::AwaitQuiet(Change::Truncate { at })),
             Err(why) => {
                 let generation = request.generation;
-                if at < self.at.commit {
+                let newest = self.at.history.last().map(|entry| entry.generation);
+                if at < self.at.commit && newest >= self.accepted_loss {
                     self.below_commit = Some(generation);
                 }
                 self.note(FollowerNote::Conflict {

@@ -549,6 +549,13 @@ impl Cursor {
         self.exchange.compare_at = None;
     }
 
+    /// Also forgets what is on its way, unless that is a rebuild, whose answer starts over anyway.
+    pub(super) fn forget_answers(&mut self) {
+        if !self.halt.is_some_and(|halt| halt.is_asked) {
+            self.start_over();
+        }
+    }
+
     /// Ends a halt that waits for a rebuild: the operator may have seen to the replica.
     pub(super) fn look_again(&mut self) {
         let waits = |halt: &mut Halt| halt.reason.is_rebuildable() && !halt.is_asked;

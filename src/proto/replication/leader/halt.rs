@@ -72,6 +72,16 @@ impl HaltReason {
         }
     }
 
+    /// The same with a catalog on etcd.
+    pub(crate) const fn remedy_on_etcd(self) -> &'static str {
+        match self {
+            Self::Diverged | Self::NeedsBootstrap => "it is rebuilt once a rebuild slot is free and etcd no longer lists it as in sync; if it stays listed, compare the replicas with `felix-uring log dump`, stop the broker with the wrong one and run `felix-uring log delete` there",
+            Self::Fenced | Self::Unauthorized => "the two brokers know different assignments; if that lasts, check that both reach etcd: `felix-uring cluster status`",
+            Self::LeaderBehind => "an in-sync replica takes over by itself; if `felix-uring cluster status` shows none, choose the replica that holds the most with `felix-uring cluster promote --accept-loss`",
+            Self::Unsupported | Self::Storage | Self::Malformed | Self::DuplicateLeader => self.remedy(),
+        }
+    }
+
     /// Whether discarding the follower's copy would resolve it.
     pub const fn is_rebuildable(self) -> bool {
         match self {

@@ -12,7 +12,7 @@
 //! Invariants (numbers of the replication design, section 11):
 //! * I23, I24: the mark never exceeds the leader's synced tail, never moves back, and a majority
 //!   has answered at least that at this generation.
-//! * I25: a mark is released by the [`ReportGate`] only.
+//! * I25: a mark is released by the [`ReportGate`] only; on etcd, by the in-sync replicas.
 //! * I27, I31: a halted follower, and the place where a cursor starts, count as nothing.
 //! * I28: after a `FencedEpoch` answer nothing is asked for and no mark moves.
 //! * I29: a rebuild is asked for only once the gate says that no stored report names the follower,
@@ -44,6 +44,7 @@ pub use limits::ShipLimits;
 pub use mark::QuorumMark;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
+pub(crate) use shard::{takeover_wait, FollowerFacts, InSyncSpec};
 pub use shard::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardLeader, ShardSpec};
 pub(crate) use verify::Dispute;
 pub use waits::QuorumWaits;

@@ -174,6 +174,15 @@ impl Opening {
         self.step();
     }
 
+    /// The shard state says that the shard is open. True if that opens it.
+    pub(super) fn open(&mut self) -> bool {
+        let opens = self.phase == OpeningPhase::Probing;
+        if opens {
+            self.phase = OpeningPhase::Open;
+        }
+        opens
+    }
+
     /// A newer generation exists; final.
     pub fn on_superseded(&mut self) {
         self.phase = OpeningPhase::Fenced;

@@ -17,6 +17,8 @@ pub(super) struct OwnLog {
     generation: Option<Generation>,
     /// This broker led that generation: no replica has more of it, unless this one lost some.
     led_it: bool,
+    /// The generation at which an operator accepted a loss, and where the log ended then.
+    loss: Option<(Generation, u64)>,
 }
 
 /// How a follower's log stands to the leader's, from harmless to decisive.
@@ -41,7 +43,29 @@ impl OwnLog {
             tail: state.durable_tail,
             generation: newest.map(|entry| entry.generation),
             led_it: newest.is_some_and(|entry| entry.leader == *me),
+            loss: None,
         }
+    }
+
+    pub fn accept_loss(&mut self, generation: Option<Generation>, state: &LogState) {
+        self.loss = generation.map(|generation| {
+            let mut entries = state.history.entries().iter();
+            let first = entries.find(|entry| entry.generation >= generation);
+            (generation, first.map_or(self.tail, |entry| entry.start))
+        });
+    }
+
+    /// Whether `other` holds records that an operator gave up.
+    pub fn is_given_up(&self, other: &ReplicaStatus) -> bool {
+        let both = self.loss.zip(other.generation);
+        both.is_some_and(|((generation, end), newest)| newest < generation && other.tail > end)
+    }
+
+    /// Whether this broker wrote the newest records of `other`, and still answers for them.
+    pub fn wrote(&self, other: &ReplicaStatus, leading: Generation) -> bool {
+        let is_forgiven = other.generation < self.loss.map(|(generation, _)| generation);
+        let is_same = other.generation == self.generation;
+        other.generation == Some(leading) || (is_same && self.led_it && !is_forgiven)
     }
 
     /// Whether this broker never held or led the log.
@@ -53,8 +77,8 @@ impl OwnLog {
     pub fn judge(&self, other: &ReplicaStatus, leading: Generation) -> Standing {
         let is_longer = other.tail > self.tail;
         let is_same = other.generation == self.generation;
-        let is_ours = other.generation == Some(leading) || (is_same && self.led_it);
-        if other.tail == 0 {
+        let is_ours = self.wrote(other, leading);
+        if other.tail == 0 || self.is_given_up(other) {
             Standing::Blank
         } else if other.commit > self.tail || (is_ours && is_longer) {
             Standing::Proof
@@ -136,6 +160,7 @@ mod tests {
             (true, (3, 0, 11, 0), Proof),
         ] {
             let own = OwnLog {
+                loss: None,
                 tail: 10,
                 generation: Some(Generation(3)),
                 led_it,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
+use super::leader::state_of;
 use super::{log_kind, log_state};
 use crate::catalog::{NameMap, RouteTable};
 use crate::driver::core::context::{
@@ -25,8 +26,9 @@ use crate::proto::replication::follower::{
     answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
     StoredReadError,
 };
-use crate::proto::replication::types::ReplicaLog;
+use crate::proto::replication::types::{is_main, ReplicaLog};
 use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
+use crate::proto::MonoTime;
 
 #[derive(Default)]
 pub(crate) struct Follower {
@@ -45,6 +47,8 @@ struct Replica {
     is_closing: bool,
     /// The retention bound the storage was last given.
     bound: Option<u64>,
+    /// When the last request came, which may have granted its leader a lease.
+    asked_at: MonoTime,
 }
 
 impl Follower {
@@ -75,7 +79,22 @@ impl Follower {
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
         let id = known.unwrap_or_else(|| self.open(cx, key));
-        if let Some(Replica { key, machine, .. }) = self.replicas.get_mut(id) {
+        if let Some(Replica {
+            key,
+            machine,
+            asked_at,
+            ..
+        }) = self.replicas.get_mut(id)
+        {
+            if cx.is_on_etcd() {
+                *asked_at = cx.exact_mono();
+                // Each generation and connection begins with this question.
+                if matches!(body, ReplicateBody::Status { .. }) {
+                    machine.on_accepted_loss(
+                        state_of(&cx.routes, &key.shard).and_then(|it| it.accepted_loss),
+                    );
+                }
+            }
             let request = FollowerRequest {
                 request: self.requests.insert(ticket),
                 sender,
@@ -104,6 +123,7 @@ impl Follower {
             machine: FollowerLog::new(cx.me.clone(), view(&cx.routes, &key.shard)).of_log(key.log),
             is_closing: false,
             bound: None,
+            asked_at: cx.mono,
         };
         replica.load_state(cx);
         let id = self.replicas.insert(replica);
@@ -190,6 +210,16 @@ impl Follower {
             replica.handle_read(work, read);
             self.run(cx, id);
         }
+    }
+
+    /// Before [`Self::handle_catalog`]: the shards it will close, and when each was last asked.
+    pub fn leaving<'a>(
+        &'a self,
+        routes: &'a RouteTable,
+    ) -> impl Iterator<Item = (Arc<ShardId>, MonoTime)> + 'a {
+        let main = self.replicas.values().filter(|it| is_main(it.key.log));
+        main.filter(|it| !follows(routes, &it.key.shard))
+            .map(|it| (Arc::clone(&it.key.shard), it.asked_at))
     }
 
     pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
@@ -294,9 +324,14 @@ impl Replica {
         if self.bound.is_none() {
             cx.apply_retention(&self.key.shard, log);
         }
-        let route = cx.routes.shard(&self.key.shard);
-        let replicas = route.map_or(usize::MAX, |route| route.replicas.len());
-        let bound = follower_bound(replicas, self.machine.matched_with_leader());
+        let bound = if cx.is_on_etcd() {
+            // What only this replica and the leader hold is not committed unless it is in sync.
+            self.machine.durable_commit()
+        } else {
+            let route = cx.routes.shard(&self.key.shard);
+            let replicas = route.map_or(usize::MAX, |route| route.replicas.len());
+            follower_bound(replicas, self.machine.matched_with_leader())
+        };
         if self.bound.replace(bound) != Some(bound) {
             cx.storage.set_retention_bound(log, bound);
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use storage_uring::LogRef;
 
 use super::super::{log_kind, log_state};
+use super::shard_state::{facts_of, state_of};
 use super::{Leader, LedShard};
 use crate::admin::ShardFailure;
 use crate::catalog::{Consistency, RouteTable};
@@ -13,7 +14,7 @@ use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    LogStart, OpeningPhase, QuorumWaits, ShardLeader, ShardSpec, ShownMark,
+    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
 };
 use crate::proto::replication::types::{log_word, logs_of};
 use crate::wire::internal::{ShardRef, Text};
@@ -47,7 +48,10 @@ impl<H: Host> Leader<H> {
         cx: &mut Context<H>,
         other_logs: impl Iterator<Item = (&'a ShardId, LogRef)>,
     ) {
-        self.refused.clear();
+        // On etcd a refusal stands for its generation.
+        self.refused.retain(|shard, (at, _)| {
+            state_of(&cx.routes, shard).is_some_and(|state| Some(state.generation) == *at)
+        });
         for id in self.shards.tokens() {
             self.reassign(cx, id);
         }
@@ -69,8 +73,11 @@ impl<H: Host> Leader<H> {
             }
             let shard = &route.shard_id;
             self.has_quorum_shards |= (route.is_local || route.is_follower) && cx.is_quorum(shard);
-            if let (None, Some(assignment)) = (self.find(shard), Assignment::of(&cx.routes, shard))
-            {
+            let is_declined = || cx.is_on_etcd() && self.refused.contains_key(shard);
+            if !route.is_local || self.find(shard).is_some() || is_declined() {
+                continue;
+            }
+            if let Some(assignment) = Assignment::of(&cx.routes, shard) {
                 self.lead(cx, shard, assignment);
             }
         }
@@ -83,25 +90,39 @@ impl<H: Host> Leader<H> {
                 true => cx.main_log(shard),
                 false => cx.open_log(shard, log_kind(kind)),
             };
-            let Ok(log) = opened else { return };
+            let Ok(log) = opened else {
+                if cx.is_on_etcd() {
+                    self.decline(
+                        cx,
+                        shard,
+                        format!("its {} log cannot be opened", log_word(kind)),
+                    );
+                }
+                return;
+            };
             if let Some(damage) = cx.storage.damage(log) {
                 // Nobody may read it or compare with it.
                 let error = format!("its {} log is damaged: {damage}", log_word(kind));
-                return self.refuse_to_lead(shard, error);
+                return self.decline(cx, shard, error);
             }
             logs.push((kind, log));
         }
         let Some(shard_ref) = shard_ref(shard, assignment.generation) else {
-            return self.refuse_to_lead(shard, "a name is too long to be replicated".to_owned());
+            return self.decline(cx, shard, "a name is too long to be replicated".to_owned());
         };
         let id = self.shards.insert(LedShard {
             shard: Arc::clone(shard),
+            since: assignment.generation,
+            was_open_at: None,
+            serves_from: self.serves_from(cx, shard),
             assignment,
             shard_ref,
             logs: logs.clone(),
             machine: None,
+            is_settling: false,
             epoch: 0,
-            waits: QuorumWaits::default(),
+            waits: Default::default(),
+            held: Default::default(),
             shown: ShownMark::default(),
             timer_at: None,
         });
@@ -118,13 +139,18 @@ impl<H: Host> Leader<H> {
             return;
         };
         let Some(assignment) = Assignment::of(&cx.routes, &led.shard) else {
-            tracing::info!(shard = %led.shard, generation = %led.assignment.generation, "this broker does not lead the shard any more");
+            self.changes.1 += 1;
+            if !cx.is_on_etcd() {
+                tracing::info!(shard = %led.shard, generation = %led.assignment.generation, "this broker does not lead the shard any more");
+            }
             return self.resign(cx, id);
         };
         let is_alone = assignment.followers.is_empty();
         if is_alone || !assignment.is_quorum {
-            // From now on, durable here means committed.
-            led.release_waits(cx, u64::MAX);
+            // From now on, durable here means committed, unless it takes a lease.
+            if is_alone || !cx.is_on_etcd() {
+                (0..led.logs.len()).for_each(|at| led.release_waits(cx, at, u64::MAX));
+            }
             self.readable.push(led.main_log());
         } else if let Some(shown) = led.shown.get() {
             cx.storage.set_retention_bound(led.main_log(), shown);
@@ -133,11 +159,13 @@ impl<H: Host> Leader<H> {
             return self.resign(cx, id);
         }
         if assignment == led.assignment {
+            self.update_facts(cx, id);
             return self.drive(cx, id, ShardLeader::on_view);
         }
         led.shard_ref.generation = assignment.generation;
         led.assignment = assignment;
         if let Some(machine) = led.machine.take() {
+            led.was_open_at.take_if(|_| machine.dispute().is_some());
             machine.retire(&*cx.settings.rebuilds);
         }
         self.start_machine(cx, id);
@@ -148,6 +176,9 @@ impl<H: Host> Leader<H> {
             return;
         };
         led.fail_waits(cx);
+        for queue in &mut led.held {
+            self.held.release(cx, queue);
+        }
         for (_, log) in &led.logs {
             self.by_log.remove(log);
         }
@@ -159,12 +190,17 @@ impl<H: Host> Leader<H> {
 
     /// Waits until the logs have settled: writes of an earlier role would be counted wrongly.
     fn start_machine(&mut self, cx: &mut Context<H>, id: u64) {
-        self.settling.retain(|settling| *settling != id);
         let Some(led) = self.shards.get_mut(id) else {
             return;
         };
-        if !led.logs.iter().all(|(_, log)| cx.storage.is_settled(*log)) {
-            return self.settling.push(id);
+        let is_settling = !led.logs.iter().all(|(_, log)| cx.storage.is_settled(*log));
+        match (
+            std::mem::replace(&mut led.is_settling, is_settling),
+            is_settling,
+        ) {
+            (false, true) => return self.settling.push(id),
+            (true, true) => return,
+            (_, false) => {}
         }
         let mut starts = Vec::new();
         for &(kind, log) in &led.logs {
@@ -183,8 +219,19 @@ impl<H: Host> Leader<H> {
             seed: cx.host.random_u64(),
         };
         let gate = cx.host.gate(&led.shard, spec.generation, &spec.followers);
-        match ShardLeader::begin_unverified(spec, gate, &starts) {
-            Ok(machine) => {
+        let facts = facts_of(&cx.routes, &self.unreachable, &led.shard);
+        let begun = match state_of(&cx.routes, &led.shard).zip(facts) {
+            Some((state, facts)) => led
+                .in_sync_spec(cx, state, self.numbers.next_range())
+                .and_then(|in_sync| {
+                    ShardLeader::begin_in_sync(spec, gate, &starts, in_sync, facts)
+                        .map_err(|it| it.to_string())
+                }),
+            None => ShardLeader::begin_unverified(spec, gate, &starts).map_err(|it| it.to_string()),
+        };
+        match begun {
+            Ok(mut machine) => {
+                machine.on_fault(self.fault.clone());
                 led.machine = Some(machine);
                 led.epoch += 1;
                 self.run(cx, id);
@@ -195,21 +242,27 @@ impl<H: Host> Leader<H> {
                 let logs = led.logs.iter().map(|(_, log)| (*log, false));
                 self.lost.after_catalog(logs);
                 self.resign(cx, id);
-                self.refuse_to_lead(&shard, refusal.to_string());
+                self.decline(cx, &shard, refusal);
             }
         }
     }
 
-    pub(super) fn refuse_to_lead(&mut self, shard: &Arc<ShardId>, error: String) {
+    pub(super) fn refuse_to_lead(&mut self, cx: &Context<H>, shard: &Arc<ShardId>, error: String) {
         if !self.refused.contains_key(shard) {
             tracing::error!(%shard, error, "this broker may not lead the shard");
         }
+        let generation = state_of(&cx.routes, shard).map(|state| state.generation);
+        let remedy = match generation {
+            Some(_) => HaltReason::LeaderBehind.remedy_on_etcd(),
+            None => "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest",
+        };
         let failure = ShardFailure {
             shard: shard.to_string(),
             error,
-            remedy: "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest".to_owned(),
+            remedy: remedy.to_owned(),
         };
-        self.refused.insert(Arc::clone(shard), failure);
+        self.refused
+            .insert(Arc::clone(shard), (generation, failure));
     }
 
     /// Every completion that the storage had has been handled.
@@ -218,19 +271,31 @@ impl<H: Host> Leader<H> {
         let is_settled = |log| cx.storage.is_settled(log);
         self.lost.on_completions_looked_at(is_settled);
         for id in std::mem::take(&mut self.settling) {
-            self.start_machine(cx, id);
+            if self
+                .shards
+                .get_mut(id)
+                .is_some_and(|led| std::mem::take(&mut led.is_settling))
+            {
+                self.start_machine(cx, id);
+            }
         }
     }
 
     /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
     /// a new connection shows that the follower of an idle shard came back with less than it had.
     pub fn housekeep(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+        if cx.is_on_etcd() {
+            self.check_storage(cx);
+            self.log_changes();
+            let wait = takeover_wait(cx.limits.lease);
+            self.followed_at.retain(|_, at| cx.mono < *at + wait);
+        }
         if cx.is_draining || cx.storage.failure().is_some() {
             return Vec::new();
         }
         for id in self.shards.tokens() {
             let led = self.shards.get(id);
-            if led.is_some_and(|led| led.is_in(OpeningPhase::Failed)) {
+            if led.is_some_and(|led| led.is_in(OpeningPhase::Failed)) && self.fault.is_none() {
                 self.start_machine(cx, id);
             }
         }

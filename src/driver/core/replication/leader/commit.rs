@@ -16,7 +16,10 @@ use crate::driver::core::context::{Context, Failure, Response, Ticket, Writer};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, ShardId};
 use crate::metrics::CoreMetrics;
-use crate::proto::replication::leader::{HeldBackBy, OpeningPhase, Readable, ShownMark};
+use crate::proto::replication::leader::{
+    HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
+};
+use crate::proto::MonoTime;
 
 /// The context as the parts above replication get it: with the leader's rules for their logs.
 pub(crate) struct Leading<'a, H: Host> {
@@ -40,6 +43,9 @@ impl Uncommitted {
 
 impl<H: Host> Leading<'_, H> {
     pub fn check_leads(&self, shard: &ShardId, generation: Generation) -> Result<(), Failure> {
+        if self.leader.takes_writes(shard, generation) {
+            return Ok(());
+        }
         let route = self.routes.shard(shard);
         match route.filter(|route| route.is_local && route.generation == generation) {
             Some(route) if self.leader.is_open(route) => Ok(()),
@@ -105,17 +111,28 @@ impl<H: Host> Leading<'_, H> {
             }
             return cx.reply(ticket, Ok(reply.response));
         };
-        if led.is_in(OpeningPhase::Fenced) {
+        if led.is_in(OpeningPhase::Fenced) && !led.awaits_catalog(cx) {
             // Another leader may have written since: even a read would be stale.
             return reply.fail(cx, Failure::LeadershipLost, Failure::NotReady);
         }
+        let (at, machine) = (
+            led.logs.iter().position(|it| it.1 == log).unwrap_or(0),
+            led.machine.as_ref(),
+        );
+        let must_wait = match (cx.is_on_etcd(), is_write) {
+            (false, _) => led.needs_quorum(log),
+            // Without the lease, a `leader` write too is safe once it is committed.
+            (true, true) => led.assignment.is_quorum || !led.has_lease(cx.lease_time()),
+            (true, false) if led.has_lease(cx.exact_lease_time()) => led.assignment.is_quorum,
+            (true, false) => return cx.reply(ticket, Err(Failure::NotReady)),
+        };
         // The commit offset of this generation, not what an earlier one has shown.
-        let commit = led.machine.as_ref().and_then(|machine| machine.mark());
-        if !led.needs_quorum(log) || commit.is_some_and(|commit| commit >= end) {
+        let commit = machine.and_then(|machine| machine.commit_offset(at));
+        if !must_wait || commit.is_some_and(|commit| commit >= end) {
             return cx.reply(ticket, Ok(reply.response));
         }
         let deadline = cx.mono + cx.settings.quorum_timeout;
-        led.waits.push(end, deadline, reply);
+        led.waits[at].push(end, deadline, reply);
         led.arm_timer(cx, id);
     }
 
@@ -129,7 +146,7 @@ impl<H: Host> Leading<'_, H> {
 
     /// Whether the log can have no commit offset until something is written under this generation.
     pub fn lacks_own_record(&self, log: LogRef) -> bool {
-        let led = self.leader.quorum_shard(log);
+        let led = self.leader.quorum_shard(log).filter(|_| !self.is_on_etcd());
         let machine = led.and_then(|led| led.machine.as_ref());
         machine.is_some_and(|machine| machine.floor() == self.storage.tail(log))
     }
@@ -150,21 +167,39 @@ impl<H: Host> LedShard<H> {
         self.assignment.is_quorum && log == self.main_log()
     }
 
-    pub(super) fn release_waits(&mut self, cx: &mut Context<H>, commit: u64) {
-        while let Some(reply) = self.waits.pop_released(commit) {
+    fn has_lease(&self, now: MonoTime) -> bool {
+        self.machine.as_ref().is_some_and(|it| it.has_lease(now))
+    }
+
+    /// On etcd every log has a commit offset, and `leader` writes may wait for the lease.
+    pub(super) fn review_waits(&mut self, cx: &mut Context<H>) {
+        for at in 0..self.logs.len() {
+            if self.waits[at].is_empty() {
+                continue;
+            }
+            let is_free = !self.assignment.is_quorum && self.has_lease(cx.lease_time());
+            let commit = self.machine.as_ref().and_then(|it| it.commit_offset(at));
+            if let Some(end) = is_free.then_some(u64::MAX).or(commit) {
+                self.release_waits(cx, at, end);
+            }
+        }
+    }
+
+    pub(super) fn release_waits(&mut self, cx: &mut Context<H>, at: usize, commit: u64) {
+        while let Some(reply) = self.waits[at].pop_released(commit) {
             cx.reply(reply.ticket, Ok(reply.response));
         }
     }
 
     pub(super) fn expire_waits(&mut self, cx: &mut Context<H>) {
-        while let Some(reply) = self.waits.pop_expired(cx.mono) {
+        while let Some(reply) = self.waits.iter_mut().find_map(|it| it.pop_expired(cx.mono)) {
             cx.metrics.quorum_timeouts.inc();
             reply.fail(cx, Failure::QuorumTimeout, Failure::NotReady);
         }
     }
 
     pub(super) fn fail_waits(&mut self, cx: &mut Context<H>) {
-        while let Some(reply) = self.waits.pop_any() {
+        while let Some(reply) = self.waits.iter_mut().find_map(QuorumWaits::pop_any) {
             cx.metrics.quorum_leadership_lost.inc();
             reply.fail(cx, Failure::LeadershipLost, Failure::Moved);
         }

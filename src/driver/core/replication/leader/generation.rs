@@ -28,7 +28,7 @@ impl<H: Host> Leader<H> {
             machine.on_recorded(false);
             let (shard, word) = (Arc::clone(&led.shard), log_word(kind));
             let error = format!("its generation cannot be recorded in its {word} log: {error}");
-            self.refuse_to_lead(&shard, error);
+            self.refuse_to_lead(cx, &shard, error);
         }
     }
 
@@ -69,7 +69,7 @@ impl<H: Host> Leader<H> {
         };
         if let Some(why) = fenced {
             if let Some(shard) = cx.shard_of(log) {
-                self.refuse_to_lead(shard, why);
+                self.refuse_to_lead(cx, shard, why);
             }
             return Err(Failure::NotReady);
         }

@@ -4,10 +4,12 @@
 //! * this file: the inputs and events of a machine;
 //! * [`ship`]: records to the followers, and their responses;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
+//! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
 //!
 //! A shard has a timer only while it waits for something.
 
+mod admission;
 mod assign;
 mod batch;
 mod commit;
@@ -15,6 +17,7 @@ mod generation;
 mod losses;
 mod queue;
 mod report;
+mod shard_state;
 mod ship;
 
 use std::sync::Arc;
@@ -22,7 +25,7 @@ use std::sync::Arc;
 use storage_uring::LogRef;
 
 use crate::admin::ShardFailure;
-use crate::catalog::{NameMap, RouteTable, ShardRoute};
+use crate::catalog::{NameMap, NameSet, RouteTable, ShardRoute};
 use crate::driver::core::context::{Context, Slots, Timer};
 use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -34,6 +37,7 @@ use crate::proto::MonoTime;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 
 pub(crate) use commit::Leading;
+pub(super) use shard_state::state_of;
 pub(crate) use ship::{LinkState, Outgoing};
 
 pub(crate) struct Leader<H: Host> {
@@ -43,7 +47,7 @@ pub(crate) struct Leader<H: Host> {
     /// Shards whose machine starts once their logs have no write in flight.
     settling: Vec<u64>,
     /// Shards this broker may not lead at the generation the catalog names.
-    refused: NameMap<Arc<ShardId>, ShardFailure>,
+    refused: NameMap<Arc<ShardId>, (Option<Generation>, ShardFailure)>,
     lost: losses::Losses<LogRef>,
     /// The generation each log was last written under, by the log's index.
     begun: Vec<Option<Generation>>,
@@ -52,6 +56,19 @@ pub(crate) struct Leader<H: Host> {
     /// Logs of which readers may see more.
     readable: Vec<LogRef>,
     shipping: ship::Shipping,
+
+    // The rest is used only with a catalog on etcd.
+    held: admission::Held,
+    /// When this broker last heard from the leaders of shards that it has just stopped following.
+    followed_at: NameMap<Arc<ShardId>, MonoTime>,
+    unreachable: NameSet<NodeId>,
+    /// Shards closed for a hand-over that had an input in this turn.
+    draining: NameSet<u64>,
+    numbers: shard_state::ProposalNumbers,
+    disk: shard_state::DiskWatch,
+    fault: Option<String>,
+    /// Shards opened, and given up, since the last log line about that.
+    changes: (u64, u64),
 }
 
 /// A replicated shard.
@@ -64,9 +81,17 @@ struct LedShard<H: Host> {
     logs: Vec<(ReplicaLog, LogRef)>,
     /// `None` while writes of an earlier role are in flight.
     machine: Option<ShardLeader<H::Gate>>,
+    is_settling: bool,
     /// Counts the machines, so that a result meant for an earlier one finds nothing.
     epoch: u64,
-    waits: QuorumWaits<commit::Uncommitted>,
+    /// In the order of `logs`.
+    waits: [QuorumWaits<commit::Uncommitted>; 3],
+    held: [admission::HeldQueue; 3],
+    /// The generation from which on this process has led it, and the last at which it was open.
+    since: Generation,
+    was_open_at: Option<Generation>,
+    /// Until then an earlier leader may hold a lease.
+    serves_from: MonoTime,
     /// The commit offset readers have seen; it outlives a generation under this leader.
     shown: ShownMark,
     timer_at: Option<MonoTime>,
@@ -89,11 +114,25 @@ impl<H: Host> LedShard<H> {
         self.machine.as_ref().map(ShardLeader::opening) == Some(phase)
     }
 
+    /// Whether a fenced machine's writes may yet be committed under this leader.
+    fn awaits_catalog(&self, cx: &Context<H>) -> bool {
+        cx.is_on_etcd() && self.dispute().is_none()
+    }
+
     fn arm_timer(&mut self, cx: &mut Context<H>, id: u64) {
         let of_machine = self.machine.as_ref().and_then(ShardLeader::next_deadline);
         // What is due already waits for something other than time.
         let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
-        let deadlines = of_machine.into_iter().chain(self.waits.next_deadline());
+        let of_waits = self.waits.iter().filter_map(QuorumWaits::next_deadline);
+        let of_held = self.held.iter().filter_map(|queue| queue.until).min();
+        let takeover = of_held
+            .and(Some(self.serves_from))
+            .filter(|at| *at > cx.mono);
+        let review = self.machine.as_ref().and_then(ShardLeader::review_deadline);
+        let deadlines = [of_machine, of_held, takeover, review]
+            .into_iter()
+            .flatten()
+            .chain(of_waits);
         let timer = || Timer::Leader { led: id };
         cx.timers.arm(&mut self.timer_at, deadlines.min(), timer);
     }
@@ -112,6 +151,14 @@ impl<H: Host> Leader<H> {
             has_quorum_shards: false,
             readable: Vec::new(),
             shipping: ship::Shipping::default(),
+            held: admission::Held::default(),
+            followed_at: NameMap::default(),
+            unreachable: NameSet::default(),
+            draining: NameSet::default(),
+            numbers: shard_state::ProposalNumbers::default(),
+            disk: shard_state::DiskWatch::default(),
+            fault: None,
+            changes: (0, 0),
         }
     }
 
@@ -138,8 +185,9 @@ impl<H: Host> Leader<H> {
         if cx.has_failed(&route.shard_id) {
             return Serving::StorageFailed;
         }
-        // Another core's shard is judged there.
-        match route.is_local && route.core.0 == cx.index && !self.is_open(route) {
+        // Another core's shard is judged there. On etcd, requests wait for the opening.
+        match !cx.is_on_etcd() && route.is_local && route.core.0 == cx.index && !self.is_open(route)
+        {
             true => Serving::Opening,
             false => Serving::Ready,
         }
@@ -147,11 +195,14 @@ impl<H: Host> Leader<H> {
 
     /// A shard without followers is open by its assignment.
     fn is_open(&self, route: &ShardRoute) -> bool {
-        route.replicas.len() == 1
-            || self.find(&route.shard_id).is_some_and(|led| {
-                led.assignment.generation == route.generation
-                    && led.machine.as_ref().is_some_and(ShardLeader::is_open)
-            })
+        route.replicas.len() == 1 || self.takes_writes(&route.shard_id, route.generation)
+    }
+
+    fn takes_writes(&self, shard: &ShardId, generation: Generation) -> bool {
+        self.find(shard).is_some_and(|led| {
+            led.assignment.generation == generation
+                && led.machine.as_ref().is_some_and(ShardLeader::takes_writes)
+        })
     }
 
     fn find(&self, shard: &ShardId) -> Option<&LedShard<H>> {
@@ -169,7 +220,11 @@ impl<H: Host> Leader<H> {
 
     /// Replies that wait for a majority.
     pub fn uncommitted(&self) -> usize {
-        self.shards.values().map(|led| led.waits.len()).sum()
+        self.shards
+            .values()
+            .flat_map(|led| &led.waits)
+            .map(QuorumWaits::len)
+            .sum()
     }
 
     /// The next log of which readers may see more.
@@ -229,26 +284,47 @@ impl<H: Host> Leader<H> {
 
     /// Carries out what a machine decided, and queues what it wants to send.
     fn run(&mut self, cx: &mut Context<H>, id: u64) {
+        if cx.is_on_etcd() {
+            self.review(cx, id);
+        }
+        self.take_events(cx, id);
+        let Some(led) = self.shards.get_mut(id) else {
+            return;
+        };
+        if cx.is_on_etcd() {
+            led.review_waits(cx);
+            led.review_held(cx, &mut self.held);
+        }
+        if let Some(machine) = &led.machine {
+            for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
+                let wants = || machine.wants(follower, cx.mono);
+                self.shipping.enqueue(node, (id, follower), wants);
+            }
+        }
+        led.arm_timer(cx, id);
+    }
+
+    fn take_events(&mut self, cx: &mut Context<H>, id: u64) {
         while let Some(led) = self.shards.get_mut(id) {
             let Some(machine) = &mut led.machine else {
-                return led.arm_timer(cx, id);
+                return;
             };
             let Some(event) = machine.poll_event() else {
-                for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
-                    let wants = || machine.wants(follower, cx.mono);
-                    self.shipping.enqueue(node, (id, follower), wants);
-                }
-                return led.arm_timer(cx, id);
+                return;
             };
             cx.host.observe(Decision::Leader {
                 shard: &led.shard,
                 machine,
                 event: &event,
             });
-            led.report_event(&cx.metrics, &event);
+            led.report_event(cx, &event);
             match event {
                 ShardEvent::Record { log } => self.record_generation(cx, id, log),
-                ShardEvent::Opened => _ = self.refused.remove(&led.shard),
+                ShardEvent::Opened => {
+                    self.refused.remove(&led.shard);
+                    led.was_open_at = Some(led.assignment.generation);
+                    self.changes.0 += 1;
+                }
                 ShardEvent::Marked { mark: commit } => {
                     let (log, shown) = (led.main_log(), led.shown.raise(commit));
                     cx.storage.note_commit(log, commit);
@@ -256,8 +332,10 @@ impl<H: Host> Leader<H> {
                         cx.storage.set_retention_bound(log, shown);
                         self.readable.push(log);
                     }
-                    led.release_waits(cx, commit);
+                    led.release_waits(cx, 0, commit);
                 }
+                // The newer generation may be this broker's own, which the next catalog shows.
+                ShardEvent::Superseded if led.awaits_catalog(cx) => {}
                 ShardEvent::Superseded => led.fail_waits(cx),
                 ShardEvent::Halted { .. }
                 | ShardEvent::Paused { .. }

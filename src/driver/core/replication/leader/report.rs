@@ -2,6 +2,7 @@
 
 use super::{Leader, LedShard};
 use crate::admin::{HaltedSnapshot, ReplicationSnapshot, ShardFailure};
+use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
 use crate::ids::ShardId;
 use crate::metrics::{CoreMetrics, HaltLabel, ShipOutcome};
@@ -14,13 +15,30 @@ use crate::proto::replication::types::log_word;
 const MAX_LISTED_HALTS: usize = 1024;
 
 impl<H: Host> LedShard<H> {
-    pub(super) fn report_event(&self, metrics: &CoreMetrics, event: &ShardEvent) {
+    fn remedy(&self, reason: HaltReason) -> &'static str {
+        match self.machine.as_ref().and_then(|it| it.in_sync_replicas()) {
+            Some(_) => reason.remedy_on_etcd(),
+            None => reason.remedy(),
+        }
+    }
+
+    pub(super) fn report_event(&self, cx: &Context<H>, event: &ShardEvent) {
+        let metrics = &cx.metrics;
         let (shard, generation) = (&self.shard, self.assignment.generation);
         let node = |follower: FollowerIdx| {
             let node = self.assignment.followers.get(usize::from(follower.0));
             node.map_or("?", |node| node.as_str())
         };
         match *event {
+            // Routine on etcd, and for thousands of shards at once.
+            ShardEvent::Opened
+            | ShardEvent::Superseded
+            | ShardEvent::Halted {
+                reason: HaltReason::Fenced,
+                ..
+            } if cx.is_on_etcd() => {
+                tracing::debug!(%shard, %generation, ?event, "leadership changes");
+            }
             ShardEvent::Halted {
                 follower,
                 log,
@@ -28,9 +46,9 @@ impl<H: Host> LedShard<H> {
             } => {
                 metrics.ship_halts.inc(halt_label(reason));
                 if let Some(dispute) = self.dispute().filter(|dispute| dispute.reason == reason) {
-                    return tracing::error!(%shard, reason = reason.name(), remedy = reason.remedy(), "{dispute}");
+                    return tracing::error!(%shard, reason = reason.name(), remedy = self.remedy(reason), "{dispute}");
                 }
-                tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = reason.remedy(), "a replica is halted");
+                tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = self.remedy(reason), "a replica is halted");
             }
             ShardEvent::Paused {
                 follower,
@@ -63,6 +81,18 @@ impl<H: Host> LedShard<H> {
 }
 
 impl<H: Host> Leader<H> {
+    pub(super) fn log_changes(&mut self) {
+        let (opened, given_up) = std::mem::take(&mut self.changes);
+        if opened + given_up > 0 {
+            tracing::info!(
+                opened,
+                given_up,
+                led = self.shards.len(),
+                "the shards that this core leads have changed"
+            );
+        }
+    }
+
     /// Sets the gauges and lists the halted replicas.
     pub fn snapshot(&self, m: &CoreMetrics) -> ReplicationSnapshot {
         let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
@@ -86,7 +116,7 @@ impl<H: Host> Leader<H> {
                         generation: replica.generation.0,
                         position: replica.position,
                         reason: replica.reason.name().to_owned(),
-                        remedy: replica.reason.remedy().to_owned(),
+                        remedy: shard.remedy(replica.reason).to_owned(),
                     });
                 }
             }
@@ -114,10 +144,13 @@ impl<H: Host> Leader<H> {
             Some(ShardFailure {
                 shard: led.shard.to_string(),
                 error: dispute.to_string(),
-                remedy: dispute.reason.remedy().to_owned(),
+                remedy: led.remedy(dispute.reason).to_owned(),
             })
         });
-        self.refused.values().cloned().chain(disputed)
+        self.refused
+            .values()
+            .map(|(_, failure)| failure.clone())
+            .chain(disputed)
     }
 
     /// The commit offset and the state of a led shard, for its line in the status.

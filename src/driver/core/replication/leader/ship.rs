@@ -22,6 +22,7 @@ use crate::proto::correlation::Family;
 use crate::proto::outcome::SendResult;
 use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::leader::{Answered, Ask, AskId, Fetched, FollowerIdx, OpeningPhase};
+use crate::proto::replication::types::is_main;
 use crate::proto::replication::ReplicateBody;
 use crate::proto::MonoTime;
 use crate::wire::internal::{Payloads, ReplicaLog};
@@ -61,6 +62,8 @@ struct Broker {
     queue: ReplicationQueue<(u64, FollowerIdx)>,
     is_woken: bool,
     has_timer: bool,
+    /// When it last accepted a request.
+    heard_at: MonoTime,
 }
 
 /// Which machine made a request, and for whom.
@@ -71,6 +74,8 @@ struct Origin {
     log: ReplicaLog,
     id: AskId,
     node: NodeId,
+    /// On the clock of leases.
+    asked_at: MonoTime,
 }
 
 struct Fetch {
@@ -94,6 +99,12 @@ impl Shipping {
                 self.woken.push(node.clone());
             }
         }
+    }
+
+    pub fn heard_at(&self, node: &NodeId) -> MonoTime {
+        self.brokers
+            .get(node)
+            .map_or(MonoTime::ZERO, |it| it.heard_at)
     }
 
     pub fn retain(&mut self, is_led: impl Fn(u64) -> bool) {
@@ -190,6 +201,7 @@ impl<H: Host> Leader<H> {
                 log,
                 id: next.id,
                 node: node.clone(),
+                asked_at: cx.lease_time(),
             };
             if let Some(request) = self.prepare(cx, origin, next.ask) {
                 return Some(request);
@@ -345,6 +357,9 @@ impl<H: Host> Leader<H> {
         };
         if let Some(broker) = self.shipping.wake(&to.node) {
             broker.queue.ended(bytes);
+            if matches!(result, SendResult::Ok(_)) {
+                broker.heard_at = cx.mono;
+            }
         }
         cx.metrics.ship_batches.inc(outcome_label(&result));
         let Some(led) = self.shards.get_mut(to.led) else {
@@ -357,6 +372,9 @@ impl<H: Host> Leader<H> {
                 generation: led.assignment.generation,
                 answer,
             });
+            if is_main(to.log) && matches!(answer, Answered::Ok { .. } | Answered::Status(_)) {
+                machine.on_granted(to.follower, to.asked_at);
+            }
             let rebuilds = &*cx.settings.rebuilds;
             machine.on_answer(to.follower, to.log, to.id, answer, cx.mono, rebuilds);
             self.run(cx, to.led);

@@ -31,7 +31,7 @@ impl<G: ReportGate> ShardLeader<G> {
             self.opening.phase(),
             OpeningPhase::Probing | OpeningPhase::Open
         );
-        if !is_leading {
+        if !is_leading || self.in_sync.is_some() {
             return;
         }
         if self.mark.awaits_own_record() && self.is_inheritance_safe() {
@@ -83,7 +83,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.gate.submit(&report)
     }
 
-    fn release(&mut self, mark: u64) {
+    pub(super) fn release(&mut self, mark: u64) {
         if self.opening.phase() != OpeningPhase::Fenced && self.mark.get() < Some(mark) {
             self.mark.release(mark);
             self.events.push_back(ShardEvent::Marked { mark });

@@ -1,5 +1,6 @@
 //! One shard this broker leads, at one generation: its opening, its followers, its mark.
 
+mod in_sync;
 mod marking;
 mod types;
 mod verifying;
@@ -11,6 +12,7 @@ use std::collections::VecDeque;
 use super::answers::{Answered, News, RebuildNews, Setting};
 use super::cursor::{AskId, Asked, Cursor, Fetched, Want};
 use super::gate::{FollowerPosition, ReportGate, ReportId};
+use super::halt::HaltReason;
 use super::mark::QuorumMark;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
@@ -18,6 +20,7 @@ use crate::proto::replication::types::{is_a_state, ReplicateBody};
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
+pub(crate) use in_sync::{takeover_wait, FollowerFacts, InSyncSpec};
 pub use types::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardSpec};
 
 struct ShippedLog {
@@ -48,6 +51,8 @@ pub struct ShardLeader<G> {
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
     gate: G,
+    /// With a catalog on etcd, this takes the place of the gate.
+    in_sync: Option<Box<in_sync::InSync>>,
     /// The report being stored, and the mark it is to publish, if it is to publish one.
     pending_report: Option<(ReportId, Option<u64>)>,
     /// Space for a report; one entry a follower.
@@ -104,6 +109,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 .first()
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
             gate,
+            in_sync: None,
             asks_status: false,
             verifying: None,
             dispute: None,
@@ -191,6 +197,10 @@ impl<G: ReportGate> ShardLeader<G> {
             }
             cursor.holds_slot = true;
         }
+        if want == Want::Bootstrap && self.in_sync.is_some() {
+            // A copy that retention has emptied may be placed below what it has answered.
+            cursor.position = None;
+        }
         let asked = cursor.ask(want, &view, &limits)?;
         Some((log, asked))
     }
@@ -254,7 +264,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let view = self.view(at);
         let limits = self.spec.limits;
         let place = usize::from(follower.0);
-        let Some(cursor) = self.logs[at].cursors.get_mut(place) else {
+        let ShippedLog { own, cursors, .. } = &mut self.logs[at];
+        let Some(cursor) = cursors.get_mut(place) else {
             return;
         };
         let mut setting = Setting {
@@ -264,7 +275,17 @@ impl<G: ReportGate> ShardLeader<G> {
             now,
             random: &mut self.random,
         };
-        let news = cursor.on_answer(id, answer, &mut setting);
+        let had_answered = cursor.position.is_some();
+        let mut news = cursor.on_answer(id, answer, &mut setting);
+        if let (Answered::Status(status), None, true) = (answer, cursor.position, news.moved) {
+            if own.is_given_up(&status) {
+                news.ahead = None;
+                cursor.halt_for(HaltReason::Diverged, &mut setting, &mut news);
+            }
+            if had_answered {
+                self.on_shrunk(place);
+            }
+        }
         self.take_news(at, follower, news, slots);
         self.verify(now);
     }
@@ -303,7 +324,7 @@ impl<G: ReportGate> ShardLeader<G> {
             return self.on_superseded(slots);
         }
         if at == 0 {
-            if news.is_fencing {
+            if news.is_fencing && self.in_sync.is_none() {
                 let before = self.opening.phase();
                 self.opening.on_fenced_follower(place);
                 self.after_opening_step(before);
@@ -398,7 +419,8 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
-            if self.asks_status {
+            // On etcd a new catalog is no sign that an operator has seen to anything.
+            if self.asks_status && self.in_sync.is_none() {
                 cursor.look_again();
             }
         }

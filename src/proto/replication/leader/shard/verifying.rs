@@ -73,7 +73,8 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// How a follower stands, and the log that decides it; `None` when it has no say yet.
     fn standing(&self, place: usize) -> Option<(Standing, usize)> {
-        let is_blank = self.logs.iter().all(|shipped| shipped.own.is_blank());
+        let is_vouched_for = self.in_sync.is_some();
+        let is_blank = !is_vouched_for && self.logs.iter().all(|shipped| shipped.own.is_blank());
         let mut of_main = None;
         for (at, shipped) in self.logs.iter().enumerate() {
             let standing = match shipped.cursors[place].exchange.heard? {
@@ -81,6 +82,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 Heard::Status(status) => shipped.own.judge(&status, self.spec.generation),
                 // Its answer to the probe is all there is to go by.
                 Heard::Unsupported => Standing::NotAhead,
+                Heard::Damaged if is_vouched_for => Standing::Blank,
                 Heard::Damaged => continue,
             };
             if standing == Standing::Proof {
@@ -89,7 +91,14 @@ impl<G: ReportGate> ShardLeader<G> {
             // Companions do not vote: each log may be longest on another replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
-        of_main
+        // An in-sync replica may rightly be shorter or older than another follower.
+        of_main.map(|found| {
+            if is_vouched_for {
+                (Standing::NotAhead, 0)
+            } else {
+                found
+            }
+        })
     }
 
     /// Goes on to the opening if what the followers have said allows it.
@@ -100,7 +109,13 @@ impl<G: ReportGate> ShardLeader<G> {
         let followers = self.spec.followers.len();
         let heard = (0..followers).filter_map(|place| Some((place, self.standing(place)?)));
         let standings: Vec<Standing> = heard.clone().map(|(_, (standing, _))| standing).collect();
-        let is_elected = is_elected(followers + 1, &standings);
+        let (is_elected, awaits_more) = match self.witnesses(|place| self.standing(place).is_some())
+        {
+            Some((are_enough, awaits)) => {
+                (are_enough && !standings.contains(&Standing::Proof), awaits)
+            }
+            None => (is_elected(followers + 1, &standings), true),
+        };
         let status = |at: usize, place: usize| self.logs[at].cursors[place].exchange.status();
         let rank = |at, place| status(at, place).map(|status| (status.generation, status.tail));
         let furthest = heard
@@ -115,7 +130,8 @@ impl<G: ReportGate> ShardLeader<G> {
             return;
         }
         let is_settled = standings.len() >= verifying.expected || self.dispute.is_some();
-        if !is_settled && now < *verifying.until.get_or_insert(now + STRAGGLER_WAIT) {
+        if awaits_more && !is_settled && now < *verifying.until.get_or_insert(now + STRAGGLER_WAIT)
+        {
             return;
         }
         verifying.until = None;
@@ -185,6 +201,11 @@ impl<G: ReportGate> ShardLeader<G> {
         else {
             return true;
         };
+        let is_anothers = |status| !shipped.own.wrote(&status, self.spec.generation);
+        if self.in_sync.is_some() && cursor.exchange.status().is_some_and(is_anothers) {
+            // The shard state vouches for this leader against all earlier ones.
+            return true;
+        }
         let holds_nothing = match cursor.exchange.heard {
             Some(Heard::Damaged) => true,
             Some(Heard::Status(status)) => status.base == status.tail && cursor.position.is_none(),

@@ -41,6 +41,9 @@ impl<G: ReportGate> ShardLeader<G> {
             let may = match want {
                 Want::Nothing => false,
                 Want::Status { .. } => true,
+                Want::Probe { .. } if self.in_sync.is_some() => !self.is_verifying(),
+                Want::Fetch { .. } if self.in_sync.is_some() && !self.is_open() => false,
+                Want::Bootstrap | Want::Rebuild if self.is_named(follower) => false,
                 // Until a majority is fenced nothing else but the probes of the main log leaves.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } => true,

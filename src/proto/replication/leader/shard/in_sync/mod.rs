@@ -1,0 +1,307 @@
+//! Standing in-sync replicas: how a shard is led when its state is stored on etcd.
+//!
+//! The shard state names the followers that may be promoted. A follower is *named* from the moment
+//! a proposal lists it until a later one without it is known to be stored.
+//!
+//! Invariants:
+//! * I50: no log's commit offset passes what a named follower has answered, or rises while the
+//!   shard state may name fewer followers than a majority needs.
+//! * I52: no record is shipped, and no write taken, before the first proposal is stored.
+//! * I53: a follower is named only once it holds all that is committed or was inherited.
+//! * I29: no log of a named follower is discarded or placed anew.
+
+mod choice;
+mod hand_over;
+mod lease;
+mod progress;
+mod start;
+
+use std::time::Duration;
+
+use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
+use crate::catalog::engine::notice::Proposed;
+use crate::catalog::engine::shard::{min_in_sync, Replica};
+use crate::catalog::engine::values::Id;
+use crate::ids::{Generation, NodeId};
+use crate::proto::replication::leader::halt::HaltReason;
+use crate::proto::replication::leader::opening::OpeningPhase;
+use crate::proto::MonoTime;
+use hand_over::HandOver;
+use progress::{Offsets, Progress};
+
+pub(crate) use lease::takeover_wait;
+
+/// What the catalog and the links say of a follower.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FollowerFacts {
+    pub storage: Option<Id>,
+    pub is_joining: bool,
+    pub is_absent: bool,
+    pub is_unreachable: bool,
+    /// Draining, stopping or not registered.
+    pub is_inactive: bool,
+    /// A move takes its replica away.
+    pub is_leaving: bool,
+    pub is_successor: bool,
+    /// Its stream keeps every follower in sync.
+    pub is_always_wanted: bool,
+    /// Whether it shares the leader's zone, and rack.
+    pub crowding: (usize, usize),
+}
+
+/// What is fixed for the life of a machine.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct InSyncSpec {
+    /// How long commits wait for a stalled in-sync replica before another takes its place.
+    pub patience: Duration,
+    pub lease: Duration,
+    /// Proposals are numbered above this.
+    pub last_number: u64,
+    /// This process had the shard open at the previous generation.
+    pub continues: bool,
+    pub accepted_loss: Option<Generation>,
+    /// Until then an earlier leader may hold a lease.
+    pub serves_from: MonoTime,
+}
+
+#[derive(Debug, Default)]
+struct Follower {
+    facts: FollowerFacts,
+    progress: Progress,
+    /// Listed by the latest report, with this storage id.
+    listed: Option<Option<Id>>,
+    is_named: bool,
+    /// Named, but it may no longer hold what it answered.
+    is_lost: bool,
+    /// Joining, and reported as caught up.
+    is_caught_up: bool,
+    lease_until: MonoTime,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct InSync {
+    spec: InSyncSpec,
+    followers: Vec<Follower>,
+    /// In-sync replicas that a majority needs.
+    minimum: usize,
+    /// The number of the latest report, until it is stored.
+    pending: Option<u64>,
+    /// A report that is or may be stored lists fewer than `minimum`.
+    is_short: bool,
+    /// The shard state has to be written even if the in-sync replicas stay.
+    must_report: bool,
+    committed: Option<Offsets>,
+    /// When the first report is made at the latest.
+    open_by: Option<MonoTime>,
+    /// When commits last began to wait for a follower that is about to be named.
+    held_at: Option<MonoTime>,
+    hand_over: HandOver,
+    /// Why the broker's storage is unfit to lead.
+    fault: Option<String>,
+    has_refused: bool,
+    proposal: Option<Proposed>,
+    deadline: Option<MonoTime>,
+    /// Space for [`choice`].
+    ranking: Vec<choice::Rank>,
+}
+
+impl InSync {
+    fn propose(&mut self, change: Proposed) {
+        self.spec.last_number += 1;
+        self.has_refused = matches!(change, Proposed::Refusal(_));
+        self.proposal = Some(change);
+    }
+
+    fn named(&self) -> impl Iterator<Item = &Follower> {
+        self.followers.iter().filter(|follower| follower.is_named)
+    }
+
+    /// Whether `at` has come. If not, the shard is reviewed again then.
+    fn is_due(&mut self, at: MonoTime, now: MonoTime) -> bool {
+        if now < at {
+            self.deadline = Some(self.deadline.map_or(at, |other| other.min(at)));
+        }
+        now >= at
+    }
+
+    fn report(&mut self, nodes: &[NodeId]) {
+        let all = self.followers.iter().zip(nodes);
+        let listed = all.clone().filter_map(|(follower, node)| {
+            let (storage, node) = (follower.listed?, node.clone());
+            Some(Replica { node, storage })
+        });
+        let in_sync: Vec<_> = listed.collect();
+        let caught_up = all.filter(|(follower, _)| follower.is_caught_up);
+        let caught_up = caught_up.map(|(_, node)| node.clone()).collect();
+        self.is_short |= in_sync.len() < self.minimum;
+        self.propose(Proposed::Report {
+            in_sync,
+            min_offset: self.committed.map_or(0, |committed| committed[0]),
+            caught_up,
+        });
+        (self.pending, self.must_report) = (Some(self.spec.last_number), false);
+    }
+
+    /// The leader and `minimum` followers are a majority, so no other follower matters.
+    fn commit(&mut self, synced: Offsets) -> Option<u64> {
+        if self.is_short {
+            return None;
+        }
+        let mut reached = synced;
+        for follower in self.named() {
+            let held = follower.progress.held.filter(|_| !follower.is_lost)?;
+            reached = std::array::from_fn(|at| reached[at].min(held[at]));
+        }
+        let before = self.committed.unwrap_or_default();
+        self.committed = Some(std::array::from_fn(|at| reached[at].max(before[at])));
+        Some(reached[0])
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// Decides what follows from the inputs so far; call it after each, before polling.
+    /// `heard_at` is when a broker last answered for any shard.
+    pub(crate) fn review(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
+        if self.in_sync.is_some() {
+            self.verify(now);
+        }
+        let Some(mut set) = self.in_sync.take() else {
+            return;
+        };
+        set.deadline = None;
+        let is_leading = matches!(
+            self.opening.phase(),
+            OpeningPhase::Probing | OpeningPhase::Open
+        );
+        if is_leading {
+            self.track_progress(&mut set, now, heard_at);
+            set.review_hand_over(self.is_open(), now);
+        }
+        if is_leading && (self.is_open() || self.may_report_first(&mut set, now)) {
+            let is_held = set.choose(self.spec.is_quorum, now);
+            if set.must_report {
+                set.report(&self.spec.followers);
+            }
+            if self.is_open() && !is_held {
+                if let Some(commit) = set.commit(self.offsets(|log| log.synced)) {
+                    self.release(commit);
+                }
+            }
+        }
+        // A refusal would replace a report that is still on its way.
+        if !set.has_refused && (set.pending.is_none() || !is_leading) {
+            let dispute = self
+                .dispute()
+                .filter(|it| it.reason == HaltReason::LeaderBehind);
+            if let Some(reason) = dispute
+                .map(ToString::to_string)
+                .or_else(|| set.fault.clone())
+            {
+                set.propose(Proposed::Refusal(reason));
+            }
+        }
+        self.in_sync = Some(set);
+    }
+
+    /// When [`Self::review`] is due without an input.
+    pub(crate) fn review_deadline(&self) -> Option<MonoTime> {
+        self.in_sync.as_ref()?.deadline
+    }
+
+    /// The next change to the shard state, and its number.
+    pub(crate) fn poll_proposal(&mut self) -> Option<(u64, Proposed)> {
+        let set = self.in_sync.as_mut()?;
+        Some((set.spec.last_number, set.proposal.take()?))
+    }
+
+    /// That proposal is stored, so no earlier one can land any more.
+    pub(crate) fn on_stored(&mut self, number: u64) {
+        let Some(set) = self
+            .in_sync
+            .as_mut()
+            .filter(|set| set.pending == Some(number))
+        else {
+            return;
+        };
+        set.pending = None;
+        for follower in &mut set.followers {
+            follower.is_named = follower.listed.is_some();
+            follower.is_lost &= follower.is_named;
+        }
+        set.is_short = set.named().count() < set.minimum;
+        if self.opening.open() {
+            self.events.push_back(ShardEvent::Opened);
+        }
+    }
+
+    /// What is known of each follower now.
+    pub(crate) fn on_facts(&mut self, facts_of: impl Fn(&NodeId) -> FollowerFacts) {
+        let Some(mut set) = self.in_sync.take() else {
+            return;
+        };
+        for (place, follower) in set.followers.iter_mut().enumerate() {
+            let old = std::mem::replace(&mut follower.facts, facts_of(&self.spec.followers[place]));
+            if old.storage != follower.facts.storage {
+                // Its answers so far may have come from another disk.
+                follower.is_lost |= follower.is_named && old.storage.is_some();
+                for log in &mut self.logs {
+                    log.cursors[place].forget_answers();
+                }
+                self.ask_again(place);
+            }
+        }
+        let counted = set.followers.iter().filter(|it| !it.facts.is_joining);
+        set.minimum = min_in_sync(1 + counted.count());
+        self.in_sync = Some(set);
+    }
+
+    /// The broker's storage has become unfit to lead, or fit again.
+    pub(crate) fn on_fault(&mut self, fault: Option<String>) {
+        if let Some(set) = &mut self.in_sync {
+            set.must_report |= set.has_refused && fault.is_none();
+            set.fault = fault;
+        }
+    }
+
+    /// A follower holds less than it has answered.
+    pub(super) fn on_shrunk(&mut self, place: usize) {
+        if let Some(set) = &mut self.in_sync {
+            set.followers[place].is_lost |= set.followers[place].is_named;
+        }
+    }
+
+    pub(super) fn is_named(&self, follower: FollowerIdx) -> bool {
+        let set = self.in_sync.as_ref();
+        set.is_some_and(|set| set.followers[usize::from(follower.0)].is_named)
+    }
+
+    /// The followers that commits wait for; `None` with a catalog file.
+    pub(crate) fn in_sync_replicas(&self) -> Option<impl Iterator<Item = &NodeId>> {
+        let all = self
+            .in_sync
+            .as_ref()?
+            .followers
+            .iter()
+            .zip(&self.spec.followers);
+        Some(all.filter(|(it, _)| it.is_named).map(|(_, node)| node))
+    }
+
+    /// The commit offset of the shard's log at that index. With a catalog file only the first has one.
+    pub(crate) fn commit_offset(&self, at: usize) -> Option<u64> {
+        match at {
+            0 => self.mark.get(),
+            _ => Some(self.in_sync.as_ref()?.committed?[at]),
+        }
+    }
+
+    /// Whether a joining follower is still sent what the shard held when it joined. Only that is
+    /// paced, or it could never catch up with a busy shard.
+    pub(crate) fn is_filling(&self, follower: FollowerIdx) -> bool {
+        let (place, set) = (usize::from(follower.0), self.in_sync.as_ref());
+        set.is_some_and(|set| set.followers[place].facts.is_joining)
+            && self
+                .logs
+                .iter()
+                .any(|log| log.cursors[place].next < log.own.tail)
+    }
+}

@@ -1,0 +1,83 @@
+//! From being named leader to the first report.
+//!
+//! The shard state vouches for the leader's logs, so followers do not vote on them. They are asked
+//! only because one of them might prove that the leader's disk was restored.
+
+use super::super::{ReportGate, ShardLeader, ShardSpec};
+use super::{Follower, FollowerFacts, InSync, InSyncSpec};
+use crate::ids::NodeId;
+use crate::proto::replication::leader::cursor::Want;
+use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
+use crate::proto::MonoTime;
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// Begins to lead a shard that has followers and whose state is on etcd. The gate is not used.
+    pub(crate) fn begin_in_sync(
+        mut spec: ShardSpec,
+        gate: G,
+        logs: &[LogStart],
+        in_sync: InSyncSpec,
+        facts_of: impl Fn(&NodeId) -> FollowerFacts,
+    ) -> Result<Self, LeadRefusal> {
+        // Followers learn of a generation within moments of its leader.
+        spec.limits.probe_base /= 8;
+        let followers = spec.followers.iter().map(|_| Follower::default()).collect();
+        let mut leader = Self::begin_unverified(spec, gate, logs)?;
+        for (log, start) in leader.logs.iter_mut().zip(logs) {
+            log.own.accept_loss(in_sync.accepted_loss, &start.state);
+        }
+        leader.in_sync = Some(Box::new(InSync {
+            spec: in_sync,
+            followers,
+            must_report: true,
+            ..InSync::default()
+        }));
+        leader.on_facts(facts_of);
+        Ok(leader)
+    }
+
+    /// Whether enough followers were heard to open, and whether another is worth waiting for.
+    pub(in super::super) fn witnesses(
+        &self,
+        is_heard: impl Fn(usize) -> bool,
+    ) -> Option<(bool, bool)> {
+        let set = self.in_sync.as_ref()?;
+        if set.spec.continues || set.spec.accepted_loss == Some(self.spec.generation) {
+            return Some((true, false));
+        }
+        let (mut heard, mut are_rest_given_up, mut awaits) = (0, true, false);
+        for (place, Follower { facts, .. }) in set.followers.iter().enumerate() {
+            match (facts.is_joining, is_heard(place)) {
+                (true, _) => {}
+                (false, true) => heard += 1,
+                (false, false) => {
+                    let is_gone = facts.is_absent && facts.is_unreachable;
+                    are_rest_given_up &= is_gone && (facts.is_leaving || !self.spec.is_quorum);
+                    awaits |= !facts.is_absent && !facts.is_unreachable;
+                }
+            }
+        }
+        Some((heard >= set.minimum || are_rest_given_up, awaits))
+    }
+
+    /// The first report ends the earlier in-sync replicas' right to lead. So it waits briefly for
+    /// probes that may let it name new ones.
+    pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
+        if set.pending.is_some() || set.fault.is_some() {
+            return false;
+        }
+        let is_probed = |(place, Follower { facts, .. }): (usize, &Follower)| {
+            let is_busy = |at: usize| {
+                let cursor = &self.logs[at].cursors[place];
+                let want = cursor.want(&self.view(at), &self.spec.limits, now);
+                cursor.in_flight() > 0
+                    || cursor.pause.is_some()
+                    || matches!(want, Want::Probe { .. } | Want::Status { .. })
+            };
+            !(facts.is_joining || facts.is_absent || facts.is_unreachable)
+                && (0..self.logs.len()).any(is_busy)
+        };
+        let open_by = *set.open_by.get_or_insert(now + set.spec.patience);
+        !set.followers.iter().enumerate().any(is_probed) || set.is_due(open_by, now)
+    }
+}
