@@ -6,19 +6,16 @@
 //! which ones; the run prints what it did.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::TENANT;
-use felix_uring::tls::CLIENT_ALPN;
-use felix_uring::wire::client::{Answer, PublishOutcome, ToClient};
+use felix_uring::wire::client::{PublishOutcome, ToClient};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{auth, publish_frame, Client, Stream};
+use crate::support::client::{publish_frame, Way};
+use crate::support::faults::{number, Random};
 use crate::support::netns::Net;
 use crate::support::replica_set::{
     assert_copies_equal, assign, replicated, status_of, wait_level, wait_open, wait_reach, History,
@@ -30,27 +27,6 @@ const LOG: Log = Log::of(LogKind::Stream, NAME);
 const NODES: usize = 3;
 /// Acknowledged records between two faults.
 const BETWEEN: usize = 30;
-
-/// Small and the same everywhere.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
-    }
-
-    fn span(&mut self, least_ms: u64, most_ms: u64) -> Duration {
-        Duration::from_millis(least_ms + self.below(most_ms - least_ms))
-    }
-}
 
 /// What clients were told, over all of them.
 #[derive(Default)]
@@ -81,29 +57,6 @@ impl Told {
             .expect("no panic")
             .entry(why.to_owned())
             .or_default() += 1;
-    }
-}
-
-/// Where a client finds its broker.
-#[derive(Clone)]
-struct Way {
-    addr: SocketAddr,
-    ca: PathBuf,
-    token: String,
-}
-
-impl Way {
-    /// An authenticated stream, if the broker can be reached at all.
-    async fn stream(&self) -> Option<(Client, Stream)> {
-        let dialled = Client::dial(self.addr, &self.ca, Some(CLIENT_ALPN));
-        let client = dialled.await.ok()?;
-        let (send, recv) = client.conn.open_bi().await.ok()?;
-        let mut stream = Stream::of(send, recv);
-        stream.send(auth(TENANT, &self.token)).await;
-        match stream.answers.next().await {
-            Ok(ToClient::Answer(Answer::AuthOk(_))) => Some((client, stream)),
-            Ok(_) | Err(_) => None,
-        }
     }
 }
 
@@ -413,10 +366,6 @@ impl Run<'_> {
     }
 }
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
-
 #[test]
 fn whatever_happens_to_three_brokers_nothing_acknowledged_is_missing() {
     let Some(net) = Net::or_skip(NODES, "whatever_happens_to_three_brokers") else {
@@ -436,11 +385,7 @@ async fn run(net: &Net, span: Duration, seed: u64) {
     let told = Arc::new(Told::default());
     let mut publishers = Vec::new();
     for prefix in 0..2 * NODES {
-        let way = Way {
-            addr: brokers.cluster.node(prefix % NODES).client_addr(),
-            ca: brokers.cluster.ca().to_path_buf(),
-            token: brokers.token(),
-        };
+        let way = Way::to(&brokers, prefix % NODES);
         publishers.push(tokio::spawn(publish_through(way, prefix, told.clone())));
     }
     let mut run = Run {

@@ -1,97 +1,17 @@
 //! A full disk refuses writes, keeps serving reads, and heals when space returns.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use felix_uring::cluster::ClusterSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
-use crate::support::brokers::{scratch, Brokers, FIRST};
+use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{code_and_class, Client};
+use crate::support::faults::{did, small_disk};
 use crate::support::SOON;
 
 const RECORD_BYTES: usize = 256 << 10;
-
-/// A small file system in a file; unmounted when dropped.
-struct SmallDisk {
-    at: PathBuf,
-    _dir: tempfile::TempDir,
-}
-
-fn did(program: &str, args: &[&str]) -> Result<(), String> {
-    let output = Command::new(program).args(args).output();
-    let output = output.map_err(|error| format!("{program}: {error}"))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!(
-            "{program}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        )),
-    }
-}
-
-impl SmallDisk {
-    fn mount(bytes: u64) -> Result<Self, String> {
-        let dir = scratch();
-        let image = dir.path().join("image");
-        let at = dir.path().join("mounted");
-        std::fs::create_dir(&at).map_err(|error| error.to_string())?;
-        let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
-        file.set_len(bytes).map_err(|error| error.to_string())?;
-        let path = |path: &Path| path.display().to_string();
-        did("mkfs.ext4", &["-q", "-F", "-m", "0", &path(&image)])?;
-        did("mount", &["-o", "loop", &path(&image), &path(&at)])?;
-        Ok(Self { at, _dir: dir })
-    }
-
-    /// Takes all the space but about `leave` bytes.
-    fn fill(&self, leave: u64) -> PathBuf {
-        let filler = self.at.join("filler");
-        let free = self.free();
-        let size = free.saturating_sub(leave);
-        let file = std::fs::File::create(&filler).expect("a file");
-        let taken = did(
-            "fallocate",
-            &["-l", &size.to_string(), &filler.display().to_string()],
-        );
-        taken.unwrap_or_else(|e| panic!("{e}"));
-        file.sync_all().expect("a flush");
-        filler
-    }
-
-    fn free(&self) -> u64 {
-        let path = std::ffi::CString::new(self.at.display().to_string()).expect("a path");
-        // SAFETY: all zeros is a valid value of this plain struct, and the call fills it in.
-        let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-        // SAFETY: both pointers are to live values for the length of the call.
-        let done = unsafe { libc::statvfs(path.as_ptr(), &mut stat) };
-        assert_eq!(done, 0, "statvfs");
-        stat.f_bavail * stat.f_frsize
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // A mount that stays is the system's to report; the test has said what it had to say.
-        let _ = did("umount", &["-l", &self.at.display().to_string()]);
-    }
-}
-
-/// Skips loudly where nothing can be mounted, except where that must work.
-fn small_disk(bytes: u64) -> Option<SmallDisk> {
-    match SmallDisk::mount(bytes) {
-        Ok(disk) => Some(disk),
-        Err(why) if std::env::var("CI").as_deref() == Ok("true") => {
-            panic!("a small file system cannot be mounted: {why}")
-        }
-        Err(why) => {
-            eprintln!("SKIPPED: a small file system cannot be mounted: {why}");
-            None
-        }
-    }
-}
 
 /// Settings that leave most of a small disk to records.
 fn tight(spec: &mut ClusterSpec) {

@@ -13,6 +13,7 @@ mod damaged_copy;
 mod data_dir;
 mod dead_peer;
 mod dialler_matrix;
+mod etcd;
 mod failover;
 mod fairness;
 mod fault_run;

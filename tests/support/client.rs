@@ -1,7 +1,7 @@
 //! A client: publishes with answers, subscribes, and sends any bytes it is told to.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -325,6 +325,39 @@ impl Events {
                 Ok(ToClient::Ack(ack)) => panic!("an ack on an event stream: {ack:?}"),
                 Err(end) => return Err(end),
             }
+        }
+    }
+}
+
+/// Where a client finds its broker.
+#[derive(Clone)]
+pub struct Way {
+    addr: SocketAddr,
+    ca: PathBuf,
+    token: String,
+}
+
+impl Way {
+    pub fn to(brokers: &Brokers, node: usize) -> Self {
+        // Outlasts long runs and steps of the clock.
+        let token = brokers.cluster.token(Duration::from_secs(30 * 86_400));
+        Self {
+            addr: brokers.cluster.node(node).client_addr(),
+            ca: brokers.cluster.ca().into(),
+            token: token.expect("a token"),
+        }
+    }
+
+    /// An authenticated stream, if the broker can be reached at all.
+    pub async fn stream(&self) -> Option<(Client, Stream)> {
+        let dialled = Client::dial(self.addr, &self.ca, Some(CLIENT_ALPN));
+        let client = dialled.await.ok()?;
+        let (send, recv) = client.conn.open_bi().await.ok()?;
+        let mut stream = Stream::of(send, recv);
+        stream.send(auth(TENANT, &self.token)).await;
+        match stream.answers.next().await {
+            Ok(ToClient::Answer(Answer::AuthOk(_))) => Some((client, stream)),
+            Ok(_) | Err(_) => None,
         }
     }
 }

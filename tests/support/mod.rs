@@ -11,6 +11,7 @@ pub mod client;
 pub mod command;
 pub mod dialler;
 pub mod failover;
+pub mod faults;
 pub mod follower;
 pub mod group_client;
 pub mod linear;

@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::time::Instant;
 
 use felix_uring::admin::REQUEST_DEADLINE;
+use felix_uring::cluster::EtcdSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
 use super::{eventually, fetch};
@@ -87,10 +88,24 @@ fn threads(brokers: &Brokers) -> Vec<Thread> {
 
 #[test]
 fn only_the_data_core_runs_on_its_cpu() {
+    assert_data_core_is_alone(None);
+}
+
+#[test]
+fn no_thread_for_etcd_runs_on_a_data_cpu() {
+    if crate::etcd::harness::has_etcd() {
+        assert_data_core_is_alone(Some(EtcdSpec::new(1)));
+    }
+}
+
+fn assert_data_core_is_alone(etcd: Option<EtcdSpec>) {
     let [_, .., cpu] = allowed_cpus().unwrap()[..] else {
         return eprintln!("SKIPPED: needs two CPUs");
     };
-    let brokers = Brokers::start_with(1, |spec| spec.cpus = vec![vec![cpu as _]]);
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.cpus = vec![vec![cpu as _]];
+        spec.etcd = etcd;
+    });
     eventually("one thread on the data CPU", || {
         let mut there = threads(&brokers);
         there.retain(|thread| thread.cpus.contains(&cpu));

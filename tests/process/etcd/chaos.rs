@@ -1,0 +1,238 @@
+//! Brokers and three members of etcd, each on a host of its own, under one or two faults at a time. Nobody
+//! touches the catalog: faults are only undone.
+//!
+//! `FELIX_CHAOS_SECONDS` (40) is how long faults go on, `FELIX_CHAOS_SEED` (1) which ones, and
+//! `FELIX_CHAOS_BROKERS` (4) is 3 to 5. The brokers' logs are kept in `FELIX_CHAOS_LOGS`, if set.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::{EtcdSpec, ShardedSpec};
+use felix_uring::wire::client::PublishOutcome;
+
+use super::harness::{prepare, STREAMS};
+use super::load::Load;
+use crate::support::brokers::Brokers;
+use crate::support::faults::{number, small_disk, Random, SmallDisk, WallClock};
+use crate::support::netns::Net;
+use crate::support::replica_set::client;
+
+const MEMBERS: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Kill,
+    Freeze,
+    Stop,
+    CutOneWay,
+    CutBothWays,
+    CutFromBrokers,
+    CutFromEtcd,
+    Unplug,
+    KillEtcdLeader,
+    FreezeEtcdLeader,
+    StepClock,
+    FillDisk,
+    Compact,
+    KillAll,
+}
+use Fault::*;
+
+const FAULTS: [Fault; 14] = [
+    Kill,
+    Freeze,
+    Stop,
+    CutOneWay,
+    CutBothWays,
+    CutFromBrokers,
+    CutFromEtcd,
+    Unplug,
+    KillEtcdLeader,
+    FreezeEtcdLeader,
+    StepClock,
+    FillDisk,
+    Compact,
+    KillAll,
+];
+/// Those that need nothing to be running, and so can come on top of another.
+const SECOND_FAULTS: &[Fault] = FAULTS.split_at(11).0;
+
+struct Chaos<'a> {
+    net: &'a Net,
+    load: Load,
+    brokers: Brokers,
+    hosts: &'a [(SmallDisk, WallClock)],
+    filler: Option<PathBuf>,
+}
+
+impl Chaos<'_> {
+    fn strike(&mut self, fault: Fault, [node, other]: [usize; 2], etcd_leader: usize) {
+        let (net, nodes) = (self.net, self.hosts.len());
+        let broker = self.brokers.cluster.node_mut(node);
+        match fault {
+            Kill => broker.kill().unwrap(),
+            Freeze if broker.pid().is_none() => {}
+            Freeze => broker.sigstop().unwrap(),
+            Stop => {
+                let exit = broker.stop().unwrap();
+                // 1: work was cut at the deadline.
+                assert!(
+                    exit.status
+                        .is_none_or(|it| matches!(it.code(), Some(0 | 1))),
+                    "{exit}"
+                );
+            }
+            CutOneWay => net.cut(node, other),
+            CutBothWays => net.cut_both(node, other),
+            CutFromBrokers => (0..nodes)
+                .filter(|host| *host != node)
+                .for_each(|host| net.cut_both(node, host)),
+            CutFromEtcd => (nodes..nodes + MEMBERS).for_each(|host| net.cut_both(node, host)),
+            Unplug => net.unplug(node),
+            KillEtcdLeader => self.brokers.etcd_mut().members[etcd_leader].kill(),
+            FreezeEtcdLeader => self.signal_etcd(etcd_leader, libc::SIGSTOP),
+            StepClock => self.hosts[node]
+                .1
+                .set_offset(if node < other { 86_400 } else { -1800 }),
+            FillDisk => self.fill_disk(node),
+            Compact => self.brokers.compact(),
+            KillAll => self.brokers.cluster.kill(),
+        }
+    }
+
+    fn signal_etcd(&mut self, member: usize, signal: i32) {
+        if let Some(process) = self.brokers.etcd_mut().members[member].process() {
+            process.signal(signal).unwrap();
+        }
+    }
+
+    /// Also uses up the segments that the broker has ready.
+    fn fill_disk(&mut self, node: usize) {
+        self.filler = Some(self.hosts[node].0.fill(1 << 20));
+        self.load.runtime.block_on(async {
+            let (_client, mut stream) = client(&self.brokers, node).await;
+            for bytes in [256 << 10, 4 << 10] {
+                let (name, record) = (ballast(node).name, vec![0; bytes]);
+                while let PublishOutcome::Accepted { .. } = stream.publish(&name, &record).await {}
+            }
+        });
+    }
+
+    fn heal(&mut self) {
+        if let Some(filler) = self.filler.take() {
+            std::fs::remove_file(filler).unwrap();
+        }
+        for (index, node) in self.brokers.cluster.nodes_mut().iter_mut().enumerate() {
+            self.net.plug(index);
+            self.hosts[index].1.set_offset(0);
+            node.start().and_then(|()| node.sigcont()).unwrap();
+        }
+        self.net.heal_all();
+        (0..MEMBERS).for_each(|member| self.signal_etcd(member, libc::SIGCONT));
+        self.brokers.etcd_mut().start_all().unwrap();
+        self.brokers.start_all();
+        self.load.wait_progress();
+    }
+
+    fn run(mut self, span: Duration, mut random: Random) {
+        let (started, nodes) = (Instant::now(), self.hosts.len());
+        let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
+        let mut untried = FAULTS.to_vec();
+        while started.elapsed() < span {
+            let faults = match untried.len() as u64 {
+                0 if random.below(2) == 0 => vec![random.pick(&FAULTS)],
+                0 => vec![random.pick(&FAULTS), random.pick(SECOND_FAULTS)],
+                left => vec![untried.remove(random.below(left) as usize)],
+            };
+            let etcd_leader = self.brokers.etcd_leader();
+            let shard = self.brokers.shard(random.pick(&STREAMS[..nodes]));
+            let mut followers = shard.replicas.clone();
+            followers.retain(|node| *node != shard.leader);
+            for fault in &faults {
+                let mut pair = [shard.leader, random.pick(&followers)];
+                pair.rotate_left(usize::from(random.below(3) == 0));
+                let now = time::OffsetDateTime::now_utc().time();
+                println!("{now}: {fault:?} {pair:?} of {shard:?}");
+                self.strike(*fault, pair, etcd_leader);
+                std::thread::sleep(random.span(0, 2_500));
+            }
+            // Some outlast a lease.
+            let longest_ms = random.pick(&[2_000, 6_000, 15_000]);
+            std::thread::sleep(random.span(longest_ms / 2, longest_ms));
+            self.heal();
+            let pause = self.load.take_longest_pause();
+            println!("  pause {pause:.1?}");
+            let kind = match faults[..] {
+                [fault] => format!("{fault:?}"),
+                _ => "two at once".to_owned(),
+            };
+            pauses.entry(kind).or_default().push(pause);
+        }
+        for (kind, pauses) in &mut pauses {
+            pauses.sort();
+            let count = pauses.len();
+            println!(
+                "{kind:<17}{count:>4} times, pause: median {:.1?}, longest {:.1?}",
+                pauses[count / 2],
+                pauses[count - 1]
+            );
+        }
+        println!("not acknowledged: {:?}", self.load.failures());
+        let acked = self.load.verify(&mut self.brokers);
+        let longest = pauses.values().flatten().max().unwrap();
+        println!(
+            "{:.0?}: {acked} acknowledged, none lost, replicas equal, longest pause {longest:.1?}",
+            started.elapsed()
+        );
+    }
+}
+
+fn ballast(node: usize) -> ShardedSpec {
+    ShardedSpec::new(&format!("ballast{node}"), 1).led_by(&[node])
+}
+
+fn set_up_and_run() -> Option<()> {
+    let seconds = number("FELIX_CHAOS_SECONDS", 40);
+    let nodes = number("FELIX_CHAOS_BROKERS", 4) as usize;
+    let net = &Net::or_skip(nodes + MEMBERS, "chaos")?;
+    let host = |_| Some((small_disk((512 + seconds) << 20)?, WallClock::or_skip()?));
+    let hosts = &(0..nodes).map(host).collect::<Option<Vec<_>>>()?;
+    net.run(|| {
+        let mut brokers = prepare(nodes, |spec| {
+            spec.sites = net.sites();
+            spec.etcd = Some(EtcdSpec {
+                sites: spec.sites.split_off(nodes),
+                ..EtcdSpec::new(MEMBERS)
+            });
+            spec.streams.extend((0..nodes).map(ballast));
+        })?;
+        for (node, (disk, clock)) in brokers.cluster.nodes_mut().iter_mut().zip(hosts) {
+            std::fs::remove_dir_all(node.data_dir()).unwrap();
+            std::os::unix::fs::symlink(&disk.at, node.data_dir()).unwrap();
+            node.command_mut().env.extend(clock.env());
+            if let Some(dir) = std::env::var_os("FELIX_CHAOS_LOGS") {
+                node.command_mut().log = Path::new(&dir).join(format!("{}.log", node.node_id()));
+            }
+        }
+        brokers.start_all();
+        let load = Load::paced(&brokers, Duration::from_millis(150));
+        let chaos = Chaos {
+            net,
+            load,
+            brokers,
+            hosts,
+            filler: None,
+        };
+        chaos.run(
+            Duration::from_secs(seconds),
+            Random(number("FELIX_CHAOS_SEED", 1)),
+        );
+        Some(())
+    })
+}
+
+#[test]
+fn without_an_operator_nothing_acknowledged_is_lost() {
+    set_up_and_run();
+}

@@ -1,0 +1,148 @@
+//! Data directories that are empty, copied, edited or somebody else's.
+
+use std::path::Path;
+use std::process::Command;
+
+use felix_uring::cluster::free_ports;
+
+use super::harness::{eventually, prepare, refused_start, sleep_s, start};
+use super::load::Load;
+use crate::support::command::{felix, run};
+use crate::support::replica_set::LATER;
+
+fn log_command(line: &str, dir: &Path) -> i32 {
+    run(felix(&["log"]).args(line.split(' ')).arg(dir), LATER).code()
+}
+
+/// The leader dies, and its in-sync replica comes back without the records.
+fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
+    else {
+        return;
+    };
+    let load = Load::start(&brokers);
+    brokers.cluster.kill();
+    let before = brokers.shard("s0");
+    loss(brokers.cluster.node(before.in_sync[0]).data_dir());
+    (1..3).for_each(|node| brokers.start_node(node));
+    // A lease, and the planner's wait.
+    sleep_s(7);
+    assert_eq!(brokers.shard("s0"), before);
+    brokers.start_all();
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn n49_an_in_sync_replica_has_an_empty_disk() {
+    is_not_promoted_after(|dir| std::fs::remove_dir_all(dir).unwrap());
+}
+
+#[test]
+fn a_deleted_log_is_no_longer_in_sync() {
+    is_not_promoted_after(|dir| {
+        assert_eq!(log_command("delete --stream t1/default/s0 --yes", dir), 0)
+    });
+}
+
+#[test]
+fn disowning_changes_the_storage_id_of_a_stopped_broker() {
+    let Some(mut brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let dir = brokers.cluster.node(0).data_dir().to_owned();
+    let before = brokers.catalog_status(0)["storage"].clone();
+    assert_ne!(log_command("disown --yes", &dir), 0);
+    for (line, is_changed) in [("disown --dry-run", false), ("disown --yes", true)] {
+        brokers.cluster.stop().unwrap();
+        assert_eq!(log_command(line, &dir), 0);
+        brokers.start_node(0);
+        assert_eq!(brokers.catalog_status(0)["storage"] != before, is_changed);
+    }
+}
+
+#[test]
+fn n52_a_broker_is_cloned() {
+    let Some(mut brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let copy = brokers.file(0, "copy");
+    brokers.cluster.stop().unwrap();
+    assert_eq!(
+        run(
+            Command::new("cp")
+                .arg("-a")
+                .args([brokers.cluster.node(0).data_dir(), &copy]),
+            LATER
+        )
+        .code(),
+        0
+    );
+    brokers.start_all();
+    let load = Load::start(&brokers);
+    let before = brokers.etcd().keys().unwrap();
+    let node = brokers.cluster.node_mut(0);
+    node.set_flag("--data-dir", copy);
+    for (side, port) in ["client", "internal", "admin"]
+        .iter()
+        .zip(free_ports(3).unwrap())
+    {
+        node.set_flag(&format!("--{side}-listen"), format!("127.0.0.1:{port}"));
+    }
+    let said = refused_start(node.command_mut());
+    assert!(said.contains(&node.internal_addr().to_string()), "{said}");
+    assert_eq!(brokers.etcd().keys().unwrap(), before);
+    assert_eq!(load.failures(), Default::default());
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn n70_a_broker_is_pointed_at_another_cluster() {
+    let Some((mut ours, theirs)) = start(1, |_| {}).zip(prepare(1, |_| {})) else {
+        return;
+    };
+    ours.kill(0);
+    let revision = theirs.revision();
+    let ids = [&ours, &theirs].map(|it| it.etcd().keys().unwrap()["cluster"]["id"].clone());
+    let node = ours.cluster.node_mut(0);
+    node.set_flag("--catalog", theirs.etcd().url());
+    let said = refused_start(node.command_mut());
+    assert!(
+        ids.iter().all(|id| said.contains(id.as_str().unwrap())),
+        "{said}"
+    );
+    // As a directory that has only known a file.
+    std::fs::remove_file(node.data_dir().join("catalog.json")).unwrap();
+    node.set_flag("--catalog", theirs.etcd().url() + "/mistyped");
+    assert!(refused_start(node.command_mut()).contains("there is no cluster"));
+    assert_eq!(theirs.revision(), revision);
+}
+
+#[test]
+fn a_directory_refuses_another_node_id_and_a_file_that_was_not_exported() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let file = brokers.cluster.catalog().to_owned();
+    let dir = brokers.cluster.node(0).data_dir().to_owned();
+    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.cluster.node_mut(0).set_flag("--catalog", &file);
+    assert!(refused_start(brokers.cluster.node_mut(0).command_mut()).contains("runs on etcd"));
+
+    let mut cluster = brokers.etcd().keys().unwrap()["cluster"].clone();
+    cluster["state"] = "frozen".into();
+    brokers.etcdctl(&format!("put /felix-uring/cluster {cluster}"));
+    let copy = brokers.file(1, "data/catalog.json");
+    eventually("the stored copy", || {
+        std::fs::read_to_string(&copy).unwrap().contains("frozen")
+    });
+    brokers.cluster.stop().unwrap();
+    brokers.cluster.node_mut(1).set_flag("--catalog", &file);
+    let said = refused_start(brokers.cluster.node_mut(1).command_mut());
+    assert!(
+        said.contains("goes back from generation") && !said.contains("runs on etcd"),
+        "{said}"
+    );
+
+    brokers.cluster.node_mut(2).set_flag("--data-dir", dir);
+    assert!(refused_start(brokers.cluster.node_mut(2).command_mut()).contains("belongs to node-1"));
+}

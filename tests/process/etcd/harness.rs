@@ -1,0 +1,215 @@
+//! Clusters on etcd. Without `etcd` and `etcdctl` on the path their tests are skipped, or fail if
+//! `FELIX_ETCD=required`.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::{ChildSpec, ClusterSpec, EtcdSpec, LocalEtcd, NAMESPACE, TENANT};
+use serde_json::Value;
+
+use crate::support::brokers::Brokers;
+use crate::support::command::{felix, run, Ran};
+use crate::support::replica_set::{replicated, LATER};
+
+/// `quorum` streams of one shard. Node n leads stream n at first.
+pub const STREAMS: [&str; 5] = ["s0", "s1", "s2", "s3", "s4"];
+
+pub fn has_etcd() -> bool {
+    let is_missing = |program: &&str| Command::new(program).arg("--help").output().is_err();
+    let Some(missing) = ["etcd", "etcdctl"].into_iter().find(is_missing) else {
+        return true;
+    };
+    assert_ne!(
+        std::env::var("FELIX_ETCD").as_deref(),
+        Ok("required"),
+        "no {missing}"
+    );
+    eprintln!("SKIPPED: {missing} is not on the path");
+    false
+}
+
+/// A stream of up to three replicas for each node. `FELIX_TEST_BROKER` names another build to run.
+pub fn declare(spec: &mut ClusterSpec) {
+    let replicas = spec.nodes.min(3) as u16;
+    let stream = |node| replicated(STREAMS[node], replicas, "quorum").led_by(&[node]);
+    spec.streams = (0..spec.nodes).map(stream).collect();
+    spec.replicas = replicas;
+    if let Some(path) = std::env::var_os("FELIX_TEST_BROKER") {
+        spec.program.path = path.into();
+    }
+}
+
+/// Starts etcd, with one member unless `adapt` says otherwise, and no broker.
+pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
+    has_etcd().then(|| {
+        Brokers::prepare_with(nodes, |spec| {
+            declare(spec);
+            spec.etcd = Some(EtcdSpec::new(1));
+            adapt(spec);
+        })
+    })
+}
+
+pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
+    let mut brokers = prepare(nodes, adapt)?;
+    brokers.start_all();
+    Some(brokers)
+}
+
+#[track_caller]
+pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + LATER;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+pub fn sleep_s(seconds: u64) {
+    std::thread::sleep(Duration::from_secs(seconds));
+}
+
+/// Runs a broker that must end with status 2; returns what it said.
+pub fn refused_start(spec: &ChildSpec) -> String {
+    let ran = run(felix(&spec.args).envs(spec.env.clone()), LATER);
+    assert_eq!(ran.code(), 2, "{}", ran.text());
+    ran.text()
+}
+
+/// A shard state, with brokers by their index.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Shard {
+    pub generation: u64,
+    pub leader: usize,
+    pub replicas: Vec<usize>,
+    pub in_sync: Vec<usize>,
+}
+
+impl Brokers {
+    /// Starts the brokers that do not run, and waits until every shard could fail over.
+    pub fn start_all(&mut self) {
+        for node in self.cluster.nodes_mut() {
+            node.start().unwrap();
+        }
+        for node in 0..self.cluster.nodes().len() {
+            self.start_node(node);
+        }
+        self.wait_in_sync();
+    }
+
+    pub fn wait_in_sync(&self) {
+        self.etcd()
+            .wait_in_sync(LATER)
+            .unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    pub fn kill(&mut self, node: usize) {
+        self.cluster.node_mut(node).kill().unwrap();
+    }
+
+    pub fn etcd(&self) -> &LocalEtcd {
+        self.cluster.etcd().expect("a cluster on etcd")
+    }
+
+    pub fn etcd_mut(&mut self) -> &mut LocalEtcd {
+        self.cluster.etcd_mut().expect("a cluster on etcd")
+    }
+
+    pub fn try_etcdctl(&self, args: &[&str]) -> Ran {
+        let endpoints = self.etcd().endpoints();
+        run(
+            Command::new("etcdctl")
+                .args(["--endpoints", &endpoints, "-w", "json"])
+                .args(args),
+            LATER,
+        )
+    }
+
+    /// The arguments are separated by spaces.
+    pub fn etcdctl(&self, line: &str) -> Value {
+        let ran = self.try_etcdctl(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+        ran.stdout.parse().unwrap_or_default()
+    }
+
+    pub fn revision(&self) -> u64 {
+        self.etcdctl("get none")["header"]["revision"]
+            .as_u64()
+            .unwrap()
+    }
+
+    pub fn compact(&self) {
+        // A revision can be compacted once.
+        self.etcdctl("put compacted now");
+        self.etcdctl(&format!("compact --physical {}", self.revision()));
+    }
+
+    /// All members must run.
+    pub fn etcd_leader(&self) -> usize {
+        let leads = |it: &Value| it["Status"]["leader"] == it["Status"]["header"]["member_id"];
+        let mut leader = None;
+        eventually("a leader of etcd", || {
+            leader = self
+                .etcdctl("endpoint status")
+                .as_array()
+                .unwrap()
+                .iter()
+                .position(leads);
+            leader.is_some()
+        });
+        leader.unwrap()
+    }
+
+    /// Shard 0 of a stream.
+    pub fn shard(&self, stream: &str) -> Shard {
+        let state = &self.etcd().keys().unwrap()
+            [&format!("shard/stream/{TENANT}/{NAMESPACE}/{stream}/00000")];
+        let index = |it: &Value| {
+            let id = it.get("node").unwrap_or(it);
+            self.cluster
+                .nodes()
+                .iter()
+                .position(|node| id == node.node_id())
+                .unwrap()
+        };
+        let list = |name| state[name].as_array().unwrap().iter().map(index).collect();
+        Shard {
+            generation: state["generation"].as_u64().unwrap(),
+            leader: index(&state["leader"]),
+            replicas: list("replicas"),
+            in_sync: list("in_sync"),
+        }
+    }
+
+    /// Leader and generation of each of [`STREAMS`].
+    pub fn leaderships(&self) -> Vec<(usize, u64)> {
+        let shards = STREAMS[..self.cluster.nodes().len()]
+            .iter()
+            .map(|name| self.shard(name));
+        shards
+            .map(|shard| (shard.leader, shard.generation))
+            .collect()
+    }
+
+    /// `catalog` of a broker's `/status`.
+    pub fn catalog_status(&self, node: usize) -> Value {
+        self.cluster.node(node).status().unwrap_or_default()["catalog"].clone()
+    }
+
+    #[track_caller]
+    pub fn wait_trouble(&self, node: usize, text: &str) {
+        eventually(text, || {
+            self.catalog_status(node)["trouble"]
+                .to_string()
+                .contains(text)
+        });
+    }
+
+    /// Waits until a broker follows the catalog without trouble.
+    #[track_caller]
+    pub fn wait_following(&self, node: usize) {
+        eventually("the end of the trouble", || {
+            self.catalog_status(node).get("trouble") == Some(&Value::Null)
+        });
+    }
+}

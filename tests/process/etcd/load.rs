@@ -1,0 +1,184 @@
+//! Publishers for every stream through every broker, and the check that nothing acknowledged is lost.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use felix_uring::wire::client::{PublishOutcome, ToClient};
+use storage_uring::LogKind;
+use tokio::runtime::Runtime;
+use tokio::time::{sleep, timeout};
+
+use super::harness::{eventually, STREAMS};
+use crate::support::brokers::Brokers;
+use crate::support::client::{code_and_class, Way};
+use crate::support::replica_set::{equal_copies, status_of, Log};
+
+/// What the publishers of one stream were told.
+struct Ledger {
+    name: &'static str,
+    sent: u64,
+    /// Offset and record.
+    acked: Vec<(u64, u64)>,
+    last_ack: Instant,
+    longest_pause: Duration,
+    failures: BTreeMap<String, u64>,
+}
+
+pub struct Load {
+    pub runtime: Runtime,
+    ledgers: Vec<Arc<Mutex<Ledger>>>,
+}
+
+impl Load {
+    /// Returns once every stream has taken records.
+    pub fn start(brokers: &Brokers) -> Self {
+        Self::paced(brokers, Duration::from_millis(40))
+    }
+
+    /// Each publisher rests for `pace` on average between two records.
+    pub fn paced(brokers: &Brokers, pace: Duration) -> Self {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let nodes = brokers.cluster.nodes().len();
+        let mut ledgers = Vec::new();
+        for name in &STREAMS[..nodes] {
+            let ledger = Arc::new(Mutex::new(Ledger {
+                name,
+                sent: 0,
+                acked: Vec::new(),
+                last_ack: Instant::now(),
+                longest_pause: Duration::ZERO,
+                failures: BTreeMap::new(),
+            }));
+            for node in 0..nodes {
+                let (way, ledger) = (Way::to(brokers, node), Arc::clone(&ledger));
+                runtime.spawn(async move {
+                    loop {
+                        publish_until_disconnected(&way, &ledger, pace).await;
+                        sleep(Duration::from_millis(100)).await;
+                    }
+                });
+            }
+            ledgers.push(ledger);
+        }
+        let load = Self { runtime, ledgers };
+        load.wait_progress();
+        load.take_longest_pause();
+        load
+    }
+
+    pub fn acked(&self, stream: usize) -> usize {
+        self.ledgers[stream].lock().unwrap().acked.len()
+    }
+
+    /// Waits until every stream has acknowledged more records than were in flight.
+    #[track_caller]
+    pub fn wait_progress(&self) {
+        let streams = 0..self.ledgers.len();
+        let before: Vec<_> = streams.clone().map(|stream| self.acked(stream)).collect();
+        for stream in streams {
+            eventually(&format!("progress of {}", STREAMS[stream]), || {
+                self.acked(stream) > before[stream] + 10
+            });
+        }
+    }
+
+    /// The longest time for which a stream acknowledged nothing, since the last call.
+    pub fn take_longest_pause(&self) -> Duration {
+        let pauses = self.ledgers.iter().map(|ledger| {
+            let mut ledger = ledger.lock().unwrap();
+            std::mem::take(&mut ledger.longest_pause).max(ledger.last_ack.elapsed())
+        });
+        pauses.max().unwrap()
+    }
+
+    /// Publishes that were not acknowledged, by their error code.
+    pub fn failures(&self) -> BTreeMap<String, u64> {
+        let mut all = BTreeMap::new();
+        for ledger in &self.ledgers {
+            for (code, count) in &ledger.lock().unwrap().failures {
+                *all.entry(code.clone()).or_default() += count;
+            }
+        }
+        all
+    }
+
+    /// Ends the load and the brokers. All replicas, which must be running, are equal and hold each
+    /// acknowledged record at its offset, and no record twice. Returns how many were acknowledged.
+    pub fn verify(self, brokers: &mut Brokers) -> usize {
+        self.wait_progress();
+        drop(self.runtime);
+        let ledgers: Vec<_> = self.ledgers.iter().map(|it| it.lock().unwrap()).collect();
+        let logs = ledgers
+            .iter()
+            .map(|ledger| Log::of(LogKind::Stream, ledger.name));
+        let holders = |log: Log| match brokers.cluster.etcd() {
+            Some(_) => brokers.shard(log.name).replicas,
+            None => (0..brokers.cluster.nodes().len()).collect(),
+        };
+        let logs: Vec<_> = logs.map(|log| (log, holders(log))).collect();
+        // A status is up to a second old.
+        std::thread::sleep(Duration::from_millis(1200));
+        for (log, nodes) in &logs {
+            eventually(&format!("equal ends of {}", log.name), || {
+                let end = |node| status_of(brokers, node, *log)["durable_offset"].as_u64();
+                nodes.iter().all(|node| end(*node) == end(nodes[0]))
+            });
+        }
+        brokers.cluster.kill();
+        for (ledger, (log, nodes)) in ledgers.iter().zip(&logs) {
+            let mut copy = equal_copies(brokers, nodes, *log);
+            for (offset, record) in &ledger.acked {
+                assert_eq!(
+                    copy.at(*offset),
+                    Some(&record.to_string().into()),
+                    "{} at {offset}",
+                    log.name
+                );
+            }
+            copy.records.sort();
+            assert_eq!(copy.records.windows(2).find(|two| two[0] == two[1]), None);
+        }
+        ledgers.iter().map(|ledger| ledger.acked.len()).sum()
+    }
+}
+
+async fn publish_until_disconnected(
+    way: &Way,
+    ledger: &Mutex<Ledger>,
+    pace: Duration,
+) -> Option<()> {
+    let (_client, mut stream) = timeout(Duration::from_secs(2), way.stream()).await.ok()??;
+    loop {
+        sleep(pace.mul_f64(rand::random_range(0.0..2.0))).await;
+        let (name, record) = {
+            let mut ledger = ledger.lock().unwrap();
+            ledger.sent += 1;
+            (ledger.name, ledger.sent)
+        };
+        stream.start_publish(name, &[record.to_string()]).await;
+        let answer = timeout(Duration::from_secs(11), stream.answers.next()).await;
+        let mut ledger = ledger.lock().unwrap();
+        let Ok(Ok(ToClient::Ack(ack))) = answer else {
+            *ledger.failures.entry("disconnected".into()).or_default() += 1;
+            return None;
+        };
+        match ack.outcome {
+            PublishOutcome::Accepted { offset } => {
+                ledger.acked.push((offset.expect("an offset"), record));
+                ledger.longest_pause = ledger.longest_pause.max(ledger.last_ack.elapsed());
+                ledger.last_ack = Instant::now();
+            }
+            PublishOutcome::Failed(refusal) => {
+                *ledger
+                    .failures
+                    .entry(code_and_class(&refusal).0)
+                    .or_default() += 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Real brokers with their catalog on real members of etcd.
+
+mod chaos;
+mod credentials;
+mod directories;
+mod failover;
+pub mod harness;
+pub mod load;
+mod outages;

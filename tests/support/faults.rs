@@ -1,0 +1,153 @@
+//! Disks that fill up, clocks that step, and the choice of what happens next.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use super::brokers::scratch;
+
+/// Small and the same everywhere.
+pub struct Random(pub u64);
+
+impl Random {
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) % bound
+    }
+
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+        from[self.below(from.len() as u64) as usize]
+    }
+
+    pub fn span(&mut self, least_ms: u64, most_ms: u64) -> Duration {
+        Duration::from_millis(least_ms + self.below(most_ms - least_ms))
+    }
+}
+
+/// From the environment.
+pub fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// A small file system in a file; unmounted when dropped.
+pub struct SmallDisk {
+    pub at: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+pub fn did(program: &str, args: &[&str]) -> Result<(), String> {
+    let output = Command::new(program).args(args).output();
+    let output = output.map_err(|error| format!("{program}: {error}"))?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(format!(
+            "{program}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        )),
+    }
+}
+
+impl SmallDisk {
+    pub fn mount(bytes: u64) -> Result<Self, String> {
+        let dir = scratch();
+        let image = dir.path().join("image");
+        let at = dir.path().join("mounted");
+        std::fs::create_dir(&at).map_err(|error| error.to_string())?;
+        let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
+        file.set_len(bytes).map_err(|error| error.to_string())?;
+        let path = |path: &Path| path.display().to_string();
+        did("mkfs.ext4", &["-q", "-F", "-m", "0", &path(&image)])?;
+        did("mount", &["-o", "loop", &path(&image), &path(&at)])?;
+        Ok(Self { at, _dir: dir })
+    }
+
+    /// Takes all the space but about `leave` bytes.
+    pub fn fill(&self, leave: u64) -> PathBuf {
+        let filler = self.at.join("filler");
+        let free = self.free();
+        let size = free.saturating_sub(leave);
+        let file = std::fs::File::create(&filler).expect("a file");
+        let taken = did(
+            "fallocate",
+            &["-l", &size.to_string(), &filler.display().to_string()],
+        );
+        taken.unwrap_or_else(|e| panic!("{e}"));
+        file.sync_all().expect("a flush");
+        filler
+    }
+
+    pub fn free(&self) -> u64 {
+        let path = std::ffi::CString::new(self.at.display().to_string()).expect("a path");
+        // SAFETY: all zeros is a valid value of this plain struct, and the call fills it in.
+        let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
+        // SAFETY: both pointers are to live values for the length of the call.
+        let done = unsafe { libc::statvfs(path.as_ptr(), &mut stat) };
+        assert_eq!(done, 0, "statvfs");
+        stat.f_bavail * stat.f_frsize
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // A mount that stays is the system's to report; the test has said what it had to say.
+        let _ = did("umount", &["-l", &self.at.display().to_string()]);
+    }
+}
+
+/// Skips loudly where nothing can be mounted, except where that must work.
+pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
+    match SmallDisk::mount(bytes) {
+        Ok(disk) => Some(disk),
+        Err(why) if std::env::var("CI").as_deref() == Ok("true") => {
+            panic!("a small file system cannot be mounted: {why}")
+        }
+        Err(why) => {
+            eprintln!("SKIPPED: a small file system cannot be mounted: {why}");
+            None
+        }
+    }
+}
+
+/// The wall clock of the processes that are started with its environment.
+pub struct WallClock {
+    library: String,
+    dir: tempfile::TempDir,
+}
+
+impl WallClock {
+    pub fn or_skip() -> Option<Self> {
+        let args = ["-m", "-f", "+0", "printenv", "LD_PRELOAD"];
+        let Ok(library) = Command::new("faketime").args(args).output() else {
+            assert!(std::env::var_os("CI").is_none(), "CI needs faketime");
+            eprintln!("SKIPPED: faketime is missing");
+            return None;
+        };
+        let clock = Self {
+            library: String::from_utf8(library.stdout).unwrap(),
+            dir: scratch(),
+        };
+        clock.set_offset(0);
+        Some(clock)
+    }
+
+    pub fn env(&self) -> [(String, String); 4] {
+        let offset = self.dir.path().join("offset");
+        [
+            ("LD_PRELOAD", self.library.trim()),
+            ("FAKETIME_TIMESTAMP_FILE", offset.to_str().unwrap()),
+            ("FAKETIME_CACHE_DURATION", "1"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ]
+        .map(|(name, value)| (name.into(), value.into()))
+    }
+
+    /// Takes effect within two seconds.
+    pub fn set_offset(&self, seconds: i64) {
+        let next = self.dir.path().join("next");
+        std::fs::write(&next, format!("{seconds:+}")).unwrap();
+        std::fs::rename(next, self.dir.path().join("offset")).unwrap();
+    }
+}
