@@ -30,8 +30,8 @@ pub use process::ProcessUsage;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 pub(crate) use snapshot::MemberSnapshot;
 pub use snapshot::{
-    AcceptedPeersSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot, HaltedSnapshot,
-    HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure, ShardSnapshot,
-    StorageSnapshot,
+    AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
+    HaltedSnapshot, HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure,
+    ShardSnapshot, StorageSnapshot,
 };
 pub use state::{NodeInfo, Readiness, SharedState, LIVE_SILENCE};

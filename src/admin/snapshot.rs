@@ -55,6 +55,9 @@ pub struct ShardSnapshot {
     /// How far a replicated shard is on its way to taking writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opening: Option<String>,
+    /// With etcd: the followers that commits wait for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_sync: Option<Vec<String>>,
 }
 
 /// The replicated shards one core leads.
@@ -69,6 +72,16 @@ pub struct ReplicationSnapshot {
     pub waiting_writes: u64,
     /// Empty when all is well.
     pub halted: Vec<HaltedSnapshot>,
+    /// With etcd: followers that lack what their leader had a second ago; the first 256.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub behind: Vec<BehindSnapshot>,
+}
+
+/// A follower that has not caught up.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct BehindSnapshot {
+    pub shard: String,
+    pub node: String,
 }
 
 /// A copy of a log nothing is shipped to, why, and what to do about it.

@@ -1,6 +1,6 @@
 //! From a view to the catalog that cores route by.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +101,17 @@ impl View {
             assignments: assignments.into(),
             line: 0,
         })
+    }
+}
+
+impl Catalog {
+    /// The same without routes to these streams and caches.
+    pub(crate) fn without(&self, names: &BTreeSet<&Name>) -> Self {
+        let mut catalog = self.clone();
+        catalog
+            .sharded
+            .retain(|spec| !names.contains(&Name::of(&spec.shard_id(0))));
+        catalog
     }
 }
 

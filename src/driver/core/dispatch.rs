@@ -176,6 +176,7 @@ impl<H: Host> EventLoop<H> {
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)
             }
+            Writer::Emptied => self.reused.has_news |= is_durable,
             Writer::Trim(pass) => self.caches.handle_trimmed(cx, pass, is_durable),
             Writer::Replica { replica, work } => {
                 self.follower.handle_written(cx, replica, work, done)

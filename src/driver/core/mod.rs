@@ -8,6 +8,7 @@
 //! `docs/architecture.md` lists the parts in their order.
 
 mod caches;
+mod catalog;
 mod clients;
 mod context;
 mod dispatch;
@@ -43,7 +44,10 @@ pub use runtime::{Core, CoreEnd, CoreParts};
 pub(crate) use settings::Setup;
 pub use settings::{RebuildBudget, Settings};
 #[cfg(feature = "runtime")]
-pub(in crate::driver) use {logs::bulk_queued_bytes, runtime::wall_us};
+pub(in crate::driver) use {
+    logs::bulk_queued_bytes,
+    runtime::{read_clock, wall_us},
+};
 
 /// Everything that lives on one core.
 pub(crate) struct EventLoop<H: Host> {
@@ -57,6 +61,7 @@ pub(crate) struct EventLoop<H: Host> {
     forwards: forwarding::Forwards,
     peers: peers::Peers,
     clients: clients::Clients,
+    reused: catalog::ReusedNames,
     must_cut: bool,
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
@@ -84,6 +89,7 @@ impl<H: Host> EventLoop<H> {
             forwards: forwarding::Forwards::new(),
             peers: peers::Peers::new(cx.settings.max_peer_connections_per_node),
             clients: clients::Clients::default(),
+            reused: catalog::ReusedNames::default(),
             must_cut: false,
             completions: Vec::new(),
             moved_logs: Vec::new(),

@@ -42,7 +42,7 @@ impl<H: Host> EventLoop<H> {
             publishes_in_flight: self.cx.metrics.publishes_in_flight.get(),
             forwards_in_flight: self.forwards.len() as u64,
             shards: self.shard_snapshots(),
-            replication: self.leader.snapshot(&self.cx.metrics),
+            replication: self.leader.snapshot(&self.cx),
             storage: self.storage_snapshot(),
             held: self.held(),
             peers: self.links.snapshot(&self.cx),
@@ -146,6 +146,7 @@ impl<H: Host> EventLoop<H> {
                     matched_offset: None,
                     mark,
                     opening,
+                    in_sync: self.leader.in_sync(shard),
                 }
             })
             .chain(self.follower.snapshots().take(MAX_LISTED_SHARDS))

@@ -1,8 +1,8 @@
 //! What a core starts from.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use storage_uring::Retention;
 
@@ -80,10 +80,13 @@ pub(crate) struct Setup {
     pub state: Arc<SharedState>,
 }
 
-/// Replicas rebuilt at once, over all cores of the broker.
+/// Replicas rebuilt at once, and the pace of moves, over all cores of the broker.
 #[derive(Debug)]
 pub struct RebuildBudget {
     free: AtomicUsize,
+    origin: OnceLock<Instant>,
+    /// Until when after `origin` the bandwidth for moves is spent, in microseconds.
+    spent_until: AtomicU64,
 }
 
 impl RebuildBudget {
@@ -91,7 +94,21 @@ impl RebuildBudget {
     pub fn new(at_once: usize) -> Self {
         Self {
             free: AtomicUsize::new(at_once),
+            origin: OnceLock::new(),
+            spent_until: AtomicU64::new(0),
         }
+    }
+
+    /// Charges a batch sent to a joining replica, and returns how long the next one has to wait.
+    pub(super) fn pace(&self, now: Instant, bytes: u64, per_second: u64) -> Duration {
+        let Some(cost) = bytes.saturating_mul(1_000_000).checked_div(per_second) else {
+            return Duration::ZERO;
+        };
+        let now = now
+            .saturating_duration_since(*self.origin.get_or_init(|| now))
+            .as_micros() as u64;
+        self.spent_until.fetch_max(now, Ordering::Relaxed);
+        Duration::from_micros(self.spent_until.fetch_add(cost, Ordering::Relaxed) + cost - now)
     }
 }
 
@@ -105,5 +122,29 @@ impl RebuildSlots for RebuildBudget {
 
     fn give_back(&self) {
         self.free.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moves_share_one_rate_and_save_nothing_up() {
+        let (budget, start) = (RebuildBudget::new(1), Instant::now());
+        let wait_ms = |at_s, rate| {
+            budget
+                .pace(start + Duration::from_secs(at_s), 100, rate)
+                .as_millis()
+        };
+        assert_eq!(
+            [
+                wait_ms(0, 1000),
+                wait_ms(0, 1000),
+                wait_ms(0, 0),
+                wait_ms(9, 1000)
+            ],
+            [100, 200, 0, 100]
+        );
     }
 }

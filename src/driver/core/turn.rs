@@ -1,5 +1,6 @@
 //! The event loop of a core.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::context::{Control, CoreMessage, Ticket, Timer};
@@ -15,7 +16,10 @@ impl<H: Host> EventLoop<H> {
     pub(crate) fn start(&mut self) {
         self.cx.open_kept_streams();
         self.cx.tick();
-        self.leader.lead_assigned(&mut self.cx);
+        match self.cx.is_on_etcd() {
+            true => self.on_catalog(&Arc::clone(self.cx.routes.catalog())),
+            false => self.leader.lead_assigned(&mut self.cx),
+        }
         self.links.ping(&mut self.cx, &mut self.leader);
     }
 
@@ -48,6 +52,9 @@ impl<H: Host> EventLoop<H> {
             self.dispatch();
         }
         let is_housekeeping = self.cx.now >= self.report_at;
+        if is_housekeeping || self.reused.has_news {
+            self.retry_catalog();
+        }
         if is_housekeeping {
             self.housekeep();
         }
@@ -156,21 +163,7 @@ impl<H: Host> EventLoop<H> {
 
     fn on_control(&mut self, control: Control) {
         match control {
-            Control::Catalog(catalog) => {
-                self.cx.handle_catalog(&catalog);
-                if self.cx.is_on_etcd() {
-                    self.leader
-                        .note_followed(self.follower.leaving(&self.cx.routes));
-                }
-                self.leader.handle_catalog(&mut self.cx, self.caches.logs());
-                self.follower.handle_catalog(&mut self.cx);
-                let cx = &mut self.leader.with(&mut self.cx);
-                self.logs.handle_catalog(cx);
-                self.caches.handle_catalog(cx);
-                self.groups.handle_catalog(cx, &mut self.caches);
-                self.forwards.handle_catalog(&mut self.cx, &mut self.links);
-                self.links.handle_catalog(&self.cx);
-            }
+            Control::Catalog(catalog) => self.on_catalog(&catalog),
             Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
             Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),

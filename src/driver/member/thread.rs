@@ -30,13 +30,7 @@ const INBOX_RETRY: Duration = Duration::from_millis(2);
 const WAITING_EVENTS: usize = 16;
 
 fn boot_time() -> MonoTime {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: the pointer is to a live value, and every kernel with io_uring has this clock.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
-    MonoTime::ZERO + Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    MonoTime::ZERO + crate::driver::core::read_clock(libc::CLOCK_BOOTTIME)
 }
 
 /// Its addresses follow once the catalog has been read.

@@ -43,6 +43,8 @@ pub(crate) enum Writer {
     },
     /// The generation record of a log without followers.
     Generation(Generation),
+    /// A log of a removed stream or cache is emptied.
+    Emptied,
 }
 
 /// Whose disk read it is.

@@ -49,7 +49,7 @@ pub(crate) struct Timers {
 impl<H: Host> Context<H> {
     pub fn tick_leases(&mut self) {
         if self.is_on_etcd() {
-            self.timers.suspended = self.host.suspended();
+            self.timers.suspended = self.host.suspended().max(self.timers.suspended);
         }
     }
 

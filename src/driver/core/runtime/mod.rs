@@ -227,6 +227,16 @@ async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
     }
 }
 
+pub(in crate::driver) fn read_clock(clock: libc::clockid_t) -> Duration {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the pointer is to a live value.
+    unsafe { libc::clock_gettime(clock, &mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// The host of a real broker.
 struct System {
     state: Arc<SharedState>,
@@ -242,6 +252,12 @@ impl Host for System {
 
     fn now(&self) -> Instant {
         Instant::now()
+    }
+
+    fn suspended(&self) -> Duration {
+        // In this order a delay between the two readings counts as no suspension.
+        let boot = read_clock(libc::CLOCK_BOOTTIME);
+        boot.saturating_sub(read_clock(libc::CLOCK_MONOTONIC))
     }
 
     fn wall_us(&self) -> u64 {

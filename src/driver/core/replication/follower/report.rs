@@ -22,6 +22,7 @@ impl Follower {
                 matched_offset: state.match_mark,
                 mark: None,
                 opening: None,
+                in_sync: None,
             }
         })
     }

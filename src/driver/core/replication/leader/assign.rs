@@ -114,6 +114,7 @@ impl<H: Host> Leader<H> {
             shard: Arc::clone(shard),
             since: assignment.generation,
             was_open_at: None,
+            paced_until: cx.mono,
             serves_from: self.serves_from(cx, shard),
             assignment,
             shard_ref,

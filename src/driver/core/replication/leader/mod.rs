@@ -92,6 +92,8 @@ struct LedShard<H: Host> {
     was_open_at: Option<Generation>,
     /// Until then an earlier leader may hold a lease.
     serves_from: MonoTime,
+    /// Until then nothing is sent to a joining replica that is being filled.
+    paced_until: MonoTime,
     /// The commit offset readers have seen; it outlives a generation under this leader.
     shown: ShownMark,
     timer_at: Option<MonoTime>,
@@ -128,8 +130,9 @@ impl<H: Host> LedShard<H> {
         let takeover = of_held
             .and(Some(self.serves_from))
             .filter(|at| *at > cx.mono);
+        let paced = Some(self.paced_until).filter(|at| *at > cx.mono);
         let review = self.machine.as_ref().and_then(ShardLeader::review_deadline);
-        let deadlines = [of_machine, of_held, takeover, review]
+        let deadlines = [of_machine, of_held, takeover, paced, review]
             .into_iter()
             .flatten()
             .chain(of_waits);

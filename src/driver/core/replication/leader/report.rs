@@ -1,11 +1,11 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
 use super::{Leader, LedShard};
-use crate::admin::{HaltedSnapshot, ReplicationSnapshot, ShardFailure};
+use crate::admin::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
 use crate::ids::ShardId;
-use crate::metrics::{CoreMetrics, HaltLabel, ShipOutcome};
+use crate::metrics::{HaltLabel, ShipOutcome};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::{PeerCode, SendResult};
 use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent};
@@ -13,6 +13,7 @@ use crate::proto::replication::types::log_word;
 
 /// Replicas listed as halted by one core; the rest is in the metrics.
 const MAX_LISTED_HALTS: usize = 1024;
+const MAX_LISTED_BEHIND: usize = 256;
 
 impl<H: Host> LedShard<H> {
     fn remedy(&self, reason: HaltReason) -> &'static str {
@@ -94,7 +95,8 @@ impl<H: Host> Leader<H> {
     }
 
     /// Sets the gauges and lists the halted replicas.
-    pub fn snapshot(&self, m: &CoreMetrics) -> ReplicationSnapshot {
+    pub fn snapshot(&self, cx: &Context<H>) -> ReplicationSnapshot {
+        let m = &cx.metrics;
         let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
         let mut halted = Vec::new();
         let mut halted_count = 0;
@@ -128,7 +130,15 @@ impl<H: Host> Leader<H> {
         m.replicas_halted.set(halted_count);
         m.replicas_rebuilding.set(rebuilding);
         m.quorum_waiting.set(self.uncommitted() as u64);
+        let behind = self.shards.values().flat_map(|led| {
+            let nodes = led.machine.iter().flat_map(|it| it.behind(cx.mono));
+            nodes.map(|node| BehindSnapshot {
+                shard: led.shard.to_string(),
+                node: node.to_string(),
+            })
+        });
         ReplicationSnapshot {
+            behind: behind.take(MAX_LISTED_BEHIND).collect(),
             shards_led: led,
             shards_open: open,
             lag_records: lag,
@@ -136,6 +146,11 @@ impl<H: Host> Leader<H> {
             waiting_writes: self.uncommitted() as u64,
             halted,
         }
+    }
+
+    pub fn in_sync(&self, shard: &ShardId) -> Option<Vec<String>> {
+        let nodes = self.machine_of(shard)?.in_sync_replicas()?;
+        Some(nodes.map(ToString::to_string).collect())
     }
 
     pub fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {

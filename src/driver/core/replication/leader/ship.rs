@@ -185,7 +185,11 @@ impl<H: Host> Leader<H> {
             if led.assignment.followers.get(usize::from(follower.0)) != Some(node) {
                 continue;
             }
-            let machine = led.machine.as_mut();
+            let is_paced = cx.mono < led.paced_until;
+            let machine = led
+                .machine
+                .as_mut()
+                .filter(|it| !(is_paced && it.is_filling(follower)));
             let next =
                 machine.and_then(|it| it.next_ask(follower, cx.mono, &*cx.settings.rebuilds));
             let Some((log, next)) = next else {
@@ -299,12 +303,23 @@ impl<H: Host> Leader<H> {
             Err(failed) => *failed,
         };
         let machine = self.machine(origin.led, origin.epoch)?;
+        let is_filling = machine.is_filling(origin.follower);
         if !machine.on_fetched(origin.follower, origin.log, origin.id, fetched, cx.mono) {
             self.run(cx, origin.led);
             return None;
         }
         let Batch { payloads, checksum } = batch.ok()?;
         let bytes = payloads.total_payload_bytes();
+        if is_filling {
+            let cluster = cx
+                .routes
+                .catalog()
+                .view()
+                .and_then(|it| it.cluster.as_ref());
+            let rate = cluster.map_or(0, |it| it.limits.move_bytes_per_second);
+            let wait = cx.settings.rebuilds.pace(cx.now, bytes as u64, rate);
+            self.shards.get_mut(origin.led)?.paced_until = cx.mono + wait;
+        }
         cx.metrics.ship_records.add(payloads.len() as u64);
         cx.metrics.ship_bytes.add(bytes as u64);
         let body = ReplicateBody::Records {

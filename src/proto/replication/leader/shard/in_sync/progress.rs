@@ -63,6 +63,20 @@ impl Progress {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
+    /// On etcd: the followers that are not known to hold what the leader had a second ago.
+    pub(crate) fn behind(&self, now: MonoTime) -> impl Iterator<Item = &NodeId> {
+        let followers = self.in_sync.iter().flat_map(|set| &set.followers);
+        followers
+            .zip(&self.spec.followers)
+            .filter_map(move |(it, node)| {
+                let is_late = it
+                    .progress
+                    .round
+                    .is_some_and(|(began, _)| now >= began + NEAR);
+                (is_late || !it.progress.is_near).then_some(node)
+            })
+    }
+
     pub(super) fn offsets(&self, of: impl Fn(&ShippedLog) -> u64) -> Offsets {
         std::array::from_fn(|at| self.logs.get(at).map_or(0, &of))
     }

@@ -1,0 +1,140 @@
+//! Putting a new catalog in force.
+//!
+//! A stream or cache that was removed and declared again stays unknown to this core until the logs
+//! of its earlier use are durably empty. So no part ever sees one use turn into the next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use storage_uring::{ControlEvent, LogRef};
+
+use super::context::{log_name, Context, Writer};
+use super::host::{Host, Storage};
+use super::replication::log_kind;
+use super::EventLoop;
+use crate::catalog::engine::key::Name;
+use crate::catalog::engine::values::Spec;
+use crate::catalog::engine::view::View;
+use crate::catalog::{core_of, Catalog};
+use crate::ids::Generation;
+use crate::proto::replication::types::logs_of;
+
+#[derive(Default)]
+pub(super) struct ReusedNames {
+    /// For each name, the generation below which this core holds nothing.
+    emptied_below: BTreeMap<Name, Generation>,
+    /// The whole catalog, while a part of it is held back.
+    waiting: Option<Arc<Catalog>>,
+    /// A log has been emptied since the catalog was last tried.
+    pub has_news: bool,
+}
+
+impl<H: Host> EventLoop<H> {
+    pub(super) fn on_catalog(&mut self, catalog: &Arc<Catalog>) {
+        let Some(view) = catalog.view() else {
+            return self.apply_catalog(catalog);
+        };
+        log_accepted_losses(&self.cx, view);
+        let emptied = &mut self.reused.emptied_below;
+        emptied.retain(|name, below| {
+            view.specs
+                .get(name)
+                .is_some_and(|spec| spec.first_generation == *below)
+        });
+        let specs = view.specs.iter();
+        let mut hidden: Vec<_> = specs
+            .filter(|(name, spec)| spec.first_generation.0 > 0 && !emptied.contains_key(name))
+            .collect();
+        let without = |hidden: &[(&Name, _)]| match hidden {
+            [] => Arc::clone(catalog),
+            _ => Arc::new(catalog.without(&hidden.iter().map(|(name, _)| *name).collect())),
+        };
+        self.apply_catalog(&without(&hidden));
+        let before = hidden.len();
+        hidden.retain(|(name, spec)| {
+            let is_empty = empty_old_logs(&mut self.cx, name, spec);
+            if is_empty {
+                self.reused
+                    .emptied_below
+                    .insert(Name::clone(name), spec.first_generation);
+            }
+            !is_empty
+        });
+        if hidden.len() < before {
+            self.dispatch();
+            self.apply_catalog(&without(&hidden));
+        }
+        self.reused.waiting = (!hidden.is_empty()).then(|| Arc::clone(catalog));
+    }
+
+    pub(super) fn retry_catalog(&mut self) {
+        self.reused.has_news = false;
+        if let Some(catalog) = self.reused.waiting.take() {
+            self.on_catalog(&catalog);
+            self.dispatch();
+        }
+    }
+
+    fn apply_catalog(&mut self, catalog: &Arc<Catalog>) {
+        self.cx.handle_catalog(catalog);
+        if self.cx.is_on_etcd() {
+            self.leader
+                .note_followed(self.follower.leaving(&self.cx.routes));
+        }
+        self.leader.handle_catalog(&mut self.cx, self.caches.logs());
+        self.follower.handle_catalog(&mut self.cx);
+        let cx = &mut self.leader.with(&mut self.cx);
+        self.logs.handle_catalog(cx);
+        self.caches.handle_catalog(cx);
+        self.groups.handle_catalog(cx, &mut self.caches);
+        self.forwards.handle_catalog(&mut self.cx, &mut self.links);
+        self.links.handle_catalog(&self.cx);
+    }
+}
+
+/// True once this core holds nothing of the name's earlier uses.
+fn empty_old_logs(cx: &mut Context<impl Host>, name: &Name, spec: &Spec) -> bool {
+    let mut is_empty = true;
+    for shard in (0..spec.shards).map(|number| name.shard(number)) {
+        if core_of(&shard, cx.settings.cores).0 != cx.index {
+            continue;
+        }
+        for &kind in logs_of(shard.kind) {
+            let name = log_name(&shard, log_kind(kind));
+            if let Some(Ok(log)) = cx.storage.holds(&name).then(|| cx.storage.open_log(&name)) {
+                is_empty &= empty_if_older(cx, log, spec.first_generation);
+            }
+        }
+    }
+    is_empty
+}
+
+fn empty_if_older(cx: &mut Context<impl Host>, log: LogRef, first: Generation) -> bool {
+    let state = cx.storage.state(log);
+    // A damaged log may have lost the record of its generation, and is never served anyway.
+    if state.accepted >= first.0 || cx.storage.damage(log).is_some() {
+        return true;
+    }
+    let is_settled = cx.storage.is_settled(log);
+    if is_settled && state.tail > 0 {
+        // Housekeeping tries again after a refusal.
+        let _ = cx.write_event(log, ControlEvent::Place(0), Writer::Emptied);
+    }
+    is_settled && state.tail == 0
+}
+
+fn log_accepted_losses(cx: &Context<impl Host>, view: &View) {
+    let Some(old) = cx.routes.catalog().view().filter(|_| cx.index == 0) else {
+        return;
+    };
+    for (shard, state) in &view.shards {
+        let is_news = |at: &_| {
+            old.shards
+                .get(shard)
+                .is_some_and(|old| old.generation < *at)
+        };
+        if let Some(generation) = state.accepted_loss.filter(is_news) {
+            tracing::warn!(%shard, %generation, leader = %state.leader.node, "an operator chose a leader that may lack committed records; replicas that hold more are rebuilt");
+        }
+    }
+}
