@@ -30,6 +30,7 @@ mod leader_site;
 mod link_cut;
 mod link_order;
 mod lost_disk;
+mod manage;
 mod members;
 mod network;
 mod no_space;

@@ -1,0 +1,139 @@
+//! What needs an operator: all in-sync replicas lost, etcd restored or emptied.
+
+use std::process::Command;
+
+use serde_json::json;
+use storage_uring::LogKind;
+use tokio::runtime::Runtime;
+
+use super::{node, Operator, S0};
+use crate::etcd::harness::{eventually, sleep_s, start};
+use crate::etcd::load::Load;
+use crate::support::brokers::Brokers;
+use crate::support::replica_set::{client, equal_copies, reach, Log};
+
+#[test]
+fn n48_leader_and_in_sync_replica_are_gone() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.extra_args
+            .extend(["--catalog-lease-s=3", "--in-sync-patience-ms=5000"].map(String::from))
+    }) else {
+        return;
+    };
+    let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
+    let before = brokers.shard("s0");
+    let (in_sync, other) = (before.in_sync[0], 3 - before.in_sync[0]);
+    brokers.kill(0);
+    brokers.kill(in_sync);
+    operator.wait_attention("no_live_in_sync_replica");
+    sleep_s(6);
+    let attention = &operator.json(&format!("status --shard {S0}/0"))["attention"];
+    assert_eq!(
+        (&attention["last_leader"], &attention["in_sync"]),
+        (&json!("node-1"), &json!([node(in_sync)]))
+    );
+    operator.is_refused(
+        "status --check",
+        1,
+        &format!("start node-1 or {}", node(in_sync)),
+    );
+    operator.is_refused(
+        &format!("promote {S0}/0 --to {} --yes", node(other)),
+        7,
+        "holds offsets 0 to",
+    );
+    assert_eq!(brokers.shard("s0"), before);
+    brokers.start_node(in_sync);
+    eventually("the promotion", || brokers.shard("s0").leader == in_sync);
+    brokers.start_all();
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
+    else {
+        return;
+    };
+    let (operator, runtime, log) = (
+        Operator::of(&brokers),
+        Runtime::new().unwrap(),
+        Log::of(LogKind::Stream, "s0"),
+    );
+    let publish = |brokers: &Brokers, node, record: &str| {
+        runtime.block_on(async {
+            client(brokers, node)
+                .await
+                .1
+                .must_publish("s0", record)
+                .await
+        })
+    };
+    publish(&brokers, 0, "kept");
+    eventually("the copy", || reach(&brokers, 2, log) == 1);
+    brokers.cluster.node_mut(2).stop().unwrap();
+    for _ in 0..3 {
+        publish(&brokers, 0, "lost");
+    }
+    brokers.cluster.kill();
+    brokers.start_node(2);
+    eventually("the end of the lease", || {
+        operator.json("status")["brokers"][0]["state"] == "gone"
+    });
+    operator.json(&format!("promote {S0}/0 --to node-3 --accept-loss --yes"));
+    brokers.start_all();
+    assert_eq!(publish(&brokers, 2, "new"), 1);
+    eventually("the rebuilds", || {
+        (0..3).all(|node| reach(&brokers, node, log) == 2)
+    });
+    brokers.cluster.kill();
+    assert_eq!(
+        equal_copies(&brokers, &[0, 1, 2], log).records,
+        ["kept", "new"]
+    );
+}
+
+#[test]
+fn n57_etcd_is_restored_from_yesterday_or_emptied() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
+    let backup = brokers.file(0, "etcd.db");
+    let bumped = ["--bump-revision=1000000", "--mark-compacted"];
+    for (leader, restore) in [(1, Some(&[][..])), (2, Some(&bumped[..])), (0, None)] {
+        brokers.etcdctl(&format!("snapshot save {}", backup.display()));
+        operator.change(&format!("move {S0}/0 --leader {}", node(leader)));
+        let before = brokers.leaderships();
+        let member = &mut brokers.etcd_mut().members[0];
+        member.kill();
+        std::fs::remove_dir_all(&member.data_dir).unwrap();
+        if let Some(flags) = restore {
+            let identity = member.command.args.iter().filter(|arg| {
+                ["--name", "--initial"]
+                    .iter()
+                    .any(|flag| arg.to_string_lossy().starts_with(flag))
+            });
+            let mut command = Command::new("etcdctl");
+            command
+                .args(["snapshot", "restore", "--data-dir"])
+                .args([&member.data_dir, &backup])
+                .args(identity)
+                .args(flags);
+            assert!(command.output().unwrap().status.success());
+        }
+        brokers.etcd_mut().start_all().unwrap();
+        let restored = brokers.etcd().keys().unwrap();
+        (0..3).for_each(|node| brokers.wait_trouble(node, "went back"));
+        load.wait_progress();
+        let recover = format!("recover --admin {}", brokers.cluster.node(0).admin_addr());
+        operator.json(&format!("{recover} --dry-run"));
+        assert_eq!(brokers.etcd().keys().unwrap(), restored);
+        operator.change(&recover);
+        operator.wait_healthy();
+        for (old, new) in before.into_iter().zip(brokers.leaderships()) {
+            assert!(old.0 == new.0 && old.1 < new.1, "{old:?} {new:?}");
+        }
+    }
+    load.verify(&mut brokers);
+}
