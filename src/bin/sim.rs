@@ -13,7 +13,7 @@ use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::env::Fault;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
-    keep_panics_for_reports, run_scenario, run_seed, run_seed_with_unsafe_promotion,
+    keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
     scenario_names, ReplicationCounts, SeedReport,
 };
 use storage_uring::sim::HistoryCounts;
@@ -53,6 +53,9 @@ struct Args {
     /// Run this script, whose timing the seed varies.
     #[arg(long, conflicts_with = "unsafe_promotion", value_parser = Vec::from_iter(scenario_names()))]
     scenario: Option<String>,
+    /// Where the catalog is. With etcd, brokers fail over by themselves.
+    #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with_all = ["scenario", "unsafe_promotion"])]
+    catalog: String,
 }
 
 impl Args {
@@ -60,6 +63,7 @@ impl Args {
         match &self.scenario {
             Some(name) => run_scenario(name, seed, is_shown).expect("the parser knows the names"),
             None if self.unsafe_promotion => run_seed_with_unsafe_promotion(seed, is_shown),
+            None if self.catalog == "etcd" => run_etcd_seed(seed, is_shown),
             None => run_seed(seed, is_shown),
         }
     }
@@ -68,6 +72,7 @@ impl Args {
     fn family(&self) -> String {
         match &self.scenario {
             Some(name) => format!(" --scenario {name}"),
+            None if self.catalog == "etcd" => " --catalog etcd".into(),
             None => String::new(),
         }
     }

@@ -177,6 +177,11 @@ impl SimCatalog {
         self.newest()
     }
 
+    pub(super) fn index_of(&self, shard: &ShardId) -> usize {
+        let index = self.shards.iter().position(|it| it.id == *shard);
+        index.expect("a shard of the catalog")
+    }
+
     pub fn node_by_name(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.as_str() == name)
     }

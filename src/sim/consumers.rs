@@ -158,6 +158,9 @@ impl Env {
             return;
         };
         self.note(|| format!("{at:?} {op:?}: {result:?}"));
+        if let (GroupOp::Ack { offset }, Ok(_)) = (&op, &result) {
+            self.judge.on_ack_confirmed(owner.node, at, *offset);
+        }
         let members = self.consumers.members.entry(at).or_default();
         match (&op, &result) {
             (GroupOp::Poll(_), Ok(GroupReply::Records(records))) => {

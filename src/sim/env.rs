@@ -88,6 +88,7 @@ pub enum Event {
     Heal,
     /// The operator looks at what is halted, and a disk may be lost.
     Incident,
+    Etcd(super::etcd::EtcdEvent),
 }
 
 /// Faults, as they are counted.
@@ -141,6 +142,18 @@ pub enum Fault {
     DiskRestored,
     CarelessPromotion,
     ClonedLeader,
+    LateStoreRequest,
+    RepeatedStoreRequest,
+    StoreAnswerLost,
+    StoreOutage,
+    CutFromStore,
+    StoreFull,
+    StoreCompacted,
+    SilentWatch,
+    SecondPlanner,
+    OrderlyStop,
+    Drain,
+    ReplicasChanged,
 }
 
 impl Fault {
@@ -193,6 +206,18 @@ impl Fault {
             Self::DiskRestored => "disk_restored",
             Self::CarelessPromotion => "careless_promotion",
             Self::ClonedLeader => "cloned_leader",
+            Self::LateStoreRequest => "late_store_request",
+            Self::RepeatedStoreRequest => "repeated_store_request",
+            Self::StoreAnswerLost => "store_answer_lost",
+            Self::StoreOutage => "store_outage",
+            Self::CutFromStore => "cut_from_store",
+            Self::StoreFull => "store_full",
+            Self::StoreCompacted => "store_compacted",
+            Self::SilentWatch => "silent_watch",
+            Self::SecondPlanner => "second_planner",
+            Self::OrderlyStop => "orderly_stop",
+            Self::Drain => "drain",
+            Self::ReplicasChanged => "replicas_changed",
         }
     }
 }
@@ -234,6 +259,7 @@ pub struct Env {
     pub trace: Trace,
     pub consumers: Consumers,
     pub reports: Reports,
+    pub(super) etcd: super::etcd::Etcd,
     pub(super) wiretap: super::scenarios::Wiretap,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,

@@ -228,7 +228,7 @@ impl World {
             .min(most)
             .min(durable);
         let is_quorum = self.env.catalog.shards[shard].acknowledge == Acknowledge::Quorum;
-        if let Some((generation, _)) = matched.filter(|_| is_quorum) {
+        if let Some((generation, _)) = matched.filter(|_| is_quorum && !self.env.etcd.is_on) {
             self.env.judge.on_chosen(key, generation, base);
         }
         self.core_input(at, CoreInput::Trim { key, base });

@@ -97,7 +97,7 @@ impl World {
         }
     }
 
-    fn images(&self, shard: usize, node: usize) -> Vec<LogImage> {
+    pub(super) fn images(&self, shard: usize, node: usize) -> Vec<LogImage> {
         let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
         let image = |key: LogKey| journal.on_disk(key).cloned().unwrap_or_default();
         logs_of_shard(&self.env, shard)
@@ -136,7 +136,7 @@ impl World {
         self.replace_logs(shard, node, left);
     }
 
-    fn replace_logs(&mut self, shard: usize, node: usize, images: Vec<LogImage>) {
+    pub(super) fn replace_logs(&mut self, shard: usize, node: usize, images: Vec<LogImage>) {
         if self.is_up(node) {
             self.crash(node);
         }

@@ -10,6 +10,7 @@
 //! * [`workload`], [`consumers`], [`subscribers`], [`faults`], [`operator`], [`moves`], [`figure_eight`],
 //!   [`reports`], [`mistakes`]: what is asked, what goes wrong, who leads next.
 //! * [`check`]: the invariants. [`storage`]: those of what lies below a record.
+//! * `etcd`: runs with failover. `scenarios`: scripted runs.
 //! * `administration`: an operator's edits and mix-ups against the real catalog rules.
 
 mod administration;
@@ -20,6 +21,7 @@ pub mod consumers;
 pub mod core;
 pub mod disk;
 pub mod env;
+mod etcd;
 pub mod faults;
 pub mod figure_eight;
 mod incidents;
@@ -126,6 +128,11 @@ pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
     let mut world = World::new(seed, is_shown);
     world.unsafe_promotion = true;
     run_world(world, seed, World::run)
+}
+
+/// Runs one seed with the catalog on a simulated etcd.
+pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
+    run_world(World::drawn(seed, is_shown, true), seed, World::run)
 }
 
 /// The names of the scripted runs.

@@ -119,6 +119,7 @@ pub enum NetworkEvent {
 #[derive(Debug)]
 pub struct Network {
     conns: Vec<Conn>,
+    pub(super) is_paused: Vec<bool>,
     /// Until when packets from one node do not reach another; 0 is not cut.
     cut_until_us: Vec<Vec<u64>>,
     cut_since_us: Vec<Vec<u64>>,
@@ -133,6 +134,7 @@ impl Network {
         let nodes = latency_us.len();
         Self {
             conns: Vec::new(),
+            is_paused: vec![false; nodes],
             cut_until_us: vec![vec![0; nodes]; nodes],
             cut_since_us: vec![vec![0; nodes]; nodes],
             latency_us,
@@ -159,6 +161,16 @@ impl Network {
 
     pub fn is_cut(&self, from: usize, to: usize, now_us: u64) -> bool {
         self.cut_until_us[from][to] > now_us
+    }
+
+    /// Whether the listener would acknowledge a ping of the dialler.
+    pub(super) fn answers_ping(&self, id: ConnId, now_us: u64) -> bool {
+        let conn = &self.conns[id.0 as usize];
+        let [from, to] = conn.ends.map(|end| end.at.node);
+        conn.ends[1].state == EndState::Open
+            && !self.is_paused[to]
+            && !self.is_cut(from, to, now_us)
+            && !self.is_cut(to, from, now_us)
     }
 
     /// Connections with both ends open, for a fault that wants one.

@@ -34,6 +34,9 @@ impl World {
         let shard = self.last_moved.filter(|_| is_same).unwrap_or(drawn);
         self.last_moved = Some(shard);
         self.send_burst(shard, 1_500_000);
+        if self.env.etcd.is_on {
+            return self.act_on_etcd(shard);
+        }
         if self.incidents.unsettled.contains(&shard) || self.figure_eight.is_some() {
             return;
         }

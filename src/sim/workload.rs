@@ -142,6 +142,8 @@ impl Env {
     pub(super) fn end_request(&mut self, request: &Request, ended: super::check::Ended) {
         self.judge.on_end(request.id, self.now_us, ended);
         self.judge
+            .note_promise(&self.catalog, request.id, self.now_us);
+        self.judge
             .check_answer(request.id, self.catalog.needs_majority(request.shard));
     }
 

@@ -71,25 +71,44 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, is_shown: bool) -> Self {
+        Self::drawn(seed, is_shown, false)
+    }
+
+    pub(super) fn drawn(seed: u64, is_shown: bool, is_on_etcd: bool) -> Self {
         let mut shape = Choices::new(seed, 0);
         let mut random = Random::new(seed);
-        let plan = Plan::draw(&mut shape, &mut random.upkeep);
+        let mut plan = Plan::draw(&mut shape, &mut random.upkeep);
+        if is_on_etcd {
+            plan.legacy_nodes.fill(false);
+            plan.request_gap_us = plan.request_gap_us.max(20_000);
+        }
         let nodes = plan.nodes;
         let latency_us = (0..nodes)
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
-        let catalog = first_catalog(&mut shape, nodes, plan.cores);
+        let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
-        world.plan_reports();
+        match is_on_etcd {
+            true => world.env.draw_etcd(),
+            false => world.plan_reports(),
+        }
         for node in 0..nodes {
-            world.start(node, Vec::new());
+            match is_on_etcd {
+                true => {
+                    world.make_cores(node, 0, Vec::new());
+                    world.env.start_member(node);
+                }
+                false => world.start(node, Vec::new()),
+            }
         }
         world.env.queue.push(1_000, Event::Request);
         world.env.queue.push(2_000, Event::GroupRequest);
         world.env.queue.push(5_000, Event::Strike);
         world.env.queue.push(50_000, Event::Operator);
-        world.env.queue.push(300_000, Event::Incident);
-        world.plan_mistakes();
+        if !is_on_etcd {
+            world.env.queue.push(300_000, Event::Incident);
+            world.plan_mistakes();
+        }
         world.add_subscribers();
         world
     }
@@ -105,6 +124,7 @@ impl World {
         let nodes = plan.nodes;
         let env = Env {
             wiretap: Default::default(),
+            etcd: super::etcd::Etcd::new(seed, nodes),
             now_us: 0,
             queue: Queue::default(),
             random,
@@ -173,6 +193,9 @@ impl World {
                 return self.env.judge.fail(40, seen);
             }
         }
+        if let Some((invariant, seen)) = self.unrest() {
+            self.env.judge.fail(invariant, seen);
+        }
         self.subscribers_at_the_end();
         let Self { env, nodes, .. } = self;
         env.judge.at_the_end(nodes, &env.catalog);
@@ -222,6 +245,8 @@ impl World {
             Event::Strike => self.make_strike(),
             Event::Operator => self.operate(),
             Event::MoveOn { shard } => self.move_on(shard),
+            Event::Etcd(event) => self.on_etcd(event),
+            Event::StopLeader(replacement) if self.env.etcd.is_on => self.crash(replacement.old),
             Event::StopLeader(replacement) => self.stop_leader(replacement),
             Event::Report { at, shard, draft } => self.env.store_report(at, shard, draft),
             Event::WrongFile { node } => self.put_wrong_file(node),
@@ -233,6 +258,9 @@ impl World {
                 }
             }
             Event::LastWords => self.last_words(),
+            Event::Restart { node } if self.env.etcd.is_on && !self.held[node] => {
+                self.env.start_member(node)
+            }
             Event::Restart { node } => {
                 if !self.is_up(node) && !self.held[node] {
                     let mut journals = self.take_journals(node);
@@ -248,6 +276,9 @@ impl World {
                 self.env.queue.push(self.env.now_us + 500_000, event)
             }
             Event::Heal => self.heal(),
+        }
+        if self.env.etcd.is_on {
+            self.check_in_sync();
         }
     }
 
@@ -291,10 +322,13 @@ impl World {
         self.nodes[node] = (0..).zip(journals).map(start).collect();
     }
 
-    fn start(&mut self, node: usize, journals: Vec<Journal>) {
+    pub(super) fn start(&mut self, node: usize, journals: Vec<Journal>) {
         self.env.lives[node] += 1;
         self.env.incarnation[node] = Some(self.env.lives[node]);
         self.make_cores(node, self.env.lives[node], journals);
+        if self.env.etcd.is_on {
+            return;
+        }
         for core in &mut self.nodes[node] {
             core.on_input(&mut self.env, CoreInput::View(self.files[node]));
         }
@@ -316,23 +350,32 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    /// The cores get the catalog. A shard that it changes often has writes in flight just then.
+    /// The cores get the catalog.
     fn read_file(&mut self, node: usize) {
         let version = self.files[node];
         for core in 0..self.env.plan.cores {
-            let Core { at, view, .. } = self.nodes[node][core];
-            for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
-                let [old, new] = [view.unwrap_or(version), version]
-                    .map(|it| self.env.catalog.assignment(it, shard));
-                let changes = old != new && (old.leader == node || new.leader == node);
-                if changes && self.env.may_inject && self.env.random.workload.chance(500) {
-                    for syncs in [0, 0, 0, 3] {
-                        self.send_extra(shard, at, syncs * self.env.plan.sync_us);
-                    }
+            self.write_during_change(node, core, version);
+            let after_us = self.env.random.schedule.below(2 * self.env.plan.sync_us);
+            self.env.to_core(
+                after_us,
+                self.nodes[node][core].at,
+                CoreInput::View(version),
+            );
+        }
+    }
+
+    /// A shard that a catalog changes often has writes in flight just then.
+    pub(super) fn write_during_change(&mut self, node: usize, core: usize, version: usize) {
+        let Core { at, view, .. } = self.nodes[node][core];
+        for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
+            let [old, new] =
+                [view.unwrap_or(version), version].map(|it| self.env.catalog.assignment(it, shard));
+            let changes = old != new && (old.leader == node || new.leader == node);
+            if changes && self.env.may_inject && self.env.random.workload.chance(500) {
+                for syncs in [0, 0, 0, 3] {
+                    self.send_extra(shard, at, syncs * self.env.plan.sync_us);
                 }
             }
-            let after_us = self.env.random.schedule.below(2 * self.env.plan.sync_us);
-            self.env.to_core(after_us, at, CoreInput::View(version));
         }
     }
 
@@ -342,7 +385,7 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    fn take_journals(&mut self, node: usize) -> Vec<Journal> {
+    pub(super) fn take_journals(&mut self, node: usize) -> Vec<Journal> {
         let cores = self.nodes[node].iter_mut();
         cores
             .map(|core| std::mem::take(&mut core.journal))
@@ -361,6 +404,8 @@ impl World {
         self.env.disk_crash[node] = None;
         self.env.next_group_fails[node] = None;
         self.paused[node] = None;
+        self.env.network.is_paused[node] = false;
+        self.env.etcd.brokers[node].process = None;
         let mut journals = self.take_journals(node);
         for journal in &mut journals {
             journal.crash(&mut self.env.random.disk);
@@ -379,6 +424,7 @@ impl World {
         }
         self.env.count_fault(Fault::Pause);
         self.paused[node] = Some(VecDeque::new());
+        self.env.network.is_paused[node] = true;
         *self.env.judge.paused_us.entry(node).or_default() += for_us;
         if for_us > IDLE_TIMEOUT_US {
             self.env.silence_node_later(node);
@@ -391,11 +437,8 @@ impl World {
         let Some(backlog) = self.paused[node].take() else {
             return;
         };
-        for event in backlog {
-            if let Event::Core { at, input } = event {
-                self.core_input(at, input);
-            }
-        }
+        self.env.network.is_paused[node] = false;
+        backlog.into_iter().for_each(|event| self.dispatch(event));
     }
 
     fn make_request(&mut self) {
@@ -475,12 +518,23 @@ impl World {
         self.env.note(|| "healing".to_string());
         self.env.may_inject = false;
         self.env.heal_cuts();
+        if self.env.etcd.is_on {
+            self.env.heal_etcd();
+        }
         for node in 0..self.env.plan.nodes {
             self.mend(node);
             self.resume(node);
         }
-        let at_us = self.env.now_us + LAST_WORDS_US;
+        let at_us = self.env.now_us + self.round_us();
         self.env.queue.push(at_us, Event::LastWords);
+    }
+
+    fn round_us(&self) -> u64 {
+        if self.env.etcd.is_on {
+            LAST_WORDS_US * 2 / 5
+        } else {
+            LAST_WORDS_US
+        }
     }
 
     /// Whether the run has healed and leaders have looked at their halted replicas once more.
@@ -490,7 +544,7 @@ impl World {
 
     /// Whether the last writes are made and have reached every replica, or have had time to.
     fn is_over(&mut self) -> bool {
-        if self.follow_remedies() {
+        if !self.env.etcd.is_on && self.follow_remedies() {
             self.last_words = 0;
         }
         let catalog = &self.env.catalog;
@@ -501,7 +555,8 @@ impl World {
                 .nodes
                 .iter()
                 .flatten()
-                .all(|it| it.unsettled().is_none());
+                .all(|it| it.unsettled().is_none())
+            && self.unrest().is_none();
         self.last_words
             >= if is_quiet {
                 LAST_WORDS
@@ -514,7 +569,7 @@ impl World {
         self.last_words += 1;
         // The operator has every broker read its file again, which ends halts of no reason.
         for node in 0..self.env.plan.nodes {
-            if let Some(incarnation) = self.env.incarnation[node] {
+            if let Some(incarnation) = self.env.incarnation[node].filter(|_| !self.env.etcd.is_on) {
                 self.read_file_soon(node, incarnation);
             }
         }
@@ -530,7 +585,7 @@ impl World {
                 self.env.to_core(after_us, at, CoreInput::Request(request));
             }
         }
-        let at_us = self.env.now_us + LAST_WORDS_US;
+        let at_us = self.env.now_us + self.round_us();
         self.env.queue.push(at_us, Event::LastWords);
     }
 
@@ -601,9 +656,9 @@ impl World {
 }
 
 /// Some streams and a cache; in most runs with followers.
-fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize) -> SimCatalog {
+fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize, is_on_etcd: bool) -> SimCatalog {
     let streams = *shape.pick(&[1, 1, 1, 2, 3]);
-    let is_replicated = shape.chance(850);
+    let is_replicated = shape.chance(850) || is_on_etcd;
     let acknowledge = |shape: &mut Choices| match shape.chance(650) {
         true => Acknowledge::Quorum,
         false => Acknowledge::Leader,

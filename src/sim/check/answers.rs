@@ -16,6 +16,7 @@ pub(super) struct Lookup {
     key: String,
     found: CacheReply,
     end: u64,
+    generation: u64,
 }
 
 impl Judge {
@@ -28,13 +29,14 @@ impl Judge {
         effect: &CacheEffect,
         journal: &Journal,
     ) {
-        self.on_lookup((node, at, None), key, effect, journal);
+        self.on_lookup((node, at, None), 0, key, effect, journal);
     }
 
     /// The same for an owner that may have taken the completions only up to `applied`.
     pub(crate) fn on_lookup(
         &mut self,
         (node, at, applied): (usize, LogKey, Option<u64>),
+        generation: u64,
         key: &str,
         effect: &CacheEffect,
         journal: &Journal,
@@ -61,9 +63,28 @@ impl Judge {
         let end = (applied.unwrap_or(durable)..=durable).find(|end| expected(*end) == found);
         let key = key.to_owned();
         match end {
-            Some(end) => self.lookups.push(Lookup { key, found, end }),
+            Some(end) => self.lookups.push(Lookup {
+                key,
+                found,
+                end,
+                generation,
+            }),
             None => self.fail(invariant, format!("n{node} {at:?} {key}: {found:?}")),
         }
+    }
+
+    /// The newest generation at which a read can have got its answer.
+    pub(super) fn generation_of_read(&self, watched: &Watched) -> Option<u64> {
+        let (Some(Ended::Cached(reply)), Work::Cache(request)) =
+            (&watched.ended, &watched.request.work)
+        else {
+            return None;
+        };
+        let lookups = self.lookups[watched.first_lookup..].iter();
+        lookups
+            .filter(|it| it.key == *request.key && it.found == *reply)
+            .map(|it| it.generation)
+            .max()
     }
 
     /// Checks the answer that a client has just been given.

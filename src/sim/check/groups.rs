@@ -106,6 +106,7 @@ impl Judge {
         restored: &Restored,
         journal: &Journal,
     ) {
+        self.promises.moved_from.remove(&(node, at));
         let stream = journal.on_disk(key_of(at.shard, SimLog::Stream));
         let (Some(stream), Some(position)) = (stream, restored.position) else {
             return;
@@ -245,6 +246,13 @@ impl Judge {
         };
         let ends = ends_of(journal.on_disk(key_of(key.shard, SimLog::Stream)));
         let from = before.map_or(0, |before| before.about(&ends));
+        if !is_own && position > from {
+            self.promises
+                .moved_from
+                .entry((node, at))
+                .or_default()
+                .insert(from);
+        }
         let stream = journal.on_disk(key_of(key.shard, SimLog::Stream));
         let base = stream.map_or(0, |image| image.base);
         let watch = self.groups.groups.entry(at).or_default();
@@ -389,6 +397,12 @@ fn position_of(record: &[u8]) -> Option<(usize, Written)> {
             checksum: crc32fast::hash(value),
         },
     ))
+}
+
+pub(super) fn position_on_disk(at: GroupAt, journal: &Journal) -> u64 {
+    let image = journal.on_disk(key_of(at.shard, SimLog::GroupCursors));
+    let written = image.and_then(|image| position_in(image, image.tail(), at.group));
+    written.map_or(0, |it| it.offset)
 }
 
 /// A group's last position below `end` of a cursor log.

@@ -10,6 +10,7 @@ mod given_up;
 pub mod groups;
 mod handover;
 pub mod last;
+mod promises;
 pub mod readings;
 pub mod refusals;
 pub mod replication;
@@ -118,6 +119,7 @@ pub struct Judge {
     pub groups: GroupsWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
+    pub(super) promises: promises::Promises,
     /// The former ends of rebuilt replicas that could not be compared: emptied by retention, or older peers.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,

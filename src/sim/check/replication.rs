@@ -229,6 +229,7 @@ impl Judge {
             .rev()
             .find(|it| it.start < mark)
             .is_some_and(|it| it.leader != node)
+            && !self.promises.is_on
         {
             self.check_inherited(node, key, (generation, mark), replicas);
         }

@@ -43,7 +43,8 @@ pub(super) struct Clients {
 
 enum Pending {
     Cache(Arc<Request>),
-    Group(GroupAt, u64),
+    /// With its ticket, and when it was sent.
+    Group(GroupAt, u64, u64),
 }
 
 fn json_frame(message: &Value) -> Bytes {
@@ -136,7 +137,13 @@ impl Core {
         }
     }
 
-    pub(super) fn send_group_request(&mut self, at: GroupAt, ticket: u64, op: GroupOp) {
+    pub(super) fn send_group_request(
+        &mut self,
+        now_us: u64,
+        at: GroupAt,
+        ticket: u64,
+        op: GroupOp,
+    ) {
         let (kind, mut message) = match op {
             GroupOp::Poll(it) => (
                 "poll",
@@ -182,7 +189,7 @@ impl Core {
         self.write(0, stream, scoped(shard, &format!("group_{kind}"), message));
         self.clients
             .pending
-            .insert(stream, Pending::Group(at, ticket));
+            .insert(stream, Pending::Group(at, ticket, now_us));
     }
 
     /// Subscribes on a new connection, numbered from 1.
@@ -254,8 +261,23 @@ impl Core {
         }
         match self.clients.pending.remove(&stream) {
             Some(Pending::Cache(request)) => env.end_request(&request, cache_outcome(answer)),
-            Some(Pending::Group(at, ticket)) => {
+            Some(Pending::Group(at, ticket, sent_us)) => {
                 let result = group_outcome(answer);
+                let seen = self.view.map(|view| env.catalog.assignment(view, at.shard));
+                let is_served = result
+                    .as_ref()
+                    .is_ok_and(|it| !matches!(it, GroupReply::Records(all) if all.is_empty()));
+                // With more cores, this one's catalog need not be that of the shard's core.
+                if let Some(seen) =
+                    seen.filter(|it| is_served && self.cores == 1 && it.leader == self.at.node)
+                {
+                    env.judge.on_served(
+                        &env.catalog,
+                        (at.shard, seen.generation),
+                        sent_us,
+                        env.now_us,
+                    );
+                }
                 env.judge.on_group_end(self.at, ticket, &result);
                 env.hear_group(self.at, at, ticket, result);
             }

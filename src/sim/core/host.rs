@@ -12,7 +12,8 @@ use bytes::Bytes;
 use quinn_proto::Dir;
 use rustls::pki_types::CertificateDer;
 
-use super::{observe, Core};
+use super::{observe, Core, MemberMsg};
+use crate::catalog::engine::notice::Notice;
 use crate::driver::core::host::{
     Decision, Host, Limits, Mesh, Network, ReportOutcome, CLIENT_ENDPOINT,
 };
@@ -42,8 +43,7 @@ pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
 pub(super) struct Io {
     pub now_us: u64,
     pub wall_us: u64,
-    /// A catalog that the event loop has not taken yet, and its version.
-    pub catalog: Option<(usize, Control)>,
+    pub controls: VecDeque<MemberMsg>,
     pub messages: VecDeque<(usize, LaneMsg)>,
     /// Free places in the queue to each core.
     pub room: Vec<usize>,
@@ -65,6 +65,7 @@ struct Conn {
     streams: Vec<Vec<Bytes>>,
     /// Bytes of the event stream that its subscriber has not taken.
     untaken: usize,
+    answered_pings: u64,
 }
 
 pub(super) fn conn_id(index: u32, generation: u32) -> ConnId {
@@ -183,19 +184,27 @@ impl Host for SimHost {
     }
 
     fn poll_control(&mut self) -> Option<Control> {
-        let (version, control) = self.io.borrow_mut().catalog.take()?;
-        self.after_turn(move |core, _| core.view = Some(version));
+        let MemberMsg(version, control) = self.io.borrow_mut().controls.pop_front()?;
+        self.after_turn(move |core, _| core.view = version.or(core.view));
         Some(control)
     }
 
-    fn notify(&mut self, _: crate::catalog::engine::notice::Notice) {}
+    fn notify(&mut self, notice: Notice) {
+        self.after_turn(|core, env| env.notify(core.at.node, notice));
+    }
 
     fn gate(&mut self, shard: &Arc<ShardId>, at: Generation, followers: &[NodeId]) -> SimGate {
         let shard = self.index_of(shard);
         let followers: Vec<usize> = followers.iter().map(node_index).collect();
         let gate = SimGate::over(&self.io.borrow().reports, (shard, at.0), &followers);
         let led = observe::Led::new(at.0, followers, gate.clone());
-        self.after_turn(move |core, _| drop(core.seen.led.insert(shard, led)));
+        self.after_turn(move |core, env| {
+            core.seen.led.insert(shard, led);
+            let tail = core
+                .journal
+                .durable_tail(super::logs_of_shard(env, shard)[0]);
+            env.on_leader_made(shard, at.0, tail);
+        });
         gate
     }
 
@@ -341,8 +350,14 @@ impl Network for SimHost {
 
     fn inject(&mut self, _: EndpointId, _: StrayDatagram, _: Instant) {}
 
-    fn ping(&mut self, _: ConnId) -> Option<u64> {
-        None
+    fn ping(&mut self, conn: ConnId) -> Option<u64> {
+        self.after_turn(move |core, env| {
+            let id = crate::sim::network::ConnId(conn.index);
+            if let Ok(state) = core.io.borrow_mut().conn(conn) {
+                state.answered_pings += u64::from(env.network.answers_ping(id, env.now_us));
+            }
+        });
+        Some(self.io.borrow_mut().conn(conn).ok()?.answered_pings)
     }
 
     fn conn_stats(&self, _: ConnId) -> Option<ConnStats> {

@@ -83,6 +83,22 @@ pub enum CoreInput {
     },
     /// One of the reads that wait for the disk is done.
     DiskRead,
+    Member(MemberMsg),
+}
+
+/// What a broker's member tells a core; a catalog comes with its version.
+pub struct MemberMsg(
+    pub(crate) Option<usize>,
+    pub(crate) crate::driver::core::Control,
+);
+
+impl std::fmt::Debug for MemberMsg {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            Some(version) => write!(f, "catalog {version}"),
+            None => f.write_str("stored"),
+        }
+    }
 }
 
 /// A message in flight from one core to another.

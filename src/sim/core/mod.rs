@@ -29,7 +29,7 @@ use crate::metrics::{CoreMetrics, FrameFault, MetricsHub};
 use crate::proto::outcome::Target;
 use host::{Io, SimHost};
 
-pub use input::{CoreInput, GroupLife, LaneMsg, ServeRefusal, Work};
+pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
 pub use settings::GROUP_LIMITS;
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
@@ -94,7 +94,7 @@ impl Core {
     /// Takes an input, and runs a turn unless the core is busy.
     pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
         // Most races of the event loop are between a new catalog and something else.
-        let busy_per_mille = if matches!(input, CoreInput::View(_)) {
+        let busy_per_mille = if matches!(input, CoreInput::View(_) | CoreInput::Member(_)) {
             500
         } else {
             60
@@ -108,11 +108,20 @@ impl Core {
                 arrival,
             } => self.on_arrival(env, conn, side, arrival),
             CoreInput::Request(request) => self.send_request(env, request),
-            CoreInput::Group { at, ticket, op } => self.send_group_request(at, ticket, op),
+            CoreInput::Group { at, ticket, op } => {
+                self.send_group_request(env.now_us, at, ticket, op)
+            }
             CoreInput::GroupEnds(end) => self.finish_write(env, end),
             CoreInput::Lane { from, message } => {
                 self.io.borrow_mut().messages.push_back((from, message.0))
             }
+            CoreInput::Member(MemberMsg(Some(version), Control::Catalog(catalog)))
+                if self.running.is_none() =>
+            {
+                self.io.borrow_mut().now_us = env.clock_us(self.at.node);
+                self.read_catalog(env, version, catalog);
+            }
+            CoreInput::Member(message) => self.io.borrow_mut().controls.push_back(message),
             CoreInput::View(version) => {
                 self.next_view = self.next_view.max(self.view).max(Some(version))
             }
@@ -163,7 +172,8 @@ impl Core {
         self.io.borrow_mut().reports = std::mem::take(&mut env.reports);
         let version = self.next_view.take();
         if let Some(version) = version {
-            self.read_catalog(env, version);
+            let catalog = env.catalog.parsed(version);
+            self.read_catalog(env, version, catalog);
         }
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
         env.reports = std::mem::take(&mut self.io.borrow_mut().reports);
@@ -192,13 +202,13 @@ impl Core {
         let due_us = (event_loop.next_deadline() - *epoch).as_micros() as u64;
         match is_busy || self.journal.has_completions() {
             true => self.wake_in(env, 1 + env.plan.sync_us / 20),
-            false => self.wake_in(env, due_us.saturating_sub(env.now_us)),
+            false => self.wake_in(env, env.until_clock_us(self.at.node, due_us)),
         }
     }
 
     fn prepare_turn(&mut self, env: &mut Env) {
         let (CoreAt { node, core, .. }, mut io) = (self.at, self.io.borrow_mut());
-        (io.now_us, io.wall_us) = (env.now_us, env.wall_us(node));
+        (io.now_us, io.wall_us) = (env.clock_us(node), env.wall_us(node));
         io.next_conn = env.network.next_conn().0;
         for (from, _) in &io.messages {
             *env.lane_load.entry((node, *from, core)).or_default() -= 1;
@@ -214,12 +224,19 @@ impl Core {
     }
 
     /// Hands the event loop a catalog; the first one starts it.
-    fn read_catalog(&mut self, env: &mut Env, version: usize) {
-        let catalog = env.catalog.parsed(version);
+    fn read_catalog(
+        &mut self,
+        env: &mut Env,
+        version: usize,
+        catalog: Arc<crate::catalog::Catalog>,
+    ) {
         env.judge
             .on_view(&env.catalog, self.at.node, self.view, version);
         if self.running.is_some() {
-            self.io.borrow_mut().catalog = Some((version, Control::Catalog(catalog)));
+            self.io
+                .borrow_mut()
+                .controls
+                .push_back(MemberMsg(Some(version), Control::Catalog(catalog)));
             return;
         }
         let mut choices = Choices::new(env.random.schedule.number(), 0);

@@ -127,7 +127,9 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
                     Err(sum) => CacheEffect::Sum { sum },
                 };
                 let read = (core.at.node, at, core.seen.applied.get(&at).copied());
-                env.judge.on_lookup(read, &name, &effect, &core.journal);
+                let generation = core.seen.led.get(&at.shard).map_or(0, |led| led.generation);
+                env.judge
+                    .on_lookup(read, generation, &name, &effect, &core.journal);
             });
         }
         Decision::CacheExpiry {
@@ -241,6 +243,16 @@ impl Core {
         let led = self.seen.led.get_mut(&shard).expect("it has a gate");
         let (node, generation, keys) = (self.at.node, led.generation, logs_of_shard(env, shard));
         env.note(|| format!("n{node} leads {shard} at {generation}: {event:?}"));
+        let mut replicas = [&led.followers[..], &[node]].concat();
+        match event {
+            ShardEvent::Opened if env.etcd.is_on => {
+                env.check_opened(node, shard, generation, self.journal.durable_tail(keys[0]))
+            }
+            ShardEvent::Marked { mark } if env.etcd.is_on => {
+                replicas = env.check_commit(shard, generation, mark)
+            }
+            _ => {}
+        }
         let (judge, journal) = (&mut env.judge, &self.journal);
         match event {
             ShardEvent::Opened => {
@@ -254,7 +266,7 @@ impl Core {
                     let stored = env.reports.of(shard, generation).map(|draft| draft.mark);
                     judge.check_reported((node, keys[0]), (generation, mark), stored);
                 }
-                let replicas = [&led.followers[..], &[node]].concat();
+
                 judge.on_mark(node, keys[0], (generation, mark), &replicas, all, journal);
             }
             ShardEvent::RebuildStarted { follower, log } if SimLog::of(log).is_main() => {
@@ -393,6 +405,9 @@ impl Core {
                     env.judge
                         .fail(37, format!("n{node} appends to {key:?}, which is not open"));
                 }
+                if env.etcd.is_on {
+                    env.check_leader_write(node, key.shard, generation);
+                }
                 let is_no_op = matches!(
                     ValueRecord::decode(&records[0]),
                     Ok(ValueRecord::Delete { key: "" })
@@ -459,6 +474,7 @@ impl Core {
             records,
         } = &done.change
         else {
+            env.judge.promises.changes += 1;
             return;
         };
         if env.catalog.leader_of(key.shard, *generation) != Some(node) {

@@ -186,9 +186,14 @@ impl Core {
         env.judge
             .on_ship(ends, key, generation, &request.body, commit, mode);
         if let Some((first, _, records)) = request.body.batch().filter(|it| !it.2.is_empty()) {
+            env.check_landed(ends.0, shard, generation);
             self.check_shipped(env, key, wire.to, first + records.len() as u64);
         }
         if let ReplicateBody::Rebuild { .. } = request.body {
+            if env.etcd.is_on {
+                env.check_landed(ends.0, shard, generation);
+                env.check_rebuild(wire.to, shard, generation);
+            }
             env.judge
                 .check_unnamed(ends, key, env.reports.of(shard, generation));
         }
@@ -281,8 +286,13 @@ fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     if env.injects(Fault::FalseConflict, 3) {
         return Some(PeerCode::LogConflict);
     }
-    env.injects(Fault::FalseRefusal, per_mille)
-        .then_some(PeerCode::Unauthorized)
+    // On etcd no operator has the catalog read again.
+    let code = if env.etcd.is_on {
+        PeerCode::Unavailable
+    } else {
+        PeerCode::Unauthorized
+    };
+    env.injects(Fault::FalseRefusal, per_mille).then_some(code)
 }
 
 fn encoded(message: &Message) -> Bytes {

@@ -22,11 +22,12 @@ macro_rules! scenarios {
     };
 }
 
+mod failover;
 mod replication;
 mod script;
 
 pub(super) use script::{Tamper, Wiretap};
 
 pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
-    replication::ALL.iter()
+    replication::ALL.iter().chain(failover::ALL)
 }

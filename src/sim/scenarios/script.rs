@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::ids::ShardKind;
+use crate::proto::cache::{CacheRequest, Operation};
 use crate::proto::group::{GroupOp, Poll};
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::ReplicateBody;
@@ -12,6 +13,7 @@ use crate::sim::core::{CoreInput, Work};
 use crate::sim::disk::{LogImage, LogKey, SimLog};
 use crate::sim::env::{Event, Plan};
 use crate::sim::random::{Choices, Random};
+use crate::sim::workload::Request;
 use crate::sim::world::World;
 
 pub(super) const STREAM: usize = 0;
@@ -59,6 +61,8 @@ pub(super) struct Setup {
     pub nodes: usize,
     pub replicas: usize,
     pub acknowledge: Acknowledge,
+    /// The script starts the brokers then.
+    pub is_on_etcd: bool,
 }
 
 impl Setup {
@@ -67,6 +71,15 @@ impl Setup {
             nodes,
             replicas: nodes,
             acknowledge: Acknowledge::Quorum,
+            is_on_etcd: false,
+        }
+    }
+
+    pub fn etcd(nodes: usize) -> Self {
+        Self {
+            replicas: 3,
+            is_on_etcd: true,
+            ..Self::quorum(nodes)
         }
     }
 
@@ -99,7 +112,10 @@ impl Setup {
         let latency_us = vec![vec![200; self.nodes]; self.nodes];
         let mut world = World::stopped(seed, is_shown, (plan, random), latency_us, catalog);
         world.env.may_inject = false;
-        (0..self.nodes).for_each(|node| world.boot(node));
+        match self.is_on_etcd {
+            true => world.env.start_etcd(),
+            false => (0..self.nodes).for_each(|node| world.boot(node)),
+        }
         world
     }
 }
@@ -215,6 +231,18 @@ impl World {
             self.input(node, CoreInput::Request(request));
         }
         self.pass(30);
+    }
+
+    pub(super) fn get(&mut self, node: usize, key: &str) {
+        let work = Work::Cache(CacheRequest {
+            key: key.into(),
+            operation: Operation::Get,
+        });
+        let request = Request {
+            work,
+            ..*self.extra_requests(CACHE)[0]
+        };
+        self.input(node, CoreInput::Request(request.into()));
     }
 
     pub(super) fn group(&mut self, op: GroupOp) {

@@ -1,0 +1,524 @@
+//! Failover on etcd, at the default times. Brokers 0 to 2 hold the shards, 0 leads and 3 is the planner.
+//! `b` is the stream's in-sync replica at first and `c` its other follower.
+
+use super::script::{key, Setup, CACHE, STREAM};
+use crate::catalog::engine::member::{Task, Trouble};
+use crate::catalog::engine::store::StoreError;
+use crate::catalog::engine::values::Intent;
+use crate::sim::catalog::node_index;
+use crate::sim::disk::SimLog::Stream;
+use crate::sim::etcd::Fate;
+use crate::sim::world::World;
+
+const PLANNER: usize = 3;
+const FOR_EVER_US: u64 = 1 << 40;
+
+scenarios! {
+    n35_a_leader_is_killed: Setup::etcd(4),
+    n36_cut_off_from_etcd_only: Setup::etcd(4),
+    n37_late_report: Setup::etcd(4),
+    n38_answer_lost: Setup::etcd(4),
+    n39_unknown_and_unchanged: Setup::etcd(4),
+    n40_restart_at_the_same_generation: Setup::etcd(4),
+    n41_in_flight_over_a_restart: Setup::etcd(4),
+    n44_planner_races_a_report: Setup::etcd(4),
+    n45_two_planners: Setup::etcd(4),
+    n46_the_new_leader_dies_before_it_opens: Setup::etcd(4),
+    n47_the_new_leader_dies_before_it_has_named_anybody: Setup::etcd(4),
+    n48_leader_and_in_sync_replica_gone: Setup::etcd(4),
+    n49_in_sync_replica_with_an_empty_disk: Setup::etcd(4),
+    n50_wiped_between_answer_and_report: Setup::etcd(4),
+    n51_disk_restored_from_a_backup: Setup::etcd(4),
+    n53_etcd_away_for_ten_minutes: Setup::etcd(4),
+    n54_a_follower_restarts_without_etcd: Setup::etcd(4),
+    n55_a_leader_restarts_without_etcd: Setup::etcd(4),
+    n57_restored_from_yesterday: Setup::etcd(4),
+    n59_silent_watch: Setup::etcd(4),
+    n60_quota_full: Setup::etcd(4),
+    n63_hand_over_given_up: Setup::etcd(4),
+    n64_replica_replaced_while_its_leader_dies: Setup::etcd(4),
+    n65_from_three_to_five_and_back: Setup::etcd(5),
+    n66_a_zone_is_lost: Setup::etcd(6),
+    n67_slow_planner: Setup::etcd(4),
+    n69_deposed_leader_asked_for_a_cached_value: Setup::etcd(4),
+    n73_mixed_builds: Setup::etcd(4),
+    n75_all_brokers_stop_at_once: Setup::etcd(4),
+}
+
+impl World {
+    /// Starts the cluster and has three records acknowledged. Returns `b` and `c`.
+    fn begin(&mut self) -> (usize, usize) {
+        self.boot(PLANNER);
+        self.until(|it| it.member(PLANNER).is_planner());
+        (0..self.nodes.len()).for_each(|node| self.boot(node));
+        self.pass(13_000);
+        assert_eq!(self.publish(0, 3), 3);
+        let b = self.in_sync()[0];
+        (b, 3 - b)
+    }
+
+    fn in_sync(&self) -> Vec<usize> {
+        let replicas = self.env.state(STREAM).in_sync.iter();
+        replicas.map(|it| node_index(&it.node)).collect()
+    }
+
+    fn leadership(&self) -> (usize, u64) {
+        (self.leader(STREAM), self.env.state(STREAM).generation.0)
+    }
+
+    fn committed(&self) -> u64 {
+        self.env.judge.committed_tail(key(Stream))
+    }
+
+    /// That broker comes to acknowledge at that generation. The checkers see to what it must hold.
+    #[track_caller]
+    fn expect_leader(&mut self, node: usize, generation: u64) {
+        self.until(|it| {
+            it.leader(STREAM) == node && it.leads_openly(STREAM) && it.env.is_redundant(STREAM)
+        });
+        let acknowledged = self.env.judge.acked_records;
+        self.pass(200);
+        self.publish(node, 1);
+        self.until(|it| it.env.judge.acked_records > acknowledged);
+        assert_eq!(self.leadership(), (node, generation));
+    }
+
+    #[track_caller]
+    fn expect_no_promotion(&mut self) {
+        let before = self.leadership();
+        self.pass(25_000);
+        assert_eq!(self.leadership(), before);
+    }
+
+    /// The leader wants another in-sync replica than that one.
+    fn stall(&mut self, node: usize) {
+        self.stop_tampering();
+        self.starve(node, Stream);
+        self.publish(0, 1);
+    }
+
+    fn set_fate(&mut self, node: usize, task: Task, fate: Fate) {
+        self.env.etcd.transport.fates.insert((node, task), fate);
+    }
+
+    fn clear_fates(&mut self) {
+        self.env.etcd.transport.fates.clear();
+    }
+
+    /// Holds up the task's writes until the fates are cleared. Returns the first that `cause` leads to.
+    #[track_caller]
+    fn hold(&mut self, node: usize, task: Task, cause: impl FnOnce(&mut Self)) -> u64 {
+        let held = |it: &Self| {
+            let mut all = it.env.etcd.transport.in_flight.iter();
+            let process = it.env.etcd.brokers[node].process.as_ref()?.id;
+            all.find(|(_, it)| (it.process, it.task, it.fate) == (process, task, Fate::Held))
+                .map(|it| *it.0)
+        };
+        self.set_fate(node, task, Fate::Held);
+        cause(self);
+        self.until(|it| held(it).is_some());
+        held(self).expect("it was waited for")
+    }
+
+    /// Delivers a held write. Returns whether the stream's state has taken it.
+    fn lands(&mut self, write: u64) -> bool {
+        let before = self.env.state(STREAM).clone();
+        self.env.deliver(write);
+        before != *self.env.state(STREAM)
+    }
+
+    fn restart(&mut self, node: usize) {
+        self.kill(node);
+        self.boot(node);
+    }
+
+    fn trouble(&self, node: usize) -> Option<Trouble> {
+        self.member(node).trouble().map(|it| it.0.clone())
+    }
+}
+
+fn n35_a_leader_is_killed(w: &mut World) {
+    let (b, c) = w.begin();
+    w.kill(0);
+    assert!(
+        w.within(2_500, |w| w.leads_openly(STREAM)),
+        "I61: no failover"
+    );
+    w.expect_leader(b, 1);
+    w.boot(0);
+    w.until_caught_up(c, Stream);
+    w.until_caught_up(0, Stream);
+    assert_eq!((w.leadership(), w.log(0, Stream).tail()), ((b, 1), 4));
+}
+
+fn n36_cut_off_from_etcd_only(w: &mut World) {
+    let (b, _) = w.begin();
+    w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
+    while !w.within(500, |w| w.log(b, Stream).accepted == 1) {
+        assert!(w.publish(0, 1) == 1 || w.leader(STREAM) == b);
+        assert!(w.committed() < 30, "the lease does not end");
+    }
+    let commit = w.nodes[0][0].mark(STREAM);
+    w.publish(0, 2);
+    assert!(commit > Some(15) && w.nodes[0][0].mark(STREAM) <= commit);
+    w.expect_leader(b, 1);
+}
+
+fn n37_late_report(w: &mut World) {
+    let (b, c) = w.begin();
+    let late = w.hold(0, Task::Propose, |w| w.stall(b));
+    w.stall(c);
+    w.pass(10_000);
+    w.clear_fates();
+    w.until(|w| w.committed() == 5);
+    assert!(!w.lands(late));
+    assert_eq!(w.in_sync(), [b]);
+}
+
+fn n38_answer_lost(w: &mut World) {
+    let (b, c) = w.begin();
+    let revision = w.env.etcd.store.revision;
+    w.set_fate(0, Task::Propose, Fate::Unheard);
+    w.stall(b);
+    w.until(|w| w.committed() == 4);
+    w.pass(5_000);
+    assert_eq!(
+        (w.in_sync(), w.env.etcd.store.revision),
+        (vec![c], revision + 1)
+    );
+}
+
+fn n39_unknown_and_unchanged(w: &mut World) {
+    let (b, c) = w.begin();
+    w.hold(0, Task::Propose, |w| w.stall(b));
+    w.pass(5_000);
+    assert_eq!(w.committed(), 3);
+    w.stall(c);
+    w.until_caught_up(b, Stream);
+    w.pass(5_000);
+    assert_eq!(w.committed(), 4);
+    w.clear_fates();
+    w.until(|w| w.committed() == 5);
+}
+
+fn n40_restart_at_the_same_generation(w: &mut World) {
+    let (b, c) = w.begin();
+    w.stall(c);
+    w.kill(b);
+    w.restart(0);
+    w.until_open();
+    assert!(!w.within(5_000, |w| w.in_sync().contains(&c)));
+    w.stop_tampering();
+    w.expect_leader(0, 0);
+}
+
+fn n41_in_flight_over_a_restart(w: &mut World) {
+    w.begin();
+    for is_old_first in [true, false] {
+        let old = w.hold(0, Task::Propose, |w| w.stall(w.in_sync()[0]));
+        let committed = w.committed();
+        w.stop_tampering();
+        w.hold(0, Task::Propose, |w| w.restart(0));
+        w.pass(6_000);
+        let mut held = w.env.etcd.transport.in_flight.iter();
+        let new = *held.rfind(|it| it.1.fate == Fate::Held).expect("a write").0;
+        assert!(w.committed() == committed && !w.leads_openly(STREAM));
+        let order = if is_old_first { [old, new] } else { [new, old] };
+        assert_eq!(order.map(|write| w.lands(write)), [true, false]);
+        w.env
+            .etcd
+            .transport
+            .in_flight
+            .retain(|_, it| it.fate != Fate::Held);
+        w.clear_fates();
+        w.expect_leader(0, 0);
+    }
+}
+
+fn n44_planner_races_a_report(w: &mut World) {
+    let (b, c) = w.begin();
+    let report = w.hold(0, Task::Propose, |w| w.stall(b));
+    let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
+    assert!(w.lands(report) && !w.lands(promotion));
+    w.clear_fates();
+    w.stop_tampering();
+    w.expect_leader(c, 1);
+}
+
+fn n45_two_planners(w: &mut World) {
+    let (b, _) = w.begin();
+    let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
+    w.clear_fates();
+    w.env.plan_beside(0);
+    assert!(w.within(1, |w| w.leader(STREAM) == b));
+    assert!(!w.env.deliver(promotion));
+    w.expect_leader(b, 1);
+    w.expect_no_promotion();
+}
+
+fn n46_the_new_leader_dies_before_it_opens(w: &mut World) {
+    let (b, c) = w.begin();
+    w.stall(c);
+    w.hold(b, Task::Propose, |w| w.kill(0));
+    w.stop_tampering();
+    w.publish(b, 1);
+    w.pass(1_000);
+    w.kill(b);
+    assert_eq!([b, c].map(|node| w.log(node, Stream).tail()), [4, 3]);
+    w.boot(0);
+    w.expect_leader(0, 2);
+}
+
+fn n47_the_new_leader_dies_before_it_has_named_anybody(w: &mut World) {
+    let (b, c) = w.begin();
+    w.stall(c);
+    w.kill(0);
+    w.until(|w| w.leads_openly(STREAM));
+    assert!(w.in_sync().is_empty());
+    w.kill(b);
+    w.stop_tampering();
+    w.boot(0);
+    w.expect_no_promotion();
+    w.boot(b);
+    w.expect_leader(b, 1);
+}
+
+fn n48_leader_and_in_sync_replica_gone(w: &mut World) {
+    let (b, _) = w.begin();
+    w.kill(0);
+    w.kill(b);
+    w.expect_no_promotion();
+    w.boot(b);
+    w.expect_leader(b, 1);
+}
+
+fn n49_in_sync_replica_with_an_empty_disk(w: &mut World) {
+    let (b, _) = w.begin();
+    w.wipe(b);
+    w.kill(0);
+    w.until(|w| w.is_up(b));
+    w.expect_no_promotion();
+    w.boot(0);
+    w.expect_leader(0, 0);
+}
+
+fn n50_wiped_between_answer_and_report(w: &mut World) {
+    let (b, c) = w.begin();
+    let report = w.hold(0, Task::Propose, |w| w.stall(b));
+    w.wipe(c);
+    w.until(|w| w.is_up(c));
+    w.kill(0);
+    assert!(w.lands(report));
+    assert_eq!(w.in_sync(), [c]);
+    w.expect_no_promotion();
+}
+
+fn n51_disk_restored_from_a_backup(w: &mut World) {
+    w.begin();
+    let backup = w.images(STREAM, 1);
+    w.publish(0, 2);
+    w.env.edit_spec(STREAM, |spec| spec.all_in_sync = true);
+    w.until(|w| w.in_sync() == [1, 2]);
+    assert_eq!(w.env.state(STREAM).min_offset, 5);
+    w.kill(0);
+    w.mending.insert(STREAM, (1, key(Stream), 5));
+    w.replace_logs(STREAM, 1, backup);
+    w.boot(1);
+    w.until(|w| w.leader(STREAM) == 1 && w.env.state(STREAM).refused.is_some());
+    w.expect_leader(2, 2);
+}
+
+fn n53_etcd_away_for_ten_minutes(w: &mut World) {
+    w.begin();
+    w.env.etcd.down_until_us = w.env.now_us + 600_000_000;
+    for node in (0..4).cycle().take(64) {
+        assert_eq!(w.publish(node, 1), 1);
+        w.pass(10_000);
+    }
+    assert_eq!((w.leadership(), w.trouble(0)), ((0, 0), None));
+}
+
+fn n54_a_follower_restarts_without_etcd(w: &mut World) {
+    let (b, _) = w.begin();
+    w.env.etcd.down_until_us = FOR_EVER_US;
+    w.restart(b);
+    assert_eq!(w.publish(0, 1), 0);
+    w.until(|w| w.committed() == 4);
+}
+
+fn n55_a_leader_restarts_without_etcd(w: &mut World) {
+    w.begin();
+    w.env.etcd.down_until_us = FOR_EVER_US;
+    w.restart(0);
+    assert!(!w.within(20_000, |w| w.leads_openly(STREAM)));
+    w.env.etcd.down_until_us = 0;
+    w.expect_leader(0, 0);
+}
+
+/// Up to the recovery, which is a command.
+fn n57_restored_from_yesterday(w: &mut World) {
+    let (b, c) = w.begin();
+    let backup = (w.env.etcd.store.clone(), w.env.etcd.view.clone());
+    w.stall(b);
+    w.until(|w| w.in_sync() == [c]);
+    w.stop_tampering();
+    w.until_caught_up(b, Stream);
+    w.restart(b);
+    w.pass(5_000);
+    (w.env.etcd.store, w.env.etcd.view) = backup;
+    w.env.etcd.down_until_us = w.env.now_us + 3_000_000;
+    w.restart(PLANNER);
+    w.until(|w| (0..4).all(|node| w.trouble(node) == Some(Trouble::WentBack)));
+    assert_eq!(w.publish(0, 1), 1);
+    w.kill(0);
+    w.expect_no_promotion();
+}
+
+fn n59_silent_watch(w: &mut World) {
+    let (_, c) = w.begin();
+    w.env.silence_watch(c);
+    w.env.set_intent(PLANNER, Intent::Draining);
+    let is_current = |w: &World| *w.member(c).view() == w.env.etcd.view;
+    assert!(!w.within(500, is_current));
+    assert!(w.within(4_500, is_current));
+    w.pass(100);
+    w.env.set_intent(PLANNER, Intent::Active);
+    assert!(w.within(10, is_current));
+}
+
+fn n60_quota_full(w: &mut World) {
+    let (b, c) = w.begin();
+    w.env.etcd.full_until_us = FOR_EVER_US;
+    w.until(|w| w.trouble(0) == Some(Trouble::Store(StoreError::Full)));
+    assert_eq!(w.publish(0, 1), 1);
+    w.stall(b);
+    assert!(!w.within(15_000, |w| w.committed() == 5));
+    w.env.etcd.full_until_us = 0;
+    w.until(|w| w.committed() == 5 && w.in_sync() == [c]);
+}
+
+fn n63_hand_over_given_up(w: &mut World) {
+    let (b, c) = w.begin();
+    let hand_over = w.hold(0, Task::Propose, |w| {
+        w.env.set_goal(STREAM, &[b, 0, c], true)
+    });
+    for _ in 0..5 {
+        w.publish(0, 1);
+        w.pass(1_000);
+    }
+    assert_eq!(w.log(0, Stream).tail(), 3);
+    assert!(w.lands(hand_over));
+    w.expect_leader(b, 1);
+}
+
+fn n64_replica_replaced_while_its_leader_dies(w: &mut World) {
+    let ((b, _), d) = (w.begin(), PLANNER);
+    w.publish(0, 80);
+    w.env.set_goal(STREAM, &[0, b, d], false);
+    w.until(|w| w.log(d, Stream).tail() > 0);
+    w.starve(d, Stream);
+    w.pass(1_000);
+    assert!(w.log(d, Stream).tail() < 83);
+    assert_eq!(w.in_sync(), [b]);
+    w.kill(0);
+    w.expect_leader(b, 2);
+    assert!(!w.in_sync().contains(&d));
+    w.stop_tampering();
+    w.until_caught_up(d, Stream);
+    w.until(|w| {
+        w.env
+            .state(STREAM)
+            .replicas
+            .contains(&w.env.catalog.nodes[d])
+    });
+}
+
+fn n65_from_three_to_five_and_back(w: &mut World) {
+    w.begin();
+    for count in [5, 3] {
+        w.env.set_replicas(STREAM, count);
+        w.publish(0, 30);
+        w.until(|w| w.unrest().is_none());
+        assert_eq!(
+            (w.env.state(STREAM).replicas.len(), w.in_sync().len()),
+            (count, count / 2)
+        );
+    }
+    assert_eq!(w.env.judge.acked_records, 63);
+}
+
+fn n66_a_zone_is_lost(w: &mut World) {
+    for (node, broker) in w.env.etcd.brokers.iter_mut().enumerate() {
+        broker.zone = Some(format!("z{}", node / 2));
+    }
+    assert_eq!(w.begin().0, 2, "broker 1 is in its leader's zone");
+    for (id, goal) in w.env.etcd.view.rebalance() {
+        w.env
+            .edit_state(w.env.catalog.index_of(&id), |it| it.goal = Some(goal));
+    }
+    w.until(|w| w.unrest().is_none());
+    let ((leader, generation), next) = (w.leadership(), w.in_sync()[0]);
+    w.kill(leader);
+    w.kill(leader ^ 1);
+    w.expect_leader(next, generation + 1);
+    w.until(|w| w.leads_openly(CACHE) && w.env.is_redundant(CACHE));
+}
+
+fn n67_slow_planner(w: &mut World) {
+    let (b, _) = w.begin();
+    let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
+    w.clear_fates();
+    w.pause(PLANNER, 60_000_000);
+    w.expect_leader(b, 1);
+    w.within(60_000, |w| w.paused[PLANNER].is_none());
+    assert!(!w.env.deliver(promotion));
+    w.expect_no_promotion();
+}
+
+fn n69_deposed_leader_asked_for_a_cached_value(w: &mut World) {
+    w.env.etcd.brokers[1..]
+        .iter_mut()
+        .for_each(|it| it.clock_rate = 1240);
+    w.begin();
+    w.update(0, "k");
+    w.env.cut_off(0, FOR_EVER_US);
+    w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
+    w.until(|w| w.leader(CACHE) != 0);
+    for _ in 0..16 {
+        w.update(w.leader(CACHE), "k");
+        w.get(0, "k");
+        w.pass(500);
+    }
+    w.pass(10_000);
+    let refused = w.env.judge.refused;
+    w.get(0, "k");
+    w.until(|w| w.env.judge.refused > refused);
+    assert!(w.env.judge.acked_cache_writes > 2);
+}
+
+fn n73_mixed_builds(w: &mut World) {
+    let (b, _) = w.begin();
+    w.env.edit_state(STREAM, |it| {
+        drop(it.unknown.insert("new".into(), "field".into()))
+    });
+    w.kill(0);
+    w.expect_leader(b, 1);
+    assert_eq!(w.env.state(STREAM).unknown["new"], "field");
+}
+
+fn n75_all_brokers_stop_at_once(w: &mut World) {
+    let (b, _) = w.begin();
+    let mut stopped = Vec::from_iter(0..4);
+    stopped.iter().for_each(|node| w.kill(*node));
+    while !stopped.is_empty() {
+        let choices = &mut w.env.random.schedule;
+        let (ms, node) = (
+            choices.below(15_000),
+            stopped.remove(choices.index(stopped.len())),
+        );
+        w.pass(ms);
+        w.boot(node);
+    }
+    w.until_open();
+    assert!([(0, 0), (b, 1)].contains(&w.leadership()));
+}
