@@ -10,6 +10,8 @@ use crate::sim::workload::Request;
 
 /// Sends of one request at most.
 const SEND_BUDGET: u32 = 5;
+/// On etcd it also looks for a leader every 25 ms for 3 s.
+const FAILOVER_SENDS: u32 = 120;
 /// The whole life of a request: the last attempt begins within span and holds (2.25 s), waits for
 /// a connection (2 s) and for its answer (5 s).
 const LIFE_BOUND_US: u64 = 10_000_000;
@@ -39,7 +41,7 @@ impl Judge {
         };
         watched.sends += 1;
         let sends = watched.sends;
-        if sends > SEND_BUDGET {
+        if sends > SEND_BUDGET + u32::from(self.promises.is_on) * FAILOVER_SENDS {
             self.fail(39, format!("request {id} is attempted {sends} times"));
         }
     }

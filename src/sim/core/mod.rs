@@ -260,7 +260,7 @@ impl Core {
             storage: storage.clone(),
             shards: self.shards.clone(),
             epoch,
-            limits: settings::limits(&mut choices),
+            limits: settings::limits(&mut choices, env.etcd.is_hurried),
             choices,
         };
         let mut event_loop = Box::new(EventLoop::new(

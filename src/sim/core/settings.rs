@@ -41,8 +41,9 @@ const COMPACTION: CompactionLimits = CompactionLimits {
     failures: 40,
 };
 
-pub(super) fn limits(choices: &mut Choices) -> Limits {
+pub(super) fn limits(choices: &mut Choices, is_hurried: bool) -> Limits {
     Limits {
+        lease: Limits::default().lease / if is_hurried { 8 } else { 1 },
         housekeeping_period: Duration::from_millis(choices.between(200, 600)),
         subscriptions: SubscriptionLimits {
             in_flight_bytes: 120,

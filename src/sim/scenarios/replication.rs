@@ -40,9 +40,11 @@ impl World {
 
     /// Afterwards the leader has to read its records from the disk.
     fn restart_leader(&mut self) {
+        self.kill(2);
         self.kill(0);
         self.boot(0);
         self.until_open();
+        self.boot(2);
     }
 
     /// Waits until the last of so many requests to broker 2 is being read from the leader's disk.
@@ -254,6 +256,7 @@ fn diverged_positions_behind_halted_dead_letters(w: &mut World) {
 fn records_right_behind_a_rebuild(w: &mut World) {
     w.until_open();
     w.publish(0, 3);
+    w.env.slow_factor[2] = 30;
     w.input(
         2,
         CoreInput::Trim {
