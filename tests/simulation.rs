@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::seeds::kept_seeds;
-use felix_uring::sim::{keep_panics_for_reports, run_seed, run_seed_with_unsafe_promotion};
+use felix_uring::sim::{
+    keep_panics_for_reports, run_etcd_seed, run_seed, run_seed_with_unsafe_promotion,
+};
 use storage_uring::sim::HistoryCounts;
 
 const SEEDS: u64 = 100;
@@ -139,6 +141,34 @@ fn simulated_clusters_keep_their_invariants() {
         "careless_promotion",
     ] {
         assert!(faults.contains_key(must), "{must} was never injected");
+    }
+}
+
+#[test]
+fn clusters_on_etcd_keep_their_invariants() {
+    keep_panics_for_reports();
+    let mut seen = std::collections::BTreeSet::new();
+    for seed in 0..seeds() {
+        let report = run_etcd_seed(seed, false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        assert!(
+            seed >= 5 || report == run_etcd_seed(seed, false),
+            "seed {seed} does not repeat"
+        );
+        seen.extend(report.faults.keys().map(|fault| fault.name()));
+        seen.extend(
+            report
+                .readings
+                .iter()
+                .filter(|it| *it.1 > 0)
+                .map(|it| *it.0),
+        );
+    }
+    let expected =
+        "promotions handovers replica_changes groups_taken_over disk_lost second_planner \
+        late_store_request store_answer_lost store_outage silent_watch orderly_stop";
+    for must in expected.split(' ') {
+        assert!(seen.contains(must), "no {must}");
     }
 }
 

@@ -232,9 +232,12 @@ impl Judge {
         let before = position_in(image, offset, group);
         if !is_own {
             self.count("group_positions", 1);
+            // On etcd a write that was not committed in time is repeated.
+            let may_repeat = self.promises.is_on;
             // After a failover it may have to go back to what is still there.
-            let is_back =
-                before.is_some_and(|before| before.offset > position || before == written);
+            let is_back = before.is_some_and(|before| {
+                before.offset > position || (before == written && !may_repeat)
+            });
             if is_back && before.is_some_and(|before| before.generation >= written.generation) {
                 let seen = format!("n{node} {key:?} g{group}: {before:?}, then {position}");
                 self.fail(45, seen);

@@ -366,6 +366,8 @@ fn n57_restored_from_yesterday(w: &mut World) {
     w.restart(b);
     w.pass(5_000);
     (w.env.etcd.store, w.env.etcd.view) = backup;
+    // The restored state names a replica that the leader no longer waits for.
+    w.mending.insert(STREAM, (b, key(Stream), 0));
     w.env.etcd.down_until_us = w.env.now_us + 3_000_000;
     w.restart(PLANNER);
     w.until(|w| (0..4).all(|node| w.trouble(node) == Some(Trouble::WentBack)));

@@ -92,15 +92,16 @@ fn a_conflict_without_a_majority(w: &mut World) {
 
 fn a_dead_letter_during_a_read_of_positions(w: &mut World) {
     w.until_open();
-    w.publish(0, 2);
+    w.publish(0, 3);
     w.starve(2, GroupCursors);
     w.starve(2, GroupDeadLetters);
     w.consume(0);
+    w.consume(1);
     w.restart_leader();
     w.until_reading(GroupCursors, 1);
     let reads = w.nodes[0][0].suspend_reads();
     assert_eq!(w.poll(1), 1);
-    w.group(GroupOp::DeadLetter { offset: 1 });
+    w.group(GroupOp::DeadLetter { offset: 2 });
     w.nodes[0][0].journal.resume_reads(reads);
     w.pass(1_000);
     w.stop_tampering();
@@ -206,6 +207,7 @@ fn an_abandoned_read_of_trimmed_records(w: &mut World) {
     w.until_reading(Cache, 2);
     let reads = w.nodes[0][0].suspend_reads();
     w.stop_tampering();
+    w.env.cut(0, 2, 5_000_000);
     w.until_caught_up(2, Cache);
     w.overwrite_until_compaction_is_due();
     assert!(w.log(0, Cache).base > 8);
