@@ -231,7 +231,7 @@ impl LocalEtcd {
                     .iter()
                     .filter(|replica| view.is_present(replica));
                 !state.is_open()
-                    || view.is_absent(&state.leader.node)
+                    || (state.replicas.len() > 1 && view.is_absent(&state.leader.node))
                     || in_sync.count() < min_in_sync(state.replicas.len())
             });
             match waiting {

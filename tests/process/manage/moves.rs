@@ -18,15 +18,21 @@ use crate::support::replica_set::{client, replicated, LATER};
 fn busy() -> Option<(Brokers, Load)> {
     let brokers = start(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum").led_by(&[0])];
+        spec.streams
+            .push(replicated("jobs", 3, "quorum").led_by(&[0]));
         spec.streams.push(ShardedSpec {
-            shards: 98,
+            shards: 97,
             ..replicated("many", 3, "quorum").led_by(&[0])
         });
     })?;
     let load = Load::paced(&brokers, Duration::from_millis(10));
     load.runtime.block_on(async {
         let mut cache = CacheClient::connect(&brokers, 1).await;
-        let mut group = GroupClient::connect(&brokers, 0, "s0").await;
+        let mut group = GroupClient::connect(&brokers, 0, "jobs").await;
+        let (_client, mut jobs) = client(&brokers, 0).await;
+        for offset in 0..6 {
+            jobs.must_publish("jobs", format!("r{offset}")).await;
+        }
         for offset in 0..5 {
             assert_eq!(group.poll(1, 10_000).await, [(offset, 1)]);
             group.ack(offset).await.unwrap();
@@ -37,14 +43,14 @@ fn busy() -> Option<(Brokers, Load)> {
 }
 
 fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
-    let leader = brokers.shard("s0").leader;
+    let leader = brokers.shard("jobs").leader;
     load.runtime.block_on(async {
         assert_eq!(
             CacheClient::connect(brokers, 1).await.sum("sum").await,
             Some(15)
         );
         assert_eq!(
-            GroupClient::connect(brokers, leader, "s0")
+            GroupClient::connect(brokers, leader, "jobs")
                 .await
                 .poll(1, 10_000)
                 .await,

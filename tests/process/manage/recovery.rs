@@ -78,7 +78,7 @@ fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
     brokers.cluster.kill();
     brokers.start_node(2);
     eventually("the end of the lease", || {
-        operator.json("status")["brokers"][0]["state"] == "gone"
+        (0..2).all(|node| operator.json("status")["brokers"][node]["state"] == "gone")
     });
     operator.json(&format!("promote {S0}/0 --to node-3 --accept-loss --yes"));
     brokers.start_all();
