@@ -15,3 +15,6 @@ mod settings;
 pub(crate) use settings::{Settings, Url};
 #[cfg(feature = "runtime")]
 pub(crate) use {blocking::BlockingClient, client::Client};
+
+#[cfg(all(test, feature = "runtime"))]
+mod tests;

@@ -7,3 +7,4 @@ mod failover;
 pub mod harness;
 pub mod load;
 mod outages;
+mod up;
