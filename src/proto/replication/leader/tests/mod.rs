@@ -2,6 +2,7 @@
 
 mod answers;
 mod base;
+mod in_sync;
 mod opening;
 mod rebuild;
 mod reports;
