@@ -431,3 +431,47 @@ impl Forward {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Generation, NodeId};
+
+    /// When a publish that expects a failover ends, if every attempt has this result.
+    fn ends_after_ms(result: SendResult<()>) -> u64 {
+        let target = Target {
+            node: NodeId::new("a").unwrap(),
+            generation: Generation(1),
+        };
+        let mut now = MonoTime::ZERO;
+        let (mut forward, mut step) =
+            Forward::start(ForwardOp::Publish, target, now, ForwardLimits::default());
+        forward.expect_failover();
+        loop {
+            step = match step {
+                Step::Send { kind, .. } => forward.on_result(now, kind, result.clone()),
+                Step::WaitUntil(at) => {
+                    now = at;
+                    forward.on_time(now, None)
+                }
+                Step::Finish(_) | Step::Nothing => return now.as_micros() / 1000,
+            };
+        }
+    }
+
+    #[test]
+    fn only_a_missing_leader_is_waited_for() {
+        assert_eq!(
+            ends_after_ms(SendResult::NotSent(NotSentCause::Unreachable)),
+            3150
+        );
+        assert_eq!(
+            ends_after_ms(SendResult::Error(PeerError::bare(PeerCode::Overload))),
+            150
+        );
+        assert_eq!(
+            ends_after_ms(SendResult::Unknown(UnknownCause::Disconnect)),
+            0
+        );
+    }
+}

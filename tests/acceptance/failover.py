@@ -47,7 +47,7 @@ class Cluster:
     def leader(self):
         return self.status("--shard", "stream/{}/{}/{}/0".format(*self.scope()))["state"]["leader"]["node"]
 
-    def leader_by_felixctl(self):
+    def leader_by_felixctl(self, gone):
         facts = self.facts
         environment = os.environ | {
             "FELIX_BROKERS": ",".join(node["client"] for node in self.nodes.values()),
@@ -59,6 +59,7 @@ class Cluster:
             "FELIX_CLI_CONFIG": os.path.join(facts["dir"], "felixctl.toml"),
         }
         table = output(self.args.felixctl, "topology", facts["stream"], env=environment)
+        assert gone not in table, table
         (row,) = (words for words in map(str.split, table.splitlines()) if words[:1] == ["0"])
         return row[1]
 
@@ -80,7 +81,7 @@ def follow_failovers(cluster):
         publisher.wait_progress(10)
         subscriber.wait_for(max(publisher.acked.values()))
         say(f"{how.name} to {old}: publisher and subscriber went on after {time.monotonic() - began:.1f} s")
-        assert cluster.leader_by_felixctl() == cluster.leader() != old
+        assert cluster.leader_by_felixctl(old) == cluster.leader() != old
         cluster.launcher.send_signal(signal.SIGUSR1)
         cluster.status("--wait", "--timeout", "60s")
     publisher.over = True

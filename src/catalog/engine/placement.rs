@@ -177,3 +177,115 @@ impl View {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::engine::key::{Key, Name};
+    use crate::catalog::engine::store::Entry;
+    use crate::catalog::engine::values::{encode, Id, Live, Node};
+    use crate::catalog::rank_nodes;
+    use crate::ids::Generation;
+
+    fn put(view: &mut View, key: Key, value: &impl serde::Serialize) {
+        view.revision += 1;
+        view.apply(&Entry {
+            key: key.to_string(),
+            value: Some(encode(value)),
+            revision: view.revision,
+        });
+    }
+
+    /// Brokers named `ZONE-RACK-N`, or without either.
+    fn join(view: &mut View, names: &[&str], weight: u8) {
+        for name in names {
+            let (id, mut place) = (
+                NodeId::new(name).unwrap(),
+                name.rsplit('-').skip(1).map(str::to_owned),
+            );
+            let node = Node {
+                internal: "h:1".into(),
+                rack: place.next(),
+                zone: place.next(),
+                weight,
+                ..Node::default()
+            };
+            put(view, Key::Node(id.clone()), &node);
+            let live = Live {
+                storage: Id(1),
+                process: Id(1),
+                started_s: 0,
+                stopping: false,
+                suspects: BTreeMap::new(),
+                rejects: None,
+            };
+            put(view, Key::Live(id), &live);
+        }
+    }
+
+    fn shards() -> impl Iterator<Item = ShardId> {
+        (0..600).map(|shard| Name::parse("stream/t/n/s").unwrap().shard(shard))
+    }
+
+    fn assign(view: &mut View, id: ShardId, replicas: Vec<NodeId>) {
+        let state = ShardState::new(Generation(1), view.replica(&replicas[0]), replicas);
+        put(view, Key::Shard(id), &state);
+    }
+
+    #[test]
+    fn plain_brokers_rank_as_in_a_file_and_weight_is_a_share() {
+        let mut view = View::default();
+        join(&mut view, &["a", "b", "c", "d"], 1);
+        let nodes: Vec<_> = view.nodes.keys().cloned().collect();
+        for id in shards() {
+            let ranked = rank_nodes(&id, &nodes, 3)
+                .into_iter()
+                .map(|at| &nodes[usize::from(at.0)]);
+            assert!(ranked.eq(&view.place(&id, Vec::new(), 3)));
+        }
+        join(&mut view, &["big"], 4);
+        let won = shards()
+            .filter(|id| view.place(id, Vec::new(), 1)[0].as_str() == "big")
+            .count();
+        assert!((260..340).contains(&won), "{won}");
+    }
+
+    #[test]
+    fn a_rebalance_keeps_zones_and_racks_apart_and_ends() {
+        let mut view = View::default();
+        join(&mut view, &["a-x-1", "a-x-2", "a-y-1", "b-x-1", "b-y-1"], 1);
+        for id in shards() {
+            let replicas = view.place(&id, Vec::new(), 3);
+            assign(&mut view, id, replicas);
+        }
+        join(&mut view, &["b-y-2"], 1);
+        for (id, goal) in view.rebalance() {
+            assign(&mut view, id, goal.replicas);
+        }
+        assert_eq!(view.rebalance(), []);
+        for state in view.shards.values() {
+            let distinct = |len| {
+                state
+                    .replicas
+                    .iter()
+                    .map(|node| &node.as_str()[..len])
+                    .collect::<std::collections::BTreeSet<_>>()
+                    .len()
+            };
+            assert_eq!((distinct(1), distinct(3)), (2, 3), "{:?}", state.replicas);
+        }
+        for node in view.nodes.keys() {
+            let holds = view
+                .shards
+                .values()
+                .filter(|state| state.replicas.contains(node))
+                .count();
+            let leads = view
+                .shards
+                .values()
+                .filter(|state| state.leader.node == *node)
+                .count();
+            assert!(holds <= 330 && leads <= 110, "{node}: {holds}, {leads}");
+        }
+    }
+}

@@ -190,8 +190,8 @@ impl<'a> Moves<'a> {
         let (leader, target) = (&state.leader.node, state.target());
         let preferred = target.first()?;
         let is_active = view.is_active(leader);
-        if is_active
-            && (preferred == leader || self.has_timer(id, |timer| *timer == Timer::HandOverFailed))
+        if (is_active && preferred == leader)
+            || self.has_timer(id, |timer| *timer == Timer::HandOverFailed)
         {
             return None;
         }

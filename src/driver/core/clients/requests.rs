@@ -38,7 +38,13 @@ impl<H: Host> Stream<'_, H> {
         let routes = &*Arc::clone(&self.cx.routes);
         match request {
             Request::Topology(_) => {
-                let brokers = routes.catalog().nodes().iter().map(|node| BrokerAddress {
+                let (view, nodes) = (routes.catalog().view(), routes.catalog().nodes().iter());
+                // Clients take seconds to give up on a dead address.
+                let present = nodes.filter(|node| {
+                    node.node_id == self.cx.me
+                        || view.is_none_or(|view| !view.is_absent(&node.node_id))
+                });
+                let brokers = present.map(|node| BrokerAddress {
                     node_id: node.node_id.to_string(),
                     addr: node.client_addr.to_string(),
                 });
