@@ -3,6 +3,7 @@
 //!
 //! `FELIX_CHAOS_SECONDS` (40) is how long faults go on, `FELIX_CHAOS_SEED` (1) which ones, and
 //! `FELIX_CHAOS_BROKERS` (4) is 3 to 5. The brokers' logs are kept in `FELIX_CHAOS_LOGS`, if set.
+//! Long runs need a release build as `FELIX_TEST_BROKER`: a debug build recovers its logs too slowly.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{EtcdSpec, ShardedSpec};
 use felix_uring::wire::client::PublishOutcome;
+use tokio::time::timeout;
 
 use super::harness::{prepare, STREAMS};
 use super::load::Load;
@@ -111,10 +113,14 @@ impl Chaos<'_> {
     fn fill_disk(&mut self, node: usize) {
         self.filler = Some(self.hosts[node].0.fill(1 << 20));
         self.load.runtime.block_on(async {
-            let (_client, mut stream) = client(&self.brokers, node).await;
             for bytes in [256 << 10, 4 << 10] {
+                let (_client, mut stream) = client(&self.brokers, node).await;
                 let (name, record) = (ballast(node).name, vec![0; bytes]);
-                while let PublishOutcome::Accepted { .. } = stream.publish(&name, &record).await {}
+                // The last write may wait for space instead of being refused.
+                let patience = Duration::from_secs(5);
+                while let Ok(PublishOutcome::Accepted { .. }) =
+                    timeout(patience, stream.publish(&name, &record)).await
+                {}
             }
         });
     }
@@ -138,6 +144,7 @@ impl Chaos<'_> {
     fn run(mut self, span: Duration, mut random: Random) {
         let (started, nodes) = (Instant::now(), self.hosts.len());
         let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
+        let mut slowest_healing = Duration::ZERO;
         let mut untried = FAULTS.to_vec();
         while started.elapsed() < span {
             let faults = match untried.len() as u64 {
@@ -160,9 +167,12 @@ impl Chaos<'_> {
             // Some outlast a lease.
             let longest_ms = random.pick(&[2_000, 6_000, 15_000]);
             std::thread::sleep(random.span(longest_ms / 2, longest_ms));
+            let undone = Instant::now();
             self.heal();
+            let healed = undone.elapsed();
+            slowest_healing = slowest_healing.max(healed);
             let pause = self.load.take_longest_pause();
-            println!("  pause {pause:.1?}");
+            println!("  pause {pause:.1?}; all in sync {healed:.1?} after the faults ended");
             let kind = match faults[..] {
                 [fault] => format!("{fault:?}"),
                 _ => "two at once".to_owned(),
@@ -178,6 +188,7 @@ impl Chaos<'_> {
                 pauses[count - 1]
             );
         }
+        println!("pauses include the time without a majority; all were in sync at most {slowest_healing:.1?} after it");
         println!("not acknowledged: {:?}", self.load.failures());
         let acked = self.load.verify(&mut self.brokers);
         let longest = pauses.values().flatten().max().unwrap();
