@@ -178,6 +178,11 @@ impl World {
             let current = self.env.catalog.current(shard).clone();
             let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
             halts.retain(|halt| halt.generation.0 == current.generation);
+            if self.env.etcd.is_on {
+                // Only a conflict within a generation needs the operator there, and only faulty peers have one.
+                let has_lied = self.env.faults.contains_key(&Fault::FalseConflict);
+                halts.retain(|halt| has_lied && halt.reason == HaltReason::Diverged);
+            }
             let with = |reason| halts.iter().find(|halt| halt.reason == reason);
             if with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);

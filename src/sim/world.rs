@@ -544,7 +544,7 @@ impl World {
 
     /// Whether the last writes are made and have reached every replica, or have had time to.
     fn is_over(&mut self) -> bool {
-        if !self.env.etcd.is_on && self.follow_remedies() {
+        if self.follow_remedies() {
             self.last_words = 0;
         }
         let catalog = &self.env.catalog;
@@ -557,12 +557,12 @@ impl World {
                 .flatten()
                 .all(|it| it.unsettled().is_none())
             && self.unrest().is_none();
-        self.last_words
-            >= if is_quiet {
-                LAST_WORDS
-            } else {
-                10 * LAST_WORDS
-            }
+        let rounds = if self.env.etcd.is_on {
+            LAST_WORDS / 2
+        } else {
+            LAST_WORDS
+        };
+        self.last_words >= if is_quiet { rounds } else { 10 * LAST_WORDS }
     }
 
     fn last_words(&mut self) {

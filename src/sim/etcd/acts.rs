@@ -122,6 +122,8 @@ impl World {
             Crash,
             LeaderIsolated,
             DiskLost,
+            DiskLost,
+            DiskLost,
             StoreOutage,
             CutFromStore,
             StoreFull,
