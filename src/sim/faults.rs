@@ -247,6 +247,7 @@ impl World {
         let is_follower = current.replicas.contains(&node) && current.leader != node;
         let is_free = !self.moves.contains_key(&shard)
             && !self.incidents.unsettled.contains(&shard)
+            && !(self.env.etcd.is_on && self.env.names_a_lost_disk(shard))
             && self.mended(shard);
         if current.replicas.len() < 3 || !is_follower || !is_free {
             return;

@@ -59,7 +59,7 @@ pub struct World {
     pub unsafe_promotion: bool,
     last_words: u32,
     /// Brokers whose disk has failed and who wait for a restart.
-    failed: Vec<bool>,
+    pub(super) failed: Vec<bool>,
     requests_made: u64,
     /// Requests beside those of the plan, numbered apart from them.
     extra_requests_made: u64,

@@ -45,4 +45,6 @@ pub(crate) enum Proposed {
     HandOver(NodeId),
     /// This broker cannot lead, for a reason that operators read.
     Refusal(String),
+    /// The same, but because of its disk: nothing shows that it lacks a committed record.
+    StepDown(String),
 }

@@ -1,5 +1,7 @@
 //! The shard state: one key with a shard's assignment and its in-sync replicas.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::values::{Id, Unknown};
@@ -66,6 +68,9 @@ pub(crate) struct ShardState {
     /// Why the leader cannot lead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
+    /// Leaders whose disks have failed or filled up since the last report. They stay in sync.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stepped_down: BTreeSet<NodeId>,
     /// The last generation whose leader an operator chose although it may lack committed records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted_loss: Option<Generation>,
@@ -94,6 +99,7 @@ impl ShardState {
             goal: None,
             successor: None,
             refused: None,
+            stepped_down: BTreeSet::new(),
             accepted_loss: None,
             unknown: Unknown::new(),
         }
@@ -133,11 +139,11 @@ impl ShardState {
     }
 
     /// Led by an in-sync replica. The old leader holds all it acknowledged, so it is in sync until
-    /// the new one opens, unless it has refused to lead.
+    /// the new one opens, unless it has found its logs unfit.
     pub fn led_by(&self, leader: Replica, clean_start: bool) -> Self {
         let mut next = self.next_generation();
         next.in_sync.retain(|replica| replica.node != leader.node);
-        if self.refused.is_none() {
+        if self.refused.is_none() || self.stepped_down.contains(&self.leader.node) {
             next.in_sync.push(self.leader.clone());
         }
         Self {

@@ -79,10 +79,20 @@ impl Env {
         states
     }
 
+    /// Whether the shard state names a data directory that no longer exists.
+    pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
+        let state = self.state(shard);
+        state
+            .in_sync
+            .iter()
+            .chain([&state.leader])
+            .any(|it| !self.has_disk(it))
+    }
+
     pub(crate) fn is_redundant(&self, shard: usize) -> bool {
         let state = self.state(shard);
         state.in_sync.len() >= few(state)
-            && state.in_sync.iter().all(|it| self.has_disk(it))
+            && !self.names_a_lost_disk(shard)
             && self.pending_states(shard, Task::Propose).is_empty()
     }
 

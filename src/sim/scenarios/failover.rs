@@ -5,7 +5,9 @@ use super::script::{key, Setup, CACHE, STREAM};
 use crate::catalog::engine::member::{Task, Trouble};
 use crate::catalog::engine::store::StoreError;
 use crate::catalog::engine::values::Intent;
+use crate::driver::core::Control;
 use crate::sim::catalog::node_index;
+use crate::sim::core::{CoreInput, MemberMsg};
 use crate::sim::disk::SimLog::Stream;
 use crate::sim::etcd::Fate;
 use crate::sim::world::World;
@@ -43,6 +45,7 @@ scenarios! {
     n69_deposed_leader_asked_for_a_cached_value: Setup::etcd(4),
     n73_mixed_builds: Setup::etcd(4),
     n75_all_brokers_stop_at_once: Setup::etcd(4),
+    the_disks_of_two_leaders_fail: Setup::etcd(4),
 }
 
 impl World {
@@ -506,6 +509,24 @@ fn n73_mixed_builds(w: &mut World) {
     w.kill(0);
     w.expect_leader(b, 1);
     assert_eq!(w.env.state(STREAM).unknown["new"], "field");
+}
+
+/// The first still holds everything, and leads again when the second is gone.
+fn the_disks_of_two_leaders_fail(w: &mut World) {
+    let (b, _) = w.begin();
+    for node in [0, b] {
+        // Nobody restarts it.
+        w.failed[node] = true;
+        w.input(
+            node,
+            CoreInput::Member(MemberMsg(None, Control::EndLog("by script".into()))),
+        );
+    }
+    w.until(|w| w.leader(STREAM) == b);
+    w.expect_no_promotion();
+    w.kill(b);
+    w.restart(0);
+    w.expect_leader(0, 2);
 }
 
 fn n75_all_brokers_stop_at_once(w: &mut World) {

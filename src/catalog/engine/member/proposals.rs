@@ -73,12 +73,20 @@ impl Member {
                 caught_up,
             } => {
                 (next.phase, next.refused) = (Phase::Open, None);
+                next.stepped_down.clear();
                 next.leader.storage = Some(self.config.storage);
                 next.in_sync.clone_from(in_sync);
                 next.caught_up.clone_from(caught_up);
                 next.min_offset = state.min_offset.max(*min_offset);
             }
-            Proposed::Refusal(reason) => next.refused = Some(reason.clone()),
+            Proposed::Refusal(reason) => {
+                next.refused = Some(reason.clone());
+                next.stepped_down.remove(&self.config.me);
+            }
+            Proposed::StepDown(reason) => {
+                next.refused = Some(reason.clone());
+                next.stepped_down.insert(self.config.me.clone());
+            }
             Proposed::HandOver(node) => {
                 let successor = state.in_sync.iter().find(|replica| replica.node == *node)?;
                 let may = self.view.is_running() && self.view.is_present(successor);

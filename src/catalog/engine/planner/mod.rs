@@ -119,8 +119,13 @@ impl Facts<'_> {
     }
 
     fn promote(&self, id: &ShardId, state: &Versioned<ShardState>) -> Option<Step> {
+        let has_stepped_down = |replica: &Replica| state.stepped_down.contains(&replica.node);
+        // Two full disks must not pass the shard back and forth.
+        let needs_another = has_stepped_down(&state.leader) && self.view.is_present(&state.leader);
         let can_lead = |replica: &&Replica| {
-            self.view.is_present(replica) && self.reaches_majority(state, &replica.node)
+            !(needs_another && has_stepped_down(replica))
+                && self.view.is_present(replica)
+                && self.reaches_majority(state, &replica.node)
         };
         let chosen = state
             .in_sync
@@ -129,6 +134,7 @@ impl Facts<'_> {
             .min_by_key(|replica| {
                 let place = state.target().iter().position(|node| *node == replica.node);
                 (
+                    has_stepped_down(replica),
                     !self.view.is_active(&replica.node),
                     place.unwrap_or(usize::MAX),
                 )

@@ -461,7 +461,7 @@ fn a_refusal_for_a_full_disk_is_withdrawn() {
     let mut rig = Rig::three();
     rig.lead.leader.on_fault(Some("full".into()));
     rig.review();
-    assert_eq!(rig.store(), Proposed::Refusal("full".into()));
+    assert_eq!(rig.store(), Proposed::StepDown("full".into()));
     assert!(rig.proposals.is_empty());
     rig.lead.leader.on_fault(None);
     rig.review();

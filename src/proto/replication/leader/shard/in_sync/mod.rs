@@ -108,7 +108,7 @@ pub(super) struct InSync {
 impl InSync {
     fn propose(&mut self, change: Proposed) {
         self.spec.last_number += 1;
-        self.has_refused = matches!(change, Proposed::Refusal(_));
+        self.has_refused = matches!(change, Proposed::Refusal(_) | Proposed::StepDown(_));
         self.proposal = Some(change);
     }
 
@@ -193,11 +193,10 @@ impl<G: ReportGate> ShardLeader<G> {
             let dispute = self
                 .dispute()
                 .filter(|it| it.reason == HaltReason::LeaderBehind);
-            if let Some(reason) = dispute
-                .map(ToString::to_string)
-                .or_else(|| set.fault.clone())
-            {
-                set.propose(Proposed::Refusal(reason));
+            if let Some(dispute) = dispute {
+                set.propose(Proposed::Refusal(dispute.to_string()));
+            } else if let Some(fault) = set.fault.clone() {
+                set.propose(Proposed::StepDown(fault));
             }
         }
         self.in_sync = Some(set);
