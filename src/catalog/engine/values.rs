@@ -129,7 +129,7 @@ pub(crate) struct PlannerLimits {
     pub move_bytes_per_second: u64,
     /// Joining replicas on one broker.
     pub copies_at_once: usize,
-    /// Leaderships leaving one broker.
+    /// Leaderships leaving one broker, and as many again for each 1000 shards of the cluster.
     pub handovers_at_once: usize,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -223,6 +223,8 @@ pub(crate) struct Spec {
 pub(crate) struct Gone {
     /// None of its shards had a higher one.
     pub generation: Generation,
+    /// The most that any use of the name had.
+    pub shards: u32,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

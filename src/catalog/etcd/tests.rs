@@ -39,6 +39,7 @@ fn with_etcd(test: impl FnOnce(&str, BlockingClient)) {
 
 fn value(generation: u64) -> Gone {
     Gone {
+        shards: 1,
         generation: Generation(generation),
     }
 }

@@ -306,7 +306,7 @@ struct Limits {
     /// New replicas that one broker fills at once
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     copies_at_once: Option<u16>,
-    /// Leaderships that one broker hands over at once
+    /// Leaderships that one broker hands over at once, and as many again for each 1000 shards
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     handovers_at_once: Option<u16>,
 }
@@ -459,7 +459,18 @@ impl Remove {
                         highest.max(state.generation)
                     });
                 let gone = Gone {
-                    generation: Generation(highest.0 + REMOVAL_MARGIN),
+                    generation: Generation(
+                        view.gone
+                            .get(name)
+                            .map_or(highest, |gone| gone.generation.max(highest))
+                            .0
+                            + REMOVAL_MARGIN,
+                    ),
+                    shards: view
+                        .gone
+                        .get(name)
+                        .map_or(0, |gone| gone.shards)
+                        .max(spec.shards),
                 };
                 let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision);
                 step.changes

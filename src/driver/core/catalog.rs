@@ -1,7 +1,7 @@
 //! Putting a new catalog in force.
 //!
-//! A stream or cache that was removed and declared again stays unknown to this core until the logs
-//! of its earlier use are durably empty. So no part ever sees one use turn into the next.
+//! The logs of a removed stream or cache are emptied. Declared again, it stays unknown to this core
+//! until that is durable. So no part ever sees one use turn into the next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,7 @@ use super::context::{log_name, Context, Writer};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::values::Spec;
+use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::view::View;
 use crate::catalog::{core_of, Catalog};
 use crate::ids::Generation;
@@ -35,15 +34,26 @@ impl<H: Host> EventLoop<H> {
             return self.apply_catalog(catalog);
         };
         log_accepted_losses(&self.cx, view);
-        let emptied = &mut self.reused.emptied_below;
-        emptied.retain(|name, below| {
-            view.specs
-                .get(name)
-                .is_some_and(|spec| spec.first_generation == *below)
-        });
-        let specs = view.specs.iter();
-        let mut hidden: Vec<_> = specs
-            .filter(|(name, spec)| spec.first_generation.0 > 0 && !emptied.contains_key(name))
+        let emptied = &self.reused.emptied_below;
+        let is_known = |name: &Name| {
+            view.specs.contains_key(name) || !view.unreadable.contains_key(&Key::Spec(name.clone()))
+        };
+        let removed = view
+            .gone
+            .iter()
+            .filter(|(name, _)| is_known(name))
+            .map(|(name, gone)| {
+                // A name that was imported again starts at 0, and keeps what it holds.
+                let first = view
+                    .specs
+                    .get(name)
+                    .map_or(Generation(gone.generation.0.saturating_add(1)), |spec| {
+                        spec.first_generation
+                    });
+                (name, (gone.shards, first))
+            });
+        let mut hidden: Vec<_> = removed
+            .filter(|(name, (_, first))| emptied.get(name) != Some(first))
             .collect();
         let without = |hidden: &[(&Name, _)]| match hidden {
             [] => Arc::clone(catalog),
@@ -51,12 +61,10 @@ impl<H: Host> EventLoop<H> {
         };
         self.apply_catalog(&without(&hidden));
         let before = hidden.len();
-        hidden.retain(|(name, spec)| {
-            let is_empty = empty_old_logs(&mut self.cx, name, spec);
+        hidden.retain(|&(name, (shards, first))| {
+            let is_empty = empty_old_logs(&mut self.cx, name, shards, first);
             if is_empty {
-                self.reused
-                    .emptied_below
-                    .insert(Name::clone(name), spec.first_generation);
+                self.reused.emptied_below.insert(Name::clone(name), first);
             }
             !is_empty
         });
@@ -93,16 +101,21 @@ impl<H: Host> EventLoop<H> {
 }
 
 /// True once this core holds nothing of the name's earlier uses.
-fn empty_old_logs(cx: &mut Context<impl Host>, name: &Name, spec: &Spec) -> bool {
+fn empty_old_logs(
+    cx: &mut Context<impl Host>,
+    name: &Name,
+    shards: u32,
+    first: Generation,
+) -> bool {
     let mut is_empty = true;
-    for shard in (0..spec.shards).map(|number| name.shard(number)) {
+    for shard in (0..shards).map(|number| name.shard(number)) {
         if core_of(&shard, cx.settings.cores).0 != cx.index {
             continue;
         }
         for &kind in logs_of(shard.kind) {
             let name = log_name(&shard, log_kind(kind));
             if let Some(Ok(log)) = cx.storage.holds(&name).then(|| cx.storage.open_log(&name)) {
-                is_empty &= empty_if_older(cx, log, spec.first_generation);
+                is_empty &= empty_if_older(cx, log, first);
             }
         }
     }

@@ -191,6 +191,24 @@ impl Brokers {
             .collect()
     }
 
+    /// The end of a broker's log of shard 0 of a stream.
+    pub fn durable_offset(&self, node: usize, stream: &str) -> u64 {
+        let (admin, path) = (
+            self.cluster.node(node).admin_addr(),
+            format!("/shards/stream/{TENANT}/{NAMESPACE}/{stream}/0"),
+        );
+        let mut answer = None;
+        eventually(&path, || {
+            answer = felix_uring::admin::get(admin, &path, LATER)
+                .unwrap()
+                .body
+                .parse::<Value>()
+                .ok();
+            answer.is_some()
+        });
+        answer.unwrap()["log"]["durable_offset"].as_u64().unwrap()
+    }
+
     /// `catalog` of a broker's `/status`.
     pub fn catalog_status(&self, node: usize) -> Value {
         self.cluster.node(node).status().unwrap_or_default()["catalog"].clone()

@@ -125,7 +125,12 @@ impl Load {
         std::thread::sleep(Duration::from_millis(1200));
         for (log, nodes) in &logs {
             eventually(&format!("equal ends of {}", log.name), || {
-                let end = |node| status_of(brokers, node, *log)["durable_offset"].as_u64();
+                // A status lists only so many logs.
+                let end = |node| {
+                    status_of(brokers, node, *log)["durable_offset"]
+                        .as_u64()
+                        .unwrap_or_else(|| brokers.durable_offset(node, log.name))
+                };
                 nodes.iter().all(|node| end(*node) == end(nodes[0]))
             });
         }
