@@ -104,7 +104,15 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
         serve: args.serve.clone(),
         ..ForwardArgs::of(&["--replicas=3", "--ack=quorum", "--catalog=etcd"])?
     };
-    let plan = plan_cpus(&usable_cpus(), args.brokers.into(), 1);
+    let cpus = usable_cpus();
+    let mut plan = plan_cpus(&cpus, args.brokers.into(), 1);
+    // All brokers have the same work here.
+    plan.brokers = cpus
+        .iter()
+        .cycle()
+        .take(args.brokers.into())
+        .map(|cpu| vec![*cpu])
+        .collect();
     let everybody = (0..args.brokers.into()).collect();
     let mut run = Run {
         destination: Destination::start_led_by(&cluster, dir, &plan, Some(everybody))?,

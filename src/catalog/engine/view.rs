@@ -200,6 +200,11 @@ impl View {
         self.shards.range(name.shard(0)..=name.shard(u32::MAX))
     }
 
+    /// Work that passes over all shards is done this many times less often, in larger batches.
+    pub fn scale(&self) -> u32 {
+        1 + (self.shards.len() / 1000).min(39) as u32
+    }
+
     pub fn is_running(&self) -> bool {
         self.cluster
             .as_ref()

@@ -265,7 +265,10 @@ impl Driver {
             || last.is_some_and(|last| last.view.revision != self.member.view().revision);
         if is_changed && (now >= self.checkpoint_from || self.stage == Stage::Release) {
             self.report.checkpoint = Some(Arc::new(self.admission.checkpoint(&self.member)));
-            (self.checkpoint_version, self.checkpoint_from) = (self.version, now + SAVE_PERIOD);
+            (self.checkpoint_version, self.checkpoint_from) = (
+                self.version,
+                now + SAVE_PERIOD * self.member.view().scale().min(5),
+            );
         }
     }
 

@@ -352,7 +352,7 @@ impl Member {
             self.plan();
         }
         if self.has_news && self.is_due(self.publish_from) {
-            (self.has_news, self.publish_from) = (false, self.now + GATHER);
+            (self.has_news, self.publish_from) = (false, self.now + GATHER * self.view.scale());
             self.outputs.push_back(Output::Catalog(self.catalog()));
         }
     }
@@ -360,9 +360,12 @@ impl Member {
     fn on_view_changed(&mut self) {
         if self.presence.observe(&self.view, self.now) {
             self.planned.clear();
+            self.plan_soon();
         }
         self.check_registration();
-        self.plan_soon();
+        self.plan_at = self
+            .plan_at
+            .min(self.planned_at + GATHER * self.view.scale());
     }
 
     fn plan_soon(&mut self) {
@@ -381,7 +384,10 @@ impl Member {
                 .planner
                 .plan(&self.view, &self.presence, self.now)
                 .into();
-            (self.planned_at, self.plan_at) = (self.now, self.now + PLAN_PERIOD);
+            (self.planned_at, self.plan_at) = (
+                self.now,
+                self.now + PLAN_PERIOD.max(2 * GATHER * self.view.scale()),
+            );
             self.is_due(self.plan_at);
         }
         let steps = self

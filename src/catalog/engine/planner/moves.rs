@@ -197,7 +197,10 @@ impl<'a> Moves<'a> {
         }
         let limit = match view.live.get(leader)?.stopping {
             true => HANDOVERS_AT_STOP,
-            false => self.limits.handovers_at_once,
+            false => self
+                .limits
+                .handovers_at_once
+                .saturating_mul(view.scale() as usize),
         };
         if self
             .handovers
