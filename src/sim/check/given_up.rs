@@ -12,7 +12,7 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 pub struct GivenUp {
     records: BTreeMap<(usize, LogKey), BTreeMap<u64, Bytes>>,
     /// Below what each broker has given up of its log.
-    bases: BTreeMap<(usize, LogKey), u64>,
+    pub(super) bases: BTreeMap<(usize, LogKey), u64>,
 }
 
 impl Judge {

@@ -72,6 +72,15 @@ impl Judge {
 
     /// An ack that has moved the position is confirmed only once that is safe.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
+        // Past a trimmed record the position moves without an ack.
+        if self
+            .given_up
+            .bases
+            .get(&(node, crate::sim::core::stream_of(at.shard)))
+            > Some(&offset)
+        {
+            return;
+        }
         let promises = &mut self.promises;
         if promises
             .moved_from
