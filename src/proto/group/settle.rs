@@ -71,6 +71,8 @@ pub(super) struct CursorWriter {
     pub committed: Option<u64>,
     /// The counts stored with it.
     pub committed_counts: Failures,
+    /// A later position is in the log, although its write timed out.
+    is_in_doubt: bool,
     pub writing: Option<CursorWrite>,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
@@ -87,6 +89,7 @@ impl CursorWriter {
         Self {
             committed,
             committed_counts: Failures::new(),
+            is_in_doubt: false,
             writing: None,
             is_dirty: false,
             has_new_counts: false,
@@ -367,7 +370,7 @@ impl Group {
         let counts = self.failures_to_store();
         let is_durable =
             position == self.cursor.committed && counts == self.cursor.committed_counts;
-        if position.is_some() && is_durable {
+        if position.is_some() && is_durable && !self.cursor.is_in_doubt {
             self.cursor.is_dirty = false;
             self.cursor.retry_at = None;
             for (ticket, after) in waiters {
@@ -399,9 +402,11 @@ impl Group {
         match result {
             Ok(()) => {
                 self.cursor.committed = position;
+                self.cursor.is_in_doubt = false;
                 self.cursor.committed_counts = counts;
             }
-            Err(_) => {
+            Err(failure) => {
+                self.cursor.is_in_doubt |= failure == CacheFailure::QuorumTimeout;
                 self.cursor.has_new_counts |= counts != self.cursor.committed_counts;
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
@@ -429,5 +434,28 @@ impl Group {
             self.cursor.retry_at = None;
             self.save_failures();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::group::{GroupLimits, Restored, SeekTo};
+
+    #[test]
+    fn a_seek_back_overwrites_a_position_whose_commit_timed_out() {
+        let restored = Restored {
+            position: Some(5),
+            ..Restored::default()
+        };
+        let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 100);
+        group.on_seek(1, SeekTo::Latest, false);
+        group.on_cursor_written(MonoTime::ZERO, Err(CacheFailure::QuorumTimeout));
+        while group.poll_action().is_some() {}
+        group.on_seek(2, SeekTo::Offset(5), false);
+        assert!(matches!(
+            group.poll_action(),
+            Some(GroupAction::WriteCursor { position: Some(5) })
+        ));
     }
 }
