@@ -201,6 +201,11 @@ impl<G: ReportGate> ShardLeader<G> {
             // A copy that retention has emptied may be placed below what it has answered.
             cursor.position = None;
         }
+        if want == Want::Bootstrap && self.in_sync.is_some() {
+            // Compaction left no record to compare. A trimmed follower would be named with an old
+            // leader's suffix, which may hold values that were deleted since. It is rebuilt instead.
+            cursor.exchange.trim_refused |= view.restated == Some(view.base);
+        }
         let asked = cursor.ask(want, &view, &limits)?;
         Some((log, asked))
     }
