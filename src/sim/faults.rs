@@ -245,9 +245,10 @@ impl World {
         let key = *self.env.random.faults.pick(&logs);
         let current = self.env.catalog.current(shard).clone();
         let is_follower = current.replicas.contains(&node) && current.leader != node;
+        let has_lost_disk = self.env.etcd.is_on && self.env.names_a_lost_disk(shard);
         let is_free = !self.moves.contains_key(&shard)
             && !self.incidents.unsettled.contains(&shard)
-            && !(self.env.etcd.is_on && self.env.names_a_lost_disk(shard))
+            && !has_lost_disk
             && self.mended(shard);
         if current.replicas.len() < 3 || !is_follower || !is_free {
             return;

@@ -271,6 +271,20 @@ impl View {
                 .get::<ShardId>(id)
                 .is_some_and(|now| now.generation < state.generation)
         };
+        let is_reverted = |key: Key| self.revision_of(&key) < earlier.revision_of(&key);
+        // It was removed, or `earlier` would have it.
+        let is_revived =
+            |key: Key| earlier.revision_of(&key) == 0 && self.revision_of(&key) <= earlier.revision;
+        let mut tenants = self.tenants.keys().cloned().map(Key::Tenant);
+        let nodes = self.nodes.keys().cloned().map(Key::Node);
+        if nodes
+            .chain(tenants.clone())
+            .chain([Key::Cluster])
+            .any(is_reverted)
+            || tenants.any(is_revived)
+        {
+            return true;
+        }
         earlier.shards.iter().any(|(id, state)| {
             is_older(id, state)
                 || (is_lost(Key::Shard(id.clone()), state.revision)
@@ -295,6 +309,39 @@ impl View {
                 // It was read once before.
                 let _ = self.take(&key, &entry);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_brings_token_keys_back_is_a_loss() {
+        let view = |revision, written_at: Option<u64>| {
+            let tenant = written_at.map(|revision| Entry {
+                key: "tenant/t".into(),
+                value: Some(r#"{"v":1,"keys":[]}"#.into()),
+                revision,
+            });
+            View::of(&Snapshot {
+                revision,
+                entries: tenant.into_iter().collect(),
+            })
+        };
+        for (seen, found, is_loss) in [
+            (Some(8), Some(5), true),
+            (None, Some(5), true),
+            (Some(8), Some(8), false),
+            (None, Some(11), false),
+            (Some(8), None, false),
+        ] {
+            assert_eq!(
+                view(1000, found).has_lost_writes_of(&view(10, seen)),
+                is_loss,
+                "{seen:?} {found:?}"
+            );
         }
     }
 }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::session::shard_name;
+use crate::catalog::engine::member::Trouble;
 use crate::catalog::engine::view::View;
 use crate::ids::ShardId;
 
@@ -20,12 +21,16 @@ pub(super) struct Admins {
     admin: Vec<String>,
 }
 
-fn ask<T: DeserializeOwned>(address: &str, path: &str) -> Result<T, Box<dyn std::error::Error>> {
+fn ask<T: DeserializeOwned>(
+    address: &str,
+    path: &str,
+    timeout: Duration,
+) -> Result<T, Box<dyn std::error::Error>> {
     let host = address.trim_start_matches("http://").trim_end_matches('/');
     let addr = host.to_socket_addrs()?.next().ok_or("it has no address")?;
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + timeout;
     loop {
-        let answer = crate::admin::get(addr, path, TIMEOUT)?;
+        let answer = crate::admin::get(addr, path, timeout)?;
         match answer.status {
             200 => return Ok(serde_json::from_str(&answer.body)?),
             202 if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
@@ -40,7 +45,7 @@ impl Admins {
         let known = view.nodes.values().filter_map(|node| node.admin.as_ref());
         let addresses: std::collections::BTreeSet<_> = known.chain(&self.admin).collect();
         let ask = |address: &String| {
-            ask(address, path)
+            ask(address, path, TIMEOUT)
                 .map_err(|error| tracing::warn!(address, %error, "a broker could not be asked"))
                 .ok()
         };
@@ -72,6 +77,16 @@ impl Admins {
         let lines = logs.iter().map(line).collect();
         (logs, lines)
     }
+}
+
+/// Whether the planner has stopped following this catalog. Restored registrations look alive, so etcd
+/// cannot tell. A planner that cannot be asked is no fault.
+pub(super) fn has_gone_back(view: &View) -> bool {
+    let planner = view
+        .planner()
+        .and_then(|holder| view.nodes.get(&holder.node)?.admin.as_ref());
+    let status = planner.and_then(|admin| ask::<Value>(admin, "/status", TIMEOUT / 5).ok());
+    status.is_some_and(|status| status["catalog"]["trouble"] == Trouble::WentBack.to_string())
 }
 
 pub(super) fn text(value: &Value) -> &str {

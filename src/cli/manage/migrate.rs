@@ -33,6 +33,18 @@ fn replication(status: &Value) -> impl Iterator<Item = &Value> {
     items(&status["cores"]).map(|core| &core["replication"])
 }
 
+/// A failure leaves the previous backup whole.
+fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        return std::fs::write(path, text);
+    }
+    let mut fresh = path.as_os_str().to_owned();
+    fresh.push(".new");
+    std::fs::write(&fresh, text)?;
+    std::fs::File::open(&fresh)?.sync_all()?;
+    std::fs::rename(fresh, path)
+}
+
 fn expect_all_registered(view: &View) -> Result<()> {
     let missing = view
         .nodes
@@ -212,7 +224,7 @@ impl Export {
                 Vec::new(),
             );
             if !self.consent.dry_run {
-                let written = std::fs::write(path, json!(view.snapshot()).to_string());
+                let written = replace_file(path, &json!(view.snapshot()).to_string());
                 written.map_err(|error| {
                     CommandError::failed(format!("{}: {error}", path.display()))
                 })?;

@@ -131,6 +131,10 @@ impl Broker {
         let me = &self.node;
         let holds =
             |state: &ShardState| state.holders().chain(state.target()).any(|node| node == me);
+        // Nothing can be copied without a leader, and only an operator can name one.
+        let is_orphan = |view: &View, state: &ShardState| {
+            !view.is_present(&state.leader) && !state.in_sync.iter().any(|it| view.is_present(it))
+        };
         let plan = |view: &View| {
             let summary = format!(
                 "copy the {} replicas of {me} to other brokers, and forget it once it has stopped",
@@ -144,13 +148,22 @@ impl Broker {
                 let next = without.replaced(id, state.target(), |node| node == me);
                 match next.contains(me) {
                     true => stuck.push(shard_name(id)),
+                    false if is_orphan(view, state) => plan.details.insert(
+                        0,
+                        format!(
+                            "{} has no leader and needs `felix-uring cluster promote`",
+                            shard_name(id)
+                        ),
+                    ),
                     false => plan.details.push(line(id, &state.replicas, &next)),
                 }
             }
             refuse_any(Exit::Failed, "no active broker is free to take these shards; start another broker, or lower their replicas:", &stuck)?;
             Ok(plan)
         };
-        self.consent.run(out, plan, |view| count(view, holds))
+        self.consent.run(out, plan, |view| {
+            count(view, |state| holds(state) && !is_orphan(view, state))
+        })
     }
 }
 

@@ -35,7 +35,7 @@ struct Testimony {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Recover {
-    /// A backup made by `cluster export --snapshot`, or a broker's catalog.json
+    /// A backup made by `cluster export --snapshot`
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
     /// Go on although brokers that may know a newer leader do not answer
@@ -49,25 +49,27 @@ pub(in crate::cli) struct Recover {
 
 /// Adds to `newest` what another copy of the catalog knows better.
 fn merge(newest: &mut View, other: &View) {
+    // Each removal raises this, so copies that agree in it speak of the same use of a name.
+    let removals = |view: &View, name: &Name| view.gone.get(name).map(|gone| gone.generation);
     for (name, gone) in &other.gone {
-        if newest
-            .gone
-            .get(name)
-            .is_none_or(|known| known.generation < gone.generation)
-        {
+        if removals(newest, name) < Some(gone.generation) {
             newest.gone.insert(name.clone(), gone.clone());
+            newest.specs.remove(name);
+            newest.shards.retain(|id, _| Name::of(id) != *name);
         }
     }
-    for (name, spec) in &other.specs {
-        if newest
+    let current: Vec<_> = other
+        .specs
+        .iter()
+        .filter(|(name, _)| removals(other, name) == removals(newest, name))
+        .collect();
+    for &(name, spec) in &current {
+        newest
             .specs
-            .get(name)
-            .is_none_or(|known| known.first_generation < spec.first_generation)
-        {
-            newest.specs.insert(name.clone(), spec.clone());
-        }
+            .entry(name.clone())
+            .or_insert_with(|| spec.clone());
     }
-    for (id, state) in &other.shards {
+    for (id, state) in current.iter().flat_map(|(name, _)| other.shards_of(name)) {
         if newest
             .shards
             .get(id)
@@ -85,34 +87,20 @@ fn merge(newest: &mut View, other: &View) {
             }
         }
     }
-    let View {
-        specs,
-        gone,
-        shards,
-        ..
-    } = newest;
-    specs.retain(|name, spec| {
-        gone.get(name)
-            .is_none_or(|gone| gone.generation < spec.first_generation)
-    });
-    shards.retain(|id, state| {
-        specs
-            .get(&Name::of(id))
-            .is_some_and(|spec| spec.first_generation <= state.generation)
-    });
 }
 
 impl Recover {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
         let store = self.consent.access.open()?;
         let view = store.load()?;
-        let (cluster, plan) = self.plan(&view)?;
+        let (cluster, plan, answered) = self.plan(&view)?;
         if self.consent.confirm(&plan)? {
             store.rewrite(&view, &cluster, |view| Ok(self.plan(view)?.1.steps))?;
         }
         self.consent.finish(out, &store, &plan, |view| {
             count(view, |state| {
-                !state.is_open() || !view.is_present(&state.leader)
+                answered.contains(&state.leader.node)
+                    && (!state.is_open() || !view.is_present(&state.leader))
             })
         })
     }
@@ -165,7 +153,8 @@ impl Recover {
         Ok((newest, highest))
     }
 
-    fn plan(&self, stored: &View) -> Result<(Cluster, Plan)> {
+    /// Also returns the brokers that answered.
+    fn plan(&self, stored: &View) -> Result<(Cluster, Plan, BTreeSet<NodeId>)> {
         // The first brokers that answer know the addresses of the others.
         let mut brokers: Vec<Testimony> = Vec::new();
         for _ in 0..2 {
@@ -192,7 +181,7 @@ impl Recover {
             return Err(CommandError::failed("the cluster was being imported or exported; restart its brokers with the catalog file"));
         }
         cluster.state = ClusterState::Running;
-        let answered: BTreeSet<_> = brokers.iter().map(|it| &it.node).collect();
+        let answered: BTreeSet<_> = brokers.iter().map(|it| it.node.clone()).collect();
         let summary = format!(
             "rewrite the catalog from {} of {} brokers; {} shards keep their last leader",
             answered.len(),
@@ -209,7 +198,7 @@ impl Recover {
             let silent: Vec<_> = state
                 .replicas
                 .iter()
-                .filter(|node| !answered.contains(node))
+                .filter(|node| !answered.contains(*node))
                 .collect();
             if highest > state.generation {
                 doubts.push(format!(
@@ -218,8 +207,10 @@ impl Recover {
             } else if silent.len() > min_in_sync(state.replicas.len()).max(1) {
                 doubts.push(format!("{name}: {} do not answer", names(&silent)));
             } else if silent.contains(&&state.leader.node) {
-                plan.details
-                    .push(format!("{name} waits for {}", state.leader.node));
+                plan.details.push(format!(
+                    "{name} waits for {}: no follower is known to be in sync any more",
+                    state.leader.node
+                ));
             }
             let next = ShardState {
                 generation: Generation(highest.0 + RECOVERY_MARGIN),
@@ -244,7 +235,7 @@ impl Recover {
                 changes: put.into_iter().collect(),
             });
         }
-        Ok((cluster, plan))
+        Ok((cluster, plan, answered))
     }
 }
 
@@ -276,6 +267,44 @@ impl Promote {
         self.consent.run(out, |view| self.plan(view), pending)
     }
 
+    /// What the brokers hold. An empty leader would erase the other replicas, which nobody means.
+    fn candidates(&self, view: &View, state: &ShardState) -> Result<Vec<String>> {
+        let (logs, mut lines) = self.admins.logs_of(view, &self.shard);
+        let end = |node: &NodeId| {
+            logs.iter().find(|it| it["node_id"] == node.as_str())?["log"]["durable_offset"].as_u64()
+        };
+        let has_records = |node: &NodeId| end(node) > Some(0);
+        if !has_records(&self.to) {
+            lines.push(format!("{} is not known to hold any record", self.to));
+        }
+        let is_better = |node: &NodeId| match state.replicas.contains(&self.to) {
+            true => has_records(node) && !has_records(&self.to),
+            false => view.live.contains_key(node) && end(node) != Some(0),
+        };
+        if let Some(best) = state
+            .replicas
+            .iter()
+            .filter(|node| is_better(node))
+            .max_by_key(|node| end(node))
+        {
+            let why = format!(
+                "{} would erase what the running replicas hold; promote {best}",
+                self.to
+            );
+            return Err(CommandError::new(
+                Exit::WouldLoseData,
+                listing(&why, &lines),
+            ));
+        }
+        if state.min_offset > 0 {
+            lines.push(format!(
+                "at least the offsets below {} were acknowledged",
+                state.min_offset
+            ));
+        }
+        Ok(lines)
+    }
+
     fn plan(&self, view: &View) -> Result<Plan> {
         expect_state(view, ClusterState::Running)?;
         let (state, name, to) = (
@@ -302,11 +331,7 @@ impl Promote {
         } else if state.in_sync.contains(&leader) {
             state.led_by(leader, false)
         } else {
-            plan.details = self.admins.logs_of(view, &self.shard).1;
-            plan.details.push(format!(
-                "at least the offsets below {} were acknowledged",
-                state.min_offset
-            ));
+            plan.details = self.candidates(view, state)?;
             if !self.accept_loss {
                 let why = format!("{to} is not in sync and may lack acknowledged records; --accept-loss gives them up for good");
                 return Err(CommandError::new(
@@ -346,6 +371,10 @@ impl Promote {
                 kept.len()
             ));
         }
+        let absent: Vec<_> = kept.iter().filter(|node| view.is_absent(node)).collect();
+        if kept.len() - absent.len() <= min_in_sync(kept.len()) {
+            plan.details.push(format!("it has no majority until {} return. If they never will: start new brokers, run `felix-uring cluster replace` for each, and promote again", names(absent)));
+        }
         next.in_sync.retain(|replica| kept.contains(&replica.node));
         let next = ShardState {
             replicas: kept,
@@ -359,5 +388,41 @@ impl Promote {
                 .if_unchanged(&node, view.revision_of(&node)),
         );
         Ok(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::engine::store::Entry;
+
+    /// A copy in which the name was last removed at that generation, and perhaps imported since.
+    fn copy(removed_at: u64, is_declared: bool) -> View {
+        let gone = format!(r#"{{"v":1,"generation":{removed_at},"shards":1}}"#);
+        let spec = r#"{"v":1,"shards":1,"replicas":1,"routing":"modulo","consistency":"leader","all_in_sync":false,"first_generation":0}"#;
+        let entries = [
+            ("gone", Some(gone.into())),
+            ("spec", is_declared.then(|| spec.into())),
+        ];
+        let entries = entries.map(|(kind, value)| Entry {
+            key: format!("{kind}/stream/t/n/s"),
+            value,
+            revision: 1,
+        });
+        View::of(&Snapshot {
+            revision: 1,
+            entries: entries.into(),
+        })
+    }
+
+    #[test]
+    fn a_name_is_dropped_only_for_a_removal_that_its_copy_has_not_seen() {
+        for (removed_at, is_kept) in [(1000, true), (2000, true), (3000, false)] {
+            let (declared, other) = (copy(2000, true), copy(removed_at, false));
+            for (mut first, second) in [(declared.clone(), &other), (other.clone(), &declared)] {
+                merge(&mut first, second);
+                assert_eq!(first.specs.len(), usize::from(is_kept), "{removed_at}");
+            }
+        }
     }
 }

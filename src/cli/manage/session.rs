@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{json, Value};
 
+use super::brokers::has_gone_back;
 use super::Result;
 use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::member::Trouble;
 use crate::catalog::engine::shard::ShardState;
 use crate::catalog::engine::store::{Body, Change, Request, Step, StoreError, MAX_STEPS};
 use crate::catalog::engine::values::{Cluster, ClusterState};
@@ -348,7 +350,11 @@ impl Consent {
         pending: impl Fn(&View) -> usize,
     ) -> Result<()> {
         let store = self.access.open()?;
-        let first = plan(&store.load()?)?;
+        let view = store.load()?;
+        if has_gone_back(&view) {
+            return Err(CommandError::failed(Trouble::WentBack));
+        }
+        let first = plan(&view)?;
         if !first.steps.is_empty() && self.confirm(&first)? {
             store.apply(|view| Ok(plan(view)?.steps))?;
         }

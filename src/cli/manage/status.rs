@@ -6,13 +6,14 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::{json, Value};
 
-use super::brokers::{text, Admins};
+use super::brokers::{has_gone_back, text, Admins};
 use super::moves::count;
 use super::session::{
     cluster_of, expect_state, listing, names, seconds, shard_id, shard_name, state_of, Access,
     Store,
 };
 use super::Result;
+use crate::catalog::engine::member::Trouble;
 use crate::catalog::engine::shard::{min_in_sync, ShardState};
 use crate::catalog::engine::store::StoreError;
 use crate::catalog::engine::values::{ClusterState, Intent, Node};
@@ -284,6 +285,9 @@ impl Status {
             return self.shard(&view, id, out).map(|()| Exit::Done);
         }
         let mut attention = attention(&view);
+        if has_gone_back(&view) {
+            attention.insert(0, Attention::told("went_back", &Trouble::WentBack));
+        }
         let etcd = etcd(&store, &mut attention);
         let brokers: Vec<_> = view
             .nodes

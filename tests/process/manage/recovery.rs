@@ -126,6 +126,10 @@ fn n57_etcd_is_restored_from_yesterday_or_emptied() {
         let restored = brokers.etcd().keys().unwrap();
         (0..3).for_each(|node| brokers.wait_trouble(node, "went back"));
         load.wait_progress();
+        if restore.is_some() {
+            operator.is_refused("status --check", 1, "went back");
+            operator.is_refused("drain node-1 --yes", 1, "went back");
+        }
         let recover = format!("recover --admin {}", brokers.cluster.node(0).admin_addr());
         operator.json(&format!("{recover} --dry-run"));
         assert_eq!(brokers.etcd().keys().unwrap(), restored);
@@ -136,4 +140,46 @@ fn n57_etcd_is_restored_from_yesterday_or_emptied() {
         }
     }
     load.verify(&mut brokers);
+}
+
+#[test]
+fn a_shard_outlives_two_of_its_three_brokers() {
+    let Some(mut brokers) = start(5, |spec| {
+        spec.extra_args
+            .extend(["--catalog-lease-s=3", "--in-sync-patience-ms=5000"].map(String::from))
+    }) else {
+        return;
+    };
+    let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
+    let publish = |brokers: &Brokers, node| {
+        runtime.block_on(async {
+            client(brokers, node)
+                .await
+                .1
+                .must_publish("s0", "record")
+                .await
+        })
+    };
+    publish(&brokers, 0);
+    let before = brokers.shard("s0");
+    let lost = [0, before.in_sync[0]];
+    let survivor = *before
+        .replicas
+        .iter()
+        .find(|node| !lost.contains(node))
+        .unwrap();
+    let empty = (0..5).find(|node| !before.replicas.contains(node)).unwrap();
+    eventually("the copy", || brokers.durable_offset(survivor, "s0") == 1);
+    lost.into_iter().for_each(|node| brokers.kill(node));
+    for index in lost {
+        eventually("the end of the lease", || {
+            operator.json("status")["brokers"][index]["state"] == "gone"
+        });
+        operator.json(&format!("replace {} --yes", node(index)));
+    }
+    let promote = |index| format!("promote {S0}/0 --to {} --accept-loss --yes", node(index));
+    operator.is_refused(&promote(empty), 7, &format!("promote {}", node(survivor)));
+    operator.json(&promote(survivor));
+    eventually("three replicas", || brokers.shard("s0").replicas.len() == 3);
+    assert_eq!(publish(&brokers, survivor), 1);
 }

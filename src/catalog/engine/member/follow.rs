@@ -182,7 +182,7 @@ impl Member {
                 Ordering::Greater => false,
             };
         if let Some(known) = other.filter(|_| !self.has_registered()) {
-            self.fail(format!("the data directory belongs to cluster {}, but {source} holds cluster {}; correct catalog or data-dir", known.id, cluster.id));
+            self.fail(format!("the data directory belongs to cluster {}, but {source} holds cluster {}; correct catalog or data-dir. If that one was initialised by mistake after etcd was lost, delete its key `cluster` with etcdctl, start the brokers and run `felix-uring cluster recover`", known.id, cluster.id));
         } else if other.is_some() || has_lost {
             self.went_back();
         } else if let Some(feature) = cluster
