@@ -6,9 +6,10 @@ use crate::catalog::engine::member::{Task, Trouble};
 use crate::catalog::engine::store::StoreError;
 use crate::catalog::engine::values::Intent;
 use crate::driver::core::Control;
+use crate::proto::cache::Operation;
 use crate::sim::catalog::node_index;
 use crate::sim::core::{CoreInput, MemberMsg};
-use crate::sim::disk::SimLog::Stream;
+use crate::sim::disk::SimLog::{Cache, Stream};
 use crate::sim::etcd::Fate;
 use crate::sim::world::World;
 
@@ -46,6 +47,7 @@ scenarios! {
     n73_mixed_builds: Setup::etcd(4),
     n75_all_brokers_stop_at_once: Setup::etcd(4),
     the_disks_of_two_leaders_fail: Setup::etcd(4),
+    a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
 
 impl World {
@@ -491,12 +493,12 @@ fn n69_deposed_leader_asked_for_a_cached_value(w: &mut World) {
     w.until(|w| w.leader(CACHE) != 0);
     for _ in 0..16 {
         w.update(w.leader(CACHE), "k");
-        w.get(0, "k");
+        w.cache_op(0, "k", Operation::Get);
         w.pass(500);
     }
     w.pass(10_000);
     let refused = w.env.judge.refused;
-    w.get(0, "k");
+    w.cache_op(0, "k", Operation::Get);
     w.until(|w| w.env.judge.refused > refused);
     assert!(w.env.judge.acked_cache_writes > 2);
 }
@@ -544,4 +546,27 @@ fn n75_all_brokers_stop_at_once(w: &mut World) {
     }
     w.until_open();
     assert!([(0, 0), (b, 1)].contains(&w.leadership()));
+}
+
+/// The old leader's suffix must not bring a deleted value back.
+fn a_cache_is_emptied_while_its_old_leader_is_away(w: &mut World) {
+    w.begin();
+    (1..3).for_each(|node| w.starve(node, Cache));
+    (0..12).for_each(|_| w.update(0, "k"));
+    w.kill(0);
+    w.stop_tampering();
+    w.pass(12_000);
+    let leader = w.leader(CACHE);
+    let key = "k".repeat(200);
+    w.update(leader, &key);
+    w.cache_op(leader, &key, Operation::Delete);
+    w.until(|w| w.log(leader, Cache).records.is_empty());
+    w.boot(0);
+    w.pass(3_000);
+    w.env.set_goal(CACHE, &[0, 1, 2], true);
+    w.until(|w| w.leader(CACHE) == 0 && w.leads_openly(CACHE));
+    assert!(
+        w.log(0, Cache).records.is_empty(),
+        "I44: old records are back"
+    );
 }

@@ -233,10 +233,10 @@ impl World {
         self.pass(30);
     }
 
-    pub(super) fn get(&mut self, node: usize, key: &str) {
+    pub(super) fn cache_op(&mut self, node: usize, key: &str, operation: Operation) {
         let work = Work::Cache(CacheRequest {
             key: key.into(),
-            operation: Operation::Get,
+            operation,
         });
         let request = Request {
             work,
