@@ -33,7 +33,7 @@ impl Log {
         }
     }
 
-    fn full_name(self) -> LogName {
+    pub fn full_name(self) -> LogName {
         LogName {
             kind: self.kind,
             tenant: TENANT.into(),

@@ -111,6 +111,8 @@ impl Chaos<'_> {
 
     /// Also uses up the segments that the broker has ready.
     fn fill_disk(&mut self, node: usize) {
+        // A stepped clock may not be back yet, and would refuse the token.
+        std::thread::sleep(Duration::from_secs(3));
         self.filler = Some(self.hosts[node].0.fill(1 << 20));
         self.load.runtime.block_on(async {
             for bytes in [256 << 10, 4 << 10] {
@@ -227,7 +229,7 @@ fn set_up_and_run() -> Option<()> {
             }
         }
         brokers.start_all();
-        let load = Load::paced(&brokers, Duration::from_millis(150));
+        let load = Load::paced(&brokers, Duration::from_millis(250));
         let chaos = Chaos {
             net,
             load,

@@ -10,9 +10,10 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::harness::{eventually, STREAMS};
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{Brokers, BROKER};
 use crate::support::client::{code_and_class, Way};
-use crate::support::replica_set::{equal_copies, status_of, Log};
+use crate::support::command::run;
+use crate::support::replica_set::{status_of, Log, LATER};
 
 /// What the publishers of one stream were told.
 struct Ledger {
@@ -136,20 +137,43 @@ impl Load {
         }
         brokers.cluster.kill();
         for (ledger, (log, nodes)) in ledgers.iter().zip(&logs) {
-            let mut copy = equal_copies(brokers, nodes, *log);
-            for (offset, record) in &ledger.acked {
-                assert_eq!(
-                    copy.at(*offset),
-                    Some(&record.to_string().into()),
-                    "{} at {offset}",
-                    log.name
-                );
+            let copies: Vec<_> = nodes
+                .iter()
+                .map(|node| dump(brokers, *node, *log))
+                .collect();
+            assert!(copies.iter().all(|copy| *copy == copies[0]), "{log:?}");
+            let mut offsets = BTreeMap::new();
+            for line in copies[0].lines() {
+                let words: Vec<_> = line.rsplit(' ').collect();
+                let [record, offset] =
+                    [words[0], words[2]].map(|word| word.parse::<u64>().unwrap());
+                assert_eq!(offsets.insert(record, offset), None, "twice: {line}");
             }
-            copy.records.sort();
-            assert_eq!(copy.records.windows(2).find(|two| two[0] == two[1]), None);
+            for (offset, record) in &ledger.acked {
+                assert_eq!(offsets.get(record), Some(offset), "{record} of {log:?}");
+            }
         }
         ledgers.iter().map(|ledger| ledger.acked.len()).sum()
     }
+}
+
+/// By the program under test, since a release build reads a long run's data far sooner.
+fn dump(brokers: &Brokers, node: usize, log: Log) -> String {
+    let program = std::env::var_os("FELIX_TEST_BROKER").unwrap_or(BROKER.into());
+    let mut command = std::process::Command::new(program);
+    command.args([
+        "log",
+        "dump",
+        "--payload=text",
+        "--only",
+        &log.full_name().to_string(),
+    ]);
+    let ran = run(
+        command.arg(brokers.cluster.node(node).data_dir()),
+        10 * LATER,
+    );
+    assert_eq!(ran.code(), 0, "{}", ran.stderr);
+    ran.stdout
 }
 
 async fn publish_until_disconnected(
