@@ -160,6 +160,12 @@ impl Judge {
                 self.on_opened_groups(node, *key, journal);
             }
         }
+        // On etcd a paused leader may hear of its stored report only after it was replaced. I2, I50
+        // and I56 show that it commits and serves nothing.
+        let later = (shard, generation + 1)..=(shard, u64::MAX);
+        if self.promises.is_on && self.replication.opened.range(later).next().is_some() {
+            return;
+        }
         let invariant = match self.is_handed_over(shard, generation, node) {
             true => 36,
             false => 32,

@@ -87,7 +87,8 @@ impl<H: Host> Context<H> {
         let index = self.index;
         let held = routes.shards().filter(|route| {
             let is_here = route.core.0 == index;
-            is_here && (route.is_local || route.is_follower)
+            // Also what this broker may not lead yet, so that every held log has its bound.
+            is_here && routes.me().is_some_and(|me| route.replicas.contains(&me))
         });
         for route in held {
             let shard = &route.shard_id;
