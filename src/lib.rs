@@ -21,6 +21,7 @@ pub mod metrics;
 pub mod proto;
 pub mod sim;
 pub mod tls;
+pub mod units;
 pub mod version;
 pub mod wire;
 
