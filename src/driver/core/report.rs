@@ -64,11 +64,20 @@ impl<H: Host> EventLoop<H> {
             },
         );
         (core_of(shard, self.cx.settings.cores).0 == self.cx.index).then(|| {
-        let log = storage.holds(&name).then(|| storage.open_log(&name).ok()).flatten();
-        log.map(|log| storage.state(log)).map_or(Value::Null, |log| {
-            json!({ "generation": log.accepted, "base_offset": log.base, "durable_offset": log.durable_tail })
+            let log = storage
+                .holds(&name)
+                .then(|| storage.open_log(&name).ok())
+                .flatten();
+            log.map(|log| storage.state(log)).map_or(Value::Null, |log| {
+            json!({
+                "generation": log.accepted,
+                "base_offset": log.base,
+                "durable_offset": log.durable_tail,
+                "replicas": self.cx.routes.shard(shard).map(|route| route.replicas.len()),
+                "consistency": self.cx.routes.consistency(shard).map(|level| level.as_str()),
+            })
         })
-    })
+        })
     }
 
     fn copy_totals(&self) {
