@@ -2,29 +2,35 @@
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use felix_uring::cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
 
 use crate::append::{run_append, AppendArgs};
-use crate::cache::{run_cache, CacheArgs};
+use crate::cache::{run_cache, run_cache_on, CacheArgs};
 use crate::compare::{run_compare, CompareArgs};
 use crate::failover::{run_failover, FailoverArgs};
-use crate::forward::{run_beside, run_forward, BesideArgs, ForwardArgs};
+use crate::forward::{run_beside, run_launched, BesideArgs, ForwardArgs, Launch};
 use crate::idle::{run_idle, IdleArgs};
+use crate::invocation;
 use crate::limits::{run_limits, LimitsArgs};
 use crate::lose::{run_lose, LoseArgs};
-use crate::plot::{run_plot, PlotArgs};
+use crate::peers::{run_peers, PeersArgs};
+use crate::plot::{run_overlay, PlotArgs};
 use crate::relay::{run_ingress, run_owner, Facing, IngressArgs, OwnerArgs};
+use crate::remote::RemoteArgs;
 use crate::replicate::{run_replicate, ReplicateArgs};
 use crate::run_args::failed;
-use crate::subscribe::{run_fanout, run_subscribe, SubscribeArgs};
+use crate::subscribe::{run_fanout, run_subscribe, run_subscribe_on, SubscribeArgs};
+use crate::sweep::{run_sweep, SweepArgs};
 use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
 
 /// Load tool of felix-uring: publishes, measures, and checks every record it was told is written.
 ///
-/// Without a command it runs `forward`.
+/// Without a command it runs `forward`; without any argument, one short round of it.
 #[derive(Debug, Parser)]
 #[command(
     name = "felix-bench",
@@ -34,8 +40,8 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
     after_help = "Examples:\n  \
         # The main job: two brokers, forwarded publishes, verified, beside the relay probe\n  \
         felix-bench\n\n  \
-        # A smaller one\n  \
-        felix-bench forward --duration 3s --rounds 1 --no-probe\n\n  \
+        # Long enough to quote\n  \
+        felix-bench forward --duration 3s --rounds 5\n\n  \
         # What did a change do?\n  \
         felix-bench compare before.json after.json",
     after_long_help = EXIT_HELP
@@ -48,7 +54,19 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Publish to brokers, check every record, report
-    Forward(Box<ForwardArgs>),
+    Forward {
+        #[command(flatten)]
+        args: Box<ForwardArgs>,
+        #[command(flatten)]
+        launch: Launch,
+        /// The addresses of `--addr` after the first.
+        #[arg(skip)]
+        more_addrs: Vec<SocketAddr>,
+    },
+    /// The same publishes to Redis Streams, NATS JetStream and this broker
+    Peers(PeersArgs),
+    /// Try cores, queue depths and rates, and recommend flags for this host
+    Sweep(SweepArgs),
     /// Small forwarded publishes beside large ones on the same link
     Beside(BesideArgs),
     /// Kill the owner under load: how long until its waiters are answered
@@ -60,19 +78,39 @@ enum Command {
     /// Leave replicated shards alone, and measure what they cost
     Idle(IdleArgs),
     /// Ask a cache, check every answer, report
-    Cache(Box<CacheArgs>),
+    #[command(
+        mut_arg("stream", |arg| arg.long("cache").default_value("primary").help("Cache of the running cluster")),
+        mut_arg("addr", |arg| arg.conflicts_with_all(["reopen", "compaction", "beside_publishes"]))
+    )]
+    Cache {
+        #[command(flatten)]
+        args: Box<CacheArgs>,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
     /// One publisher, many subscribers, every delivery checked
-    Subscribe(Box<SubscribeArgs>),
+    #[command(mut_arg("addr", |arg| arg.conflicts_with("idle_connections")))]
+    Subscribe {
+        #[command(flatten)]
+        args: Box<SubscribeArgs>,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
     /// Storage alone, beside raw durable writes
     Append(AppendArgs),
     /// Transport alone: our QUIC driver beside tokio and quinn
     Quic(QuicArgs),
     /// What the disk and the CPUs allow
     Limits(LimitsArgs),
-    /// Two reports, field by field
+    /// Two reports: throughput, p99, and whether they differ beyond the noise
     Compare(CompareArgs),
     /// Draw a report as SVG
-    Plot(PlotArgs),
+    Plot {
+        #[command(flatten)]
+        args: PlotArgs,
+        /// More reports of `forward`, drawn over the first
+        more: Vec<PathBuf>,
+    },
     /// Write man pages and shell completions
     #[command(after_help = "Examples:\n  felix-bench generate --dir ~/.local/share")]
     Generate(GenerateArgs),
@@ -93,7 +131,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         let serve = ["felix-uring", "serve"].map(OsString::from);
         return felix_uring::cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
-    let cli = match Cli::try_parse_from(with_default(args)) {
+    let cli = match parse_and_record(with_default(args)) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version are errors to clap, with status 0; a closed pipe is nothing to report.
@@ -118,8 +156,31 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let matches = Cli::command().try_get_matches_from(args)?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let Some((name, matches)) = matches.subcommand() {
+        if let Some(command) = Cli::command().find_subcommand(name) {
+            invocation::record(command, matches);
+        }
+        if let Command::Forward { more_addrs, .. } = &mut cli.command {
+            more_addrs.extend(
+                matches
+                    .get_many::<SocketAddr>("addr")
+                    .into_iter()
+                    .flatten()
+                    .skip(1),
+            );
+        }
+    }
+    Ok(cli)
+}
+
 /// Puts `forward` in front of flags that name no command.
 fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
+    if args.len() == 1 {
+        args.extend(["--rounds=1", "--duration=1s", "--warmup=250ms"].map(OsString::from));
+    }
     let first = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
     let is_general = ["-h", "--help", "-V", "--version"].contains(&first);
     if !is_general && (first.is_empty() || first.starts_with('-')) {
@@ -132,20 +193,28 @@ fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
 fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let done = |ran: anyhow::Result<()>| ran.map(|()| Exit::Done).map_err(failed);
     match command {
-        Command::Forward(args) => run_forward(args, out),
+        Command::Forward {
+            args,
+            launch,
+            more_addrs,
+        } => run_launched(args, launch, more_addrs, out),
+        Command::Sweep(args) => run_sweep(args, out),
+        Command::Peers(args) => run_peers(args, out),
         Command::Generate(args) => args.run(Cli::command()),
         Command::Beside(args) => run_beside(args, out),
         Command::Failover(args) => run_failover(args, out),
         Command::Lose(args) => run_lose(args, out),
         Command::Replicate(args) => run_replicate(args, out),
         Command::Idle(args) => run_idle(args, out),
-        Command::Cache(args) => run_cache(args, out),
-        Command::Subscribe(args) => run_subscribe(args, out),
+        Command::Cache { args, remote } if remote.addr.is_empty() => run_cache(args, out),
+        Command::Cache { args, remote } => run_cache_on(args, remote, out),
+        Command::Subscribe { args, remote } if remote.addr.is_empty() => run_subscribe(args, out),
+        Command::Subscribe { args, remote } => run_subscribe_on(args, remote, out),
         Command::Append(args) => run_append(args, out).map(|()| Exit::Done),
         Command::Quic(args) => done(run_quic(args, out)),
         Command::Limits(args) => run_limits(args, out).map(|()| Exit::Done),
         Command::Compare(args) => run_compare(args, out).map(|()| Exit::Done),
-        Command::Plot(args) => run_plot(args, out).map(|()| Exit::Done),
+        Command::Plot { args, more } => run_overlay(args, more, out).map(|()| Exit::Done),
         Command::RelayOwner(args) => done(run_owner(args.clone())),
         Command::RelayIngress(args) => done(run_ingress(args.clone())),
         Command::FanoutProbe(args) => done(run_fanout(args.clone())),
@@ -201,7 +270,7 @@ mod tests {
             "felix-bench forward --duration 3s",
         ] {
             assert!(
-                matches!(parse(line).unwrap().command, Command::Forward(_)),
+                matches!(parse(line).unwrap().command, Command::Forward { .. }),
                 "{line}"
             );
         }
@@ -223,7 +292,7 @@ mod tests {
             "felix-bench --addr 127.0.0.1:1 --ca x --token y --verify log",
             "felix-bench --replicas 3",
         ] {
-            let Command::Forward(args) = parse(line).unwrap().command else {
+            let Command::Forward { args, .. } = parse(line).unwrap().command else {
                 panic!("{line}");
             };
             assert_eq!(args.check().unwrap_err().exit, Exit::Usage, "{line}");

@@ -1,4 +1,4 @@
-//! `compare`: two reports, field by field.
+//! `compare`: two reports, by their headline figures and then field by field.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,8 @@ use clap::Args;
 use felix_uring::cli::CommandError;
 use serde_json::Value;
 
+use crate::report::{count, micros};
+
 /// Flags of `compare`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
@@ -14,7 +16,8 @@ use serde_json::Value;
     felix-bench compare before.json after.json\n\n  \
     # Everything, and the figures over time as well\n  \
     felix-bench compare --all before.json after.json\n\n\
-    The ratio is the second by the first. Runs of different workloads are compared with a warning.")]
+    The ratio is the second by the first. Runs of different workloads are compared with a warning.\n\
+    Noise is judged by a t-test over the rounds (95 %), which cannot see a host drift between the runs.")]
 pub struct CompareArgs {
     /// The earlier report
     pub a: PathBuf,
@@ -118,11 +121,93 @@ fn is_detail(path: &str) -> bool {
         "series.",
         "latency_curve.",
         "host.",
+        "cluster.",
+        "settings.json",
         "rounds.",
         "result.per_shard.",
     ]
     .iter()
     .any(|part| path.starts_with(part))
+}
+
+/// Whether the means of two sets of rounds differ, by Student's t-test at 95 %.
+fn exceeds_noise(a: &[f64], b: &[f64]) -> Option<bool> {
+    if a.len().min(b.len()) < 2 {
+        return None;
+    }
+    let [(count_a, mean_a, squares_a), (count_b, mean_b, squares_b)] = [a, b].map(|rounds| {
+        let count = rounds.len() as f64;
+        let mean = rounds.iter().sum::<f64>() / count;
+        (
+            count,
+            mean,
+            rounds.iter().map(|x| (x - mean).powi(2)).sum::<f64>(),
+        )
+    });
+    let freedom = count_a + count_b - 2.0;
+    let error = ((squares_a + squares_b) / freedom * (1.0 / count_a + 1.0 / count_b)).sqrt();
+    // Within 3 % of the quantile of the t-distribution.
+    let critical = 1.96 + 2.4 / freedom + 4.6 / freedom.powi(2);
+    Some((mean_a - mean_b).abs() > critical * error)
+}
+
+fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result<()> {
+    for (name, path, show) in [
+        (
+            "throughput, records/s",
+            "/records_per_s",
+            count as fn(f64) -> String,
+        ),
+        ("throughput, deliveries/s", "/deliveries_per_s", count),
+        ("throughput, operations/s", "/operations_per_s", count),
+        ("p99", "/latency_us/p99", micros),
+        ("p99 of gets", "/get_us/p99", micros),
+        ("p99 of puts", "/put_us/p99", micros),
+    ] {
+        let figure = |of: &Value| of.pointer(path)?.as_f64();
+        let [Some(a), Some(b)] = reports.map(|report| figure(&report["result"])) else {
+            continue;
+        };
+        let [first, second]: [Vec<f64>; 2] = reports.map(|report| {
+            report["rounds"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(figure)
+                .collect()
+        });
+        let verdict = match exceeds_noise(&first, &second) {
+            Some(true) => "exceeds the noise",
+            Some(false) => "within the noise",
+            None => "noise unknown: it takes two rounds of each",
+        };
+        let change = if a > 0.0 {
+            format!("{:+.1} %", (b / a - 1.0) * 100.0)
+        } else {
+            "-".into()
+        };
+        writeln!(
+            out,
+            "{name:<24} {:>10} -> {:>10} {change:>9}  {verdict}",
+            show(a),
+            show(b)
+        )?;
+    }
+    let cpu = reports.map(|report| {
+        let brokers = report["brokers"].as_array()?.iter();
+        brokers
+            .map(|b| b["cpu_s_per_million_records"].as_f64())
+            .sum::<Option<f64>>()
+            .filter(|us| *us > 0.0)
+    });
+    if let [Some(a), Some(b)] = cpu {
+        writeln!(
+            out,
+            "brokers' CPU, us/record  {a:>10.3} -> {b:>10.3} {:>+7.1} %",
+            (b / a - 1.0) * 100.0
+        )?;
+    }
+    writeln!(out)
 }
 
 /// `compare`.
@@ -136,6 +221,7 @@ pub fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), Comman
     if a["host"]["name"] != b["host"]["name"] {
         eprintln!("felix-bench: the two runs were on different hosts");
     }
+    write_headlines([&a, &b], out).map_err(CommandError::failed)?;
     let text = |value: &Option<Value>| match value {
         None => "-".to_string(),
         Some(Value::String(text)) => text.clone(),
@@ -192,5 +278,29 @@ mod tests {
         std::fs::write(&path, "{}").unwrap();
         assert!(read(&path).unwrap_err().message.contains("no schema"));
         assert!(read(&dir.path().join("none")).is_err());
+    }
+
+    #[test]
+    fn throughput_and_p99_come_first_and_are_judged_against_the_noise() {
+        let dir = tempfile::tempdir().unwrap();
+        let [a, b] = [("a", 100), ("b", 120)].map(|(name, base)| {
+            let rounds = [0, -2, 2].map(
+                |off| json!({"records_per_s": base + off, "latency_us": {"p99": base + 20 * off}}),
+            );
+            let report = json!({"schema": "s", "result": rounds[0], "rounds": rounds});
+            std::fs::write(dir.path().join(name), report.to_string()).unwrap();
+            dir.path().join(name)
+        });
+        let mut out = Vec::new();
+        run_compare(&CompareArgs { a, b, all: false }, &mut out).unwrap();
+        let words = String::from_utf8(out)
+            .unwrap()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
+        let expected = "throughput, records/s 100 -> 120 +20.0 % exceeds the noise \
+            p99 100 us -> 120 us +20.0 % within the noise";
+        assert!(words.starts_with(expected), "{words}");
+        assert_eq!(exceeds_noise(&[1.0], &[9.0, 9.0]), None);
     }
 }

@@ -1,6 +1,6 @@
 //! CPU time of threads and processes, and where the processes of a run are placed.
 
-use std::path::Path;
+use procfs::process::Process;
 
 /// CPU seconds the calling thread has used.
 pub fn thread_cpu_seconds() -> f64 {
@@ -65,27 +65,20 @@ fn give_way() -> std::io::Result<()> {
 
 /// CPU seconds another process has used, by the scheduler's own account; `None` when it has gone.
 pub fn process_cpu_seconds_of(pid: u32) -> Option<f64> {
-    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
+    let tasks = process(pid)?.tasks().ok()?.flatten();
     let ns: u64 = tasks
-        .flatten()
-        .filter_map(|task| run_time_ns(&task.path().join("schedstat")))
+        .filter_map(|task| Some(task.schedstat().ok()?.sum_exec_runtime))
         .sum();
     Some(ns as f64 / 1e9)
 }
 
-fn run_time_ns(schedstat: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(schedstat).ok()?;
-    text.split_whitespace().next()?.parse().ok()
+fn process(pid: u32) -> Option<Process> {
+    Process::new(pid.try_into().ok()?).ok()
 }
 
 /// Resident bytes of a process; `None` when it has gone.
 pub fn resident_bytes_of(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib * 1024)
+    Some(process(pid)?.status().ok()?.vmrss? * 1024)
 }
 
 /// Where the processes of a run go.
@@ -97,6 +90,17 @@ pub struct CpuPlan {
     pub client: usize,
     /// How many different CPUs that makes.
     pub distinct: usize,
+}
+
+impl CpuPlan {
+    /// For a cluster that runs elsewhere.
+    pub(crate) fn without_brokers() -> Self {
+        Self {
+            brokers: Vec::new(),
+            client: usable_cpus().first().copied().unwrap_or(0),
+            distinct: 1,
+        }
+    }
 }
 
 /// Places brokers and the load generator on CPUs, best first. When there are too few, the forwarding

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Longest latency told apart, an hour; longer ones count as this.
 const LONGEST_NS: u64 = 3_600_000_000_000;
 /// Width of a point of the time series.
-const POINT_NS: u64 = 250_000_000;
+pub(crate) const POINT_NS: u64 = 250_000_000;
 /// Points kept; a longer run keeps its first ones.
 const MAX_POINTS: usize = 20_000;
 
@@ -182,6 +182,25 @@ impl Meter {
         }
         self.point.record(latency_ns);
         self.point_records += if in_time { records } else { 0 };
+    }
+
+    /// Adds another core's measurements of the same time. A point of the series keeps the higher percentiles.
+    pub(crate) fn absorb(&mut self, other: &Self) {
+        self.latency.absorb(&other.latency);
+        self.records += other.records;
+        self.bytes += other.bytes;
+        self.close_point();
+        self.series.extend(other.series());
+        self.series.sort_by(|a, b| a.t_s.total_cmp(&b.t_s));
+        self.series.dedup_by(|next, kept| {
+            if next.t_s == kept.t_s {
+                kept.records += next.records;
+                kept.p50_us = kept.p50_us.max(next.p50_us);
+                kept.p99_us = kept.p99_us.max(next.p99_us);
+                kept.max_us = kept.max_us.max(next.max_us);
+            }
+            next.t_s == kept.t_s
+        });
     }
 
     fn close_point(&mut self) {

@@ -11,6 +11,9 @@ use felix_uring::preflight::{self, PreflightInput, Status};
 use shard_executor::topology::CoreRequest;
 
 const PREFIX: &str = "felix-bench-";
+/// What a run leaves free: a little more than the reserve at which brokers refuse writes.
+const RESERVE_BYTES: u64 = 320 << 20;
+const SPACE_REMEDY: &str = "name another --data-dir, or lower --duration, --rounds or --rate";
 
 /// A directory of this run; removed when dropped, unless kept.
 #[derive(Debug)]
@@ -85,6 +88,45 @@ impl WorkDir {
         self.keep = true;
     }
 
+    /// Refuses a run that is known to write more than there is room for.
+    pub(crate) fn require_space(&self, bytes: u64) -> Result<(), CommandError> {
+        let (needed, free) = (
+            bytes.saturating_add(RESERVE_BYTES),
+            self.free_bytes().map_err(CommandError::failed)?,
+        );
+        if needed <= free {
+            return Ok(());
+        }
+        let base = self.path.parent().unwrap_or(&self.path).display();
+        let why = format!(
+            "this run needs at least {} MiB, and {base} has {} MiB free; {SPACE_REMEDY}",
+            needed >> 20,
+            free >> 20
+        );
+        Err(CommandError::new(Exit::HostUnfit, why))
+    }
+
+    /// Fails once a run has nearly filled the disk.
+    pub(crate) fn check_reserve(&self) -> Result<()> {
+        anyhow::ensure!(
+            self.free_bytes()? >= RESERVE_BYTES,
+            "stopped before {} is full; {SPACE_REMEDY}",
+            self.path.display()
+        );
+        Ok(())
+    }
+
+    /// Flushes its file system, so that a run does not pay for the files of the one before.
+    pub(crate) fn sync(&self) -> Result<()> {
+        use std::os::fd::AsRawFd;
+        let dir = std::fs::File::open(&self.path)?;
+        // SAFETY: the descriptor stays open during the call.
+        match unsafe { libc::syncfs(dir.as_raw_fd()) } {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error().into()),
+        }
+    }
+
     /// Free bytes of its file system.
     pub fn free_bytes(&self) -> Result<u64> {
         use std::os::unix::ffi::OsStrExt;
@@ -141,11 +183,7 @@ fn remove_leftovers(base: &Path) {
 
 /// A number nobody can guess, for runs and directories.
 pub fn random_u64() -> u64 {
-    use std::hash::{BuildHasher, Hasher};
-    // The standard library seeds its hashers from the system's randomness.
-    let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
-    hasher.write_u32(std::process::id());
-    hasher.finish()
+    rand::random()
 }
 
 #[cfg(test)]

@@ -1,31 +1,26 @@
 //! `plot`: a report as one SVG: latency by percentile, and the run over time.
 
-use std::fmt::Write as _;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use felix_uring::cli::CommandError;
+use serde::de::DeserializeOwned;
 
-use crate::meter::SeriesPoint;
+use crate::chart::{self, Line, Lines};
+use crate::meter::{SeriesPoint, POINT_NS};
 use crate::report::{count, micros, RunReport};
-
-const WIDTH: f64 = 900.0;
-const PANEL: f64 = 260.0;
-const LEFT: f64 = 80.0;
-const RIGHT: f64 = 20.0;
-const TOP: f64 = 34.0;
-const BOTTOM: f64 = 34.0;
+use crate::{peers, sweep};
 
 /// Flags of `plot`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
     # Beside the report, as run.svg\n  \
     felix-bench plot run.json\n\n  \
-    # Elsewhere\n  \
-    felix-bench plot run.json --out figures/run.svg")]
+    # Two runs over each other\n  \
+    felix-bench plot before.json after.json --out change.svg")]
 pub struct PlotArgs {
-    /// The report of a `forward` run
+    /// The report of `forward`, `peers` or `sweep`
     pub run: PathBuf,
     /// The drawing [default: the report's name with .svg]
     #[arg(long, value_name = "FILE")]
@@ -34,316 +29,247 @@ pub struct PlotArgs {
 
 /// `plot`.
 pub fn run_plot(args: &PlotArgs, out: &mut dyn Write) -> Result<(), CommandError> {
-    let text = std::fs::read_to_string(&args.run)
-        .map_err(|e| CommandError::usage(format!("{}: {e}", args.run.display())))?;
-    let report: RunReport = serde_json::from_str(&text).map_err(|e| {
-        CommandError::usage(format!(
-            "{} is not a report of forward: {e}",
-            args.run.display()
-        ))
-    })?;
-    if report.latency_curve.is_empty() {
-        return Err(CommandError::usage(format!(
-            "{} holds no latencies to draw",
-            args.run.display()
-        )));
-    }
+    run_overlay(args, &[], out)
+}
+
+pub(crate) fn run_overlay(
+    args: &PlotArgs,
+    more: &[PathBuf],
+    out: &mut dyn Write,
+) -> Result<(), CommandError> {
+    let svg = match read::<serde_json::Value>(&args.run)?["schema"].as_str() {
+        Some(peers::SCHEMA) if more.is_empty() => read::<peers::PeersReport>(&args.run)?.draw(),
+        Some(sweep::SCHEMA) if more.is_empty() => read::<sweep::SweepReport>(&args.run)?.draw(),
+        _ => {
+            let paths: Vec<_> = std::iter::once(&args.run).chain(more).collect();
+            let mut runs = Vec::new();
+            for path in &paths {
+                let report: RunReport = read(path)?;
+                if report.latency_curve.is_empty() {
+                    return Err(CommandError::usage(format!(
+                        "{} holds no latencies to draw",
+                        path.display()
+                    )));
+                }
+                let is_unique = paths
+                    .iter()
+                    .filter(|other| other.file_stem() == path.file_stem())
+                    .count()
+                    == 1;
+                let name = if is_unique {
+                    path.file_stem()
+                } else {
+                    path.parent().and_then(Path::file_name)
+                };
+                runs.push((
+                    name.unwrap_or_default().to_string_lossy().into_owned(),
+                    report,
+                ));
+            }
+            draw_runs(&runs)
+        }
+    };
     let path = args
         .out
         .clone()
         .unwrap_or_else(|| args.run.with_extension("svg"));
-    std::fs::write(&path, draw(&report))
-        .map_err(|e| CommandError::failed(format!("{}: {e}", path.display())))?;
+    chart::save(&path, svg)?;
     writeln!(out, "{}", path.display()).map_err(CommandError::failed)
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CommandError> {
+    let name = path.display();
+    let text =
+        std::fs::read_to_string(path).map_err(|e| CommandError::usage(format!("{name}: {e}")))?;
+    serde_json::from_str(&text)
+        .map_err(|e| CommandError::usage(format!("{name} is not a report of forward: {e}")))
 }
 
 /// The drawing.
 pub fn draw(report: &RunReport) -> String {
-    let mut svg = String::new();
-    let height = 3.0 * PANEL;
-    let w = &report.workload;
-    let title = format!(
-        "{}: {} B x batch {}, {} x {} outstanding: {} records/s, p50 {}, p99 {}",
-        w.mode,
-        w.payload_bytes,
-        w.batch,
-        w.connections,
-        w.in_flight,
-        count(report.result.records_per_s),
-        micros(report.result.latency_us.p50),
-        micros(report.result.latency_us.p99),
-    );
-    // Writing to a string does not fail.
-    let _ = write!(
-        svg,
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
-         font-family=\"sans-serif\" font-size=\"12\">\n\
-         <rect width=\"{WIDTH}\" height=\"{height}\" fill=\"white\"/>\n\
-         <text x=\"{LEFT}\" y=\"16\" font-size=\"13\">{}</text>\n",
-        escape(&title)
-    );
-    latency_panel(&mut svg, &report.latency_curve);
-    let points = &report.series;
-    let rate: Vec<(f64, f64)> = rates(points);
-    time_panel(&mut svg, 1, "records/s", &[("", "#1f77b4", rate)], |v| {
-        count(v)
-    });
-    let of = |pick: fn(&SeriesPoint) -> f64| points.iter().map(|p| (p.t_s, pick(p))).collect();
-    let lines = [
-        ("p50", "#1f77b4", of(|p| p.p50_us)),
-        ("p99", "#ff7f0e", of(|p| p.p99_us)),
-        ("max", "#d62728", of(|p| p.max_us)),
-    ];
-    time_panel(&mut svg, 2, "latency", &lines, micros);
-    svg.push_str("</svg>\n");
-    svg
+    // Drawing into a string does not fail.
+    draw_runs(&[("run".into(), report.clone())]).unwrap_or_default()
 }
 
-/// Records a second, from the distance of neighbouring points.
-fn rates(points: &[SeriesPoint]) -> Vec<(f64, f64)> {
-    let width = points
-        .windows(2)
-        .map(|w| w[1].t_s - w[0].t_s)
-        .fold(f64::INFINITY, f64::min);
-    let width = if width.is_finite() && width > 0.0 {
-        width
-    } else {
-        0.25
+fn title(runs: &[(String, RunReport)]) -> String {
+    let shape = |(_, run): &(String, RunReport)| {
+        let w = &run.workload;
+        format!(
+            "{}: {} B x batch {}, {} x {} outstanding",
+            w.mode, w.payload_bytes, w.batch, w.connections, w.in_flight
+        )
     };
-    points
+    match runs {
+        [run] => {
+            let result = &run.1.result;
+            format!(
+                "{}: {} records/s, p50 {}, p99 {}",
+                shape(run),
+                count(result.records_per_s),
+                micros(result.latency_us.p50),
+                micros(result.latency_us.p99)
+            )
+        }
+        [first, rest @ ..] if rest.iter().all(|run| shape(run) == shape(first)) => shape(first),
+        _ => "Runs of different workloads".into(),
+    }
+}
+
+fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
+    let line = |name: &str, points| Line {
+        name: name.into(),
+        points,
+        marked: None,
+    };
+    let each = |of: fn(&RunReport) -> Vec<(f64, f64)>| -> Vec<Line> {
+        runs.iter().map(|(name, run)| line(name, of(run))).collect()
+    };
+    let over_time = |caption, lines| Lines {
+        caption,
+        x_label: |s| format!("{s:.1} s"),
+        x_ticks: 10,
+        lines,
+    };
+    let latency = match runs {
+        [(_, run)] => over_time(
+            "latency over time, last round",
+            vec![
+                line("p50", latencies(run, |p| p.p50_us)),
+                line("p99", latencies(run, |p| p.p99_us)),
+                line("max", latencies(run, |p| p.max_us)),
+            ],
+        ),
+        _ => over_time(
+            "p99 over time, last round",
+            each(|run| latencies(run, |p| p.p99_us)),
+        ),
+    };
+    let lines = each(percentiles);
+    let nines = lines
         .iter()
-        .map(|p| (p.t_s, p.records as f64 / width))
+        .filter_map(|line| line.points.last())
+        .map(|point| point.0 as usize)
+        .max();
+    let by_percentile = Lines {
+        caption: "latency by percentile",
+        x_label: |nines| {
+            format!(
+                "p{:.*}",
+                (nines - 2.0).ceil() as usize,
+                100.0 - 100.0 / 10f64.powf(nines)
+            )
+        },
+        x_ticks: nines.unwrap_or(0) + 2,
+        lines,
+    };
+    chart::figure(&title(runs), (3, 1), 250, |panels| {
+        by_percentile.draw_latencies(&panels[0])?;
+        over_time("records/s over time, last round", each(rates)).draw_rates(&panels[1])?;
+        latency.draw_latencies(&panels[2])
+    })
+}
+
+/// Each step to the right is ten times rarer; the maximum stands at the last percentile.
+fn percentiles(run: &RunReport) -> Vec<(f64, f64)> {
+    let mut nines = 0.0;
+    let points = run.latency_curve.iter().map(|&(quantile, us)| {
+        if quantile < 1.0 {
+            nines = -(1.0 - quantile).log10();
+        }
+        (nines, us.max(1.0))
+    });
+    points.collect()
+}
+
+const POINT_S: f64 = POINT_NS as f64 / 1e9;
+
+fn latencies(run: &RunReport, pick: fn(&SeriesPoint) -> f64) -> Vec<(f64, f64)> {
+    run.series
+        .iter()
+        .map(|point| (point.t_s, pick(point).max(1.0)))
         .collect()
 }
 
-/// Percentiles on a scale that spreads the tail: each step to the right is ten times rarer.
-fn latency_panel(svg: &mut String, curve: &[(f64, f64)]) {
-    let rarity = |q: f64| -(1.0 - q).max(1e-9).log10();
-    let farthest = curve
-        .iter()
-        .map(|(q, _)| *q)
-        .filter(|q| *q < 1.0)
-        .map(rarity)
-        .fold(1.0, f64::max);
-    let points: Vec<(f64, f64)> = curve
-        .iter()
-        .map(|(q, us)| (rarity(*q).min(farthest), *us))
-        .collect();
-    let frame = Frame::new(0, farthest, &points);
-    frame.axes(svg, "latency by percentile", micros);
-    for (label, q) in [
-        ("50", 0.5),
-        ("90", 0.9),
-        ("99", 0.99),
-        ("99.9", 0.999),
-        ("99.99", 0.9999),
-        ("99.999", 0.99999),
-    ] {
-        if rarity(q) <= farthest {
-            frame.mark_x(svg, rarity(q), label);
+/// Records a second within the measured time. A stall has no points in the series, and is drawn as zero.
+fn rates(run: &RunReport) -> Vec<(f64, f64)> {
+    let end = Some(run.workload.duration_s)
+        .filter(|end| *end > 0.0)
+        .unwrap_or(f64::INFINITY);
+    let (mut rates, mut next) = (Vec::new(), 0.0);
+    for point in &run.series {
+        let stalled_until = point.t_s.min(end) - POINT_S;
+        if next <= stalled_until {
+            rates.extend([(next, 0.0), (stalled_until, 0.0)]);
         }
-    }
-    frame.line(svg, &points, "#1f77b4");
-}
-
-/// A line of a panel: name, colour, points.
-type Drawn<'a> = (&'a str, &'a str, Vec<(f64, f64)>);
-
-fn time_panel(
-    svg: &mut String,
-    row: usize,
-    title: &str,
-    lines: &[Drawn<'_>],
-    label: impl Fn(f64) -> String,
-) {
-    let all: Vec<(f64, f64)> = lines
-        .iter()
-        .flat_map(|(_, _, points)| points.clone())
-        .collect();
-    let longest = all.iter().map(|p| p.0).fold(1.0, f64::max);
-    let frame = Frame::new(row, longest, &all);
-    frame.axes(svg, &format!("{title} over time, last round"), label);
-    for tick in 0..=5 {
-        let t = longest * f64::from(tick) / 5.0;
-        frame.mark_x(svg, t, &format!("{t:.1} s"));
-    }
-    for (index, (name, color, points)) in lines.iter().enumerate() {
-        frame.line(svg, points, color);
-        if !name.is_empty() {
-            let x = WIDTH - RIGHT - 150.0 + 50.0 * index as f64;
-            let y = frame.top + 14.0;
-            let _ = writeln!(
-                svg,
-                "<text x=\"{x}\" y=\"{y}\" fill=\"{color}\">{name}</text>"
-            );
+        if point.t_s < end {
+            rates.push((
+                point.t_s,
+                point.records as f64 / POINT_S.min(end - point.t_s),
+            ));
         }
+        next = point.t_s + POINT_S;
     }
-}
-
-/// One panel and its scales.
-struct Frame {
-    top: f64,
-    bottom: f64,
-    x_max: f64,
-    y_max: f64,
-}
-
-impl Frame {
-    fn new(row: usize, x_max: f64, points: &[(f64, f64)]) -> Self {
-        let top = row as f64 * PANEL + TOP;
-        let largest = points.iter().map(|p| p.1).fold(0.0, f64::max);
-        Self {
-            top,
-            bottom: top + PANEL - TOP - BOTTOM,
-            x_max: x_max.max(1e-9),
-            y_max: round_up(largest),
-        }
-    }
-
-    fn x(&self, value: f64) -> f64 {
-        LEFT + (value / self.x_max) * (WIDTH - LEFT - RIGHT)
-    }
-
-    fn y(&self, value: f64) -> f64 {
-        self.bottom - (value / self.y_max) * (self.bottom - self.top)
-    }
-
-    fn axes(&self, svg: &mut String, title: &str, label: impl Fn(f64) -> String) {
-        let (top, bottom) = (self.top, self.bottom);
-        let right = WIDTH - RIGHT;
-        for step in 0..=4 {
-            let value = self.y_max * f64::from(step) / 4.0;
-            let y = self.y(value);
-            let _ = write!(
-                svg,
-                "<line x1=\"{LEFT}\" y1=\"{y:.1}\" x2=\"{right}\" y2=\"{y:.1}\" stroke=\"#ddd\"/>\n\
-                 <text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>\n",
-                LEFT - 6.0,
-                y + 4.0,
-                escape(&label(value))
-            );
-        }
-        let _ = write!(
-            svg,
-            "<line x1=\"{LEFT}\" y1=\"{top}\" x2=\"{LEFT}\" y2=\"{bottom}\" stroke=\"black\"/>\n\
-             <text x=\"{:.1}\" y=\"{:.1}\" fill=\"#555\">{}</text>\n",
-            LEFT + 8.0,
-            top + 14.0,
-            escape(title)
-        );
-    }
-
-    fn mark_x(&self, svg: &mut String, value: f64, label: &str) {
-        let x = self.x(value);
-        let _ = write!(
-            svg,
-            "<line x1=\"{x:.1}\" y1=\"{:.1}\" x2=\"{x:.1}\" y2=\"{:.1}\" stroke=\"black\"/>\n\
-             <text x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{}</text>\n",
-            self.bottom,
-            self.bottom + 4.0,
-            self.bottom + 18.0,
-            escape(label)
-        );
-    }
-
-    fn line(&self, svg: &mut String, points: &[(f64, f64)], color: &str) {
-        let mut path = String::new();
-        for (x, y) in points {
-            let _ = write!(path, "{:.1},{:.1} ", self.x(*x), self.y(*y));
-        }
-        let _ = writeln!(
-            svg,
-            "<polyline fill=\"none\" stroke=\"{color}\" stroke-width=\"1.5\" points=\"{}\"/>",
-            path.trim_end()
-        );
-    }
-}
-
-/// The next number with one digit that counts, for the end of a scale.
-fn round_up(value: f64) -> f64 {
-    if value <= 0.0 {
-        return 1.0;
-    }
-    let unit = 10f64.powf(value.log10().floor());
-    let steps = [1.0, 2.0, 4.0, 5.0, 8.0, 10.0];
-    let step = steps
-        .into_iter()
-        .find(|s| s * unit >= value)
-        .unwrap_or(10.0);
-    step * unit
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    rates
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn report() -> RunReport {
-        let mut report = RunReport {
-            latency_curve: vec![
-                (0.0, 100.0),
-                (0.5, 200.0),
-                (0.99, 900.0),
-                (0.999, 1_800.0),
-                (1.0, 2_000.0),
-            ],
-            ..RunReport::default()
-        };
+    fn run(duration_s: f64, series: &[(f64, u64)]) -> RunReport {
+        let mut report = RunReport::default();
+        report.workload.duration_s = duration_s;
         report.workload.mode = "a<b".into();
-        report.series = (0..8)
-            .map(|i| SeriesPoint {
-                t_s: f64::from(i) * 0.25,
-                records: 1_000,
-                p50_us: 200.0,
-                p99_us: 900.0,
-                max_us: 2_000.0,
+        report.latency_curve = vec![(0.0, 100.0), (0.99, 900.0), (1.0, 2_000.0)];
+        report.series = series
+            .iter()
+            .map(|&(t_s, records)| SeriesPoint {
+                t_s,
+                records,
+                ..SeriesPoint::default()
             })
             .collect();
         report
     }
 
-    /// Every y of a drawn line.
-    fn ys(svg: &str, line: usize) -> Vec<f64> {
-        let points = svg.split("points=\"").nth(line + 1).unwrap();
-        let points = points.split('"').next().unwrap();
-        points
-            .split(' ')
-            .map(|p| p.split_once(',').unwrap().1.parse().unwrap())
-            .collect()
+    #[test]
+    fn the_rate_falls_to_zero_in_a_stall_but_not_at_the_end() {
+        let steady = [(0.0, 40.0), (0.25, 40.0)];
+        assert_eq!(rates(&run(0.5, &[(0.0, 10), (0.25, 10), (0.5, 0)])), steady);
+        assert_eq!(rates(&run(0.375, &[(0.0, 10), (0.25, 5)])), steady);
+        assert_eq!(
+            rates(&run(1.0, &[(0.0, 10), (0.75, 10)])),
+            [(0.0, 40.0), (0.25, 0.0), (0.5, 0.0), (0.75, 40.0)]
+        );
     }
 
     #[test]
-    fn lines_lie_where_the_figures_say() {
-        let svg = draw(&report());
-        assert!(svg.starts_with("<svg") && svg.ends_with("</svg>\n"));
-        assert!(svg.contains("a&lt;b"), "text is escaped");
-        let latency = ys(&svg, 0);
-        // The scale ends at 2 ms: the longest lies at the top, the shortest a twentieth above the bottom.
-        assert_eq!(*latency.last().unwrap(), TOP);
-        let bottom = PANEL - BOTTOM;
-        assert!((latency[0] - (bottom - (bottom - TOP) / 20.0)).abs() < 0.1);
-        assert!(latency.windows(2).all(|w| w[0] >= w[1]), "longer is higher");
-        // 1000 records in a quarter of a second are 4000/s, the end of that scale.
-        assert!(ys(&svg, 1).iter().all(|y| *y == PANEL + TOP));
-        assert!(!svg.contains("NaN") && !svg.contains("inf"));
-    }
-
-    #[test]
-    fn scales_end_at_round_numbers() {
-        assert_eq!(round_up(17.0), 20.0);
-        assert_eq!(round_up(4_100.0), 5_000.0);
-        assert_eq!(round_up(0.0), 1.0);
+    fn runs_are_overlaid_in_every_panel_under_their_names() {
+        let dir = tempfile::tempdir().unwrap();
+        let [before, after] = ["before", "after"].map(|name| {
+            let path = dir.path().join(name);
+            crate::report::write_json(&path, &run(0.5, &[(0.0, 10), (0.25, 10)])).unwrap();
+            path
+        });
+        run_overlay(
+            &PlotArgs {
+                run: before,
+                out: None,
+            },
+            &[after],
+            &mut Vec::new(),
+        )
+        .unwrap();
+        let svg = std::fs::read_to_string(dir.path().join("before.svg")).unwrap();
+        assert_eq!(
+            ["before", "after", "a&lt;b"].map(|text| svg.matches(text).count()),
+            [3, 3, 1]
+        );
     }
 
     #[test]
     fn a_run_without_answers_still_draws() {
-        let mut empty = report();
-        empty.series.clear();
-        assert!(!draw(&empty).contains("NaN"));
+        let svg = draw(&RunReport::default());
+        assert!(svg.starts_with("<svg") && !svg.contains("NaN"));
     }
 }

@@ -39,6 +39,9 @@ pub enum RecordFault {
 pub struct RecordMaker {
     run: u64,
     filler: Vec<u8>,
+    /// Appending the filler to a CRC is an affine map, tabulated here by byte of that CRC.
+    append_filler: Box<[[u32; 256]; 4]>,
+    filler_crc: u32,
 }
 
 impl RecordMaker {
@@ -46,7 +49,7 @@ impl RecordMaker {
     pub fn new(run: u64, payload_bytes: usize) -> Self {
         let filler_bytes = payload_bytes.saturating_sub(RECORD_HEADER_BYTES);
         let mut state = run | 1;
-        let filler = (0..filler_bytes)
+        let filler: Vec<u8> = (0..filler_bytes)
             .map(|_| {
                 // Filler that no layer below could compress.
                 state = state
@@ -55,7 +58,21 @@ impl RecordMaker {
                 (state >> 56) as u8
             })
             .collect();
-        Self { run, filler }
+        let filler_crc = crc32c::crc32c(&filler);
+        let mut append_filler = Box::new([[0; 256]; 4]);
+        for bit in 0..32 {
+            let column = crc32c::crc32c_append(1 << bit, &filler) ^ filler_crc;
+            let (table, step) = (&mut append_filler[bit / 8], 1 << (bit % 8));
+            for low in 0..step {
+                table[step + low] = table[low] ^ column;
+            }
+        }
+        Self {
+            run,
+            filler,
+            append_filler,
+            filler_crc,
+        }
     }
 
     /// Length of each record.
@@ -65,27 +82,50 @@ impl RecordMaker {
 
     /// Appends one record.
     pub fn put(&self, out: &mut BytesMut, writer: u32, shard: u32, sequence: u64) {
-        let start = out.len();
-        out.put_u64(self.run);
-        out.put_u32(writer);
-        out.put_u32(shard);
-        out.put_u64(sequence);
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&out[start..]), &self.filler);
-        out.put_u32(crc);
+        let mut header = [0; RECORD_HEADER_BYTES];
+        let mut fields = &mut header[..];
+        fields.put_u64(self.run);
+        fields.put_u32(writer);
+        fields.put_u32(shard);
+        fields.put_u64(sequence);
+        let of_header = crc32c::crc32c(&header[..CRC_AT]).to_le_bytes();
+        let crc = self
+            .append_filler
+            .iter()
+            .zip(of_header)
+            .fold(self.filler_crc, |crc, (table, byte)| {
+                crc ^ table[usize::from(byte)]
+            });
+        header[CRC_AT..].copy_from_slice(&crc.to_be_bytes());
+        out.put_slice(&header);
         out.put_slice(&self.filler);
     }
 
     /// Appends a payload section (`u32 count`, then `u32 length` and bytes each) of records that
     /// follow one another from `first_sequence` on.
     pub fn section(&self, writer: u32, shard: u32, first_sequence: u64, count: u32) -> BytesMut {
-        let each = 4 + self.payload_bytes();
-        let mut out = BytesMut::with_capacity(4 + each * count as usize);
+        let mut out = BytesMut::with_capacity(self.section_bytes(count));
+        self.put_section(&mut out, writer, shard, first_sequence, count);
+        out
+    }
+
+    pub(crate) fn section_bytes(&self, count: u32) -> usize {
+        4 + (4 + self.payload_bytes()) * count as usize
+    }
+
+    pub(crate) fn put_section(
+        &self,
+        out: &mut BytesMut,
+        writer: u32,
+        shard: u32,
+        first_sequence: u64,
+        count: u32,
+    ) {
         out.put_u32(count);
         for i in 0..u64::from(count) {
             out.put_u32(self.payload_bytes() as u32);
-            self.put(&mut out, writer, shard, first_sequence + i);
+            self.put(out, writer, shard, first_sequence + i);
         }
-        out
     }
 }
 

@@ -9,6 +9,9 @@ use crate::place::WorkDir;
 use crate::report::write_json;
 use felix_uring::cli::CommandError;
 
+/// A core needs at least one segment, by default of this size.
+pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
+
 /// Where the data of a run lies and its report goes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct OutputArgs {
@@ -23,7 +26,9 @@ pub struct OutputArgs {
 impl OutputArgs {
     /// A directory for the data of brokers with `cores` cores.
     pub fn work_dir(&self, cores: usize) -> Result<WorkDir, CommandError> {
-        WorkDir::for_logs(self.data_dir.as_deref(), cores, 128)
+        let dir = WorkDir::for_logs(self.data_dir.as_deref(), cores, 128)?;
+        dir.require_space(cores as u64 * SEGMENT_BYTES)?;
+        Ok(dir)
     }
 
     /// Writes the report if a file was named for it.

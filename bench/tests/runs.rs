@@ -2,8 +2,10 @@
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
-use serde_json::Value;
+use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
+use serde_json::{json, Value};
 
 fn bench(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_felix-bench"))
@@ -77,9 +79,11 @@ fn check_form(report: &Value) {
 #[test]
 fn a_forwarded_run_is_verified_and_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let more = "--payload-bytes 200 --batch 8 --connections 2 --in-flight 4";
+    let more = "--payload-bytes 200 --batch 8 --connections 2 --in-flight 4 --queue-depth 64";
     let report = run_to_json(dir.path(), more);
     check_form(&report);
+    assert_eq!(report["settings"]["queue_depth"], 64);
+    assert_eq!(report["cluster"][1]["queue_depth"], 64);
     let of = |path: &str| report.pointer(path).and_then(Value::as_f64).unwrap_or(-1.0);
     assert!(of("/result/records") > 100.0, "{report}");
     assert!(of("/verify/checked") >= of("/result/records"));
@@ -110,7 +114,7 @@ fn a_forwarded_run_is_verified_and_reported() {
 #[test]
 fn keys_spread_records_evenly_over_shards() {
     let dir = tempfile::tempdir().unwrap();
-    let more = "--shards 8 --brokers 3 --batch 4 --payload-bytes 100 --in-flight 16 --no-probe";
+    let more = "--shards 8 --brokers 3 --batch 4 --payload-bytes 100 --in-flight 16 --no-probe --load-cores 3";
     let report = run_to_json(dir.path(), more);
     let per_shard: Vec<u64> = report["result"]["per_shard"]
         .as_array()
@@ -134,7 +138,7 @@ fn keys_spread_records_evenly_over_shards() {
 #[test]
 fn a_fixed_schedule_reports_what_was_offered() {
     let dir = tempfile::tempdir().unwrap();
-    let more = "--rate 2000 --batch 2 --payload-bytes 100 --direct --no-probe --verify subscribe";
+    let more = "--rate 2000 --batch 2 --payload-bytes 100 --direct --no-probe --verify subscribe --load-cores 2";
     let report = run_to_json(dir.path(), more);
     let result = &report["result"];
     assert_eq!(result["offered_per_s"].as_f64(), Some(2000.0));
@@ -340,4 +344,133 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         let sent = broker["sent_bytes"].as_u64().unwrap();
         assert!(sent < 15_000, "{report}");
     }
+}
+
+/// Exit status and output.
+fn outcome(line: &str) -> (Option<i32>, String) {
+    let output = bench(&line.split_whitespace().collect::<Vec<_>>());
+    (output.status.code(), text(&output))
+}
+
+#[test]
+fn what_cannot_work_or_has_no_effect_is_said_before_the_run() {
+    for (line, code, said) in [
+        (
+            "forward --rate 1000M --duration 7d",
+            6,
+            "this run needs at least",
+        ),
+        ("forward --broker-program /nonexistent", 1, "/nonexistent"),
+        (
+            "forward --duration 0 --stream x",
+            2,
+            "--stream has no effect without --addr",
+        ),
+        (
+            "cache --duration 0 --rounds 9",
+            2,
+            "--rounds has no effect without --beside-publishes",
+        ),
+        ("subscribe --addr localhost", 2, "write HOST:PORT"),
+    ] {
+        let (status, text) = outcome(line);
+        assert!(
+            status == Some(code) && text.contains(said),
+            "{line}: {status:?} {text}"
+        );
+    }
+}
+
+#[test]
+fn a_running_cluster_is_reported_as_it_is() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = BrokerProgram {
+        path: env!("CARGO_BIN_EXE_felix-bench").into(),
+        args: vec!["broker".into()],
+    };
+    let mut spec = ClusterSpec::new(dir.path().join("cluster"), 3, program);
+    spec.queue_depth = Some(256);
+    spec.streams = vec![ShardedSpec {
+        replicas: 3,
+        consistency: Some("quorum".into()),
+        ..ShardedSpec::new("q", 2).led_by(&[0])
+    }];
+    let cluster = Cluster::start(&spec).unwrap();
+    let token = cluster.token(Duration::from_secs(3600)).unwrap();
+    let [owner, other] =
+        [0, 1].map(|node| format!("localhost:{}", cluster.node(node).client_addr().port()));
+    let admins = [0, 1, 2]
+        .map(|node| format!("localhost:{}", cluster.node(node).admin_addr().port()))
+        .join(",");
+    let common = format!(
+        "--ca {} --token {token} --warmup 0 --duration 2s",
+        cluster.ca().display()
+    );
+    let publish = format!("{common} --stream q --rounds 1 --batch 1");
+    let workload = |report: &Value| {
+        Value::from_iter(
+            ["mode", "brokers", "replicas", "ack"].map(|key| report["workload"][key].clone()),
+        )
+    };
+    // Until the shards are open, a run may have nothing acknowledged.
+    let (_, said) = (0..20)
+        .map(|_| {
+            outcome(&format!(
+                "forward {publish} --addr {other} --queue-depth 64"
+            ))
+        })
+        .find(|(status, _)| *status != Some(1))
+        .expect("the shards open");
+    for part in [
+        "forward: ",
+        "--queue-depth has no effect with --addr",
+        "workload.replicas, workload.ack",
+    ] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+
+    let blind = command_to_json(&format!("forward {publish} --addr {owner} --replicas 2"));
+    assert_eq!(workload(&blind), json!(["direct", 3, 0, "unknown"]));
+    assert!(blind["settings"].get("replicas").is_none() && !blind.to_string().contains(&token));
+
+    let asked = command_to_json(&format!(
+        "forward {publish} --addr {owner},{other} --admin {admins}"
+    ));
+    assert_eq!(workload(&asked), json!(["mixed", 3, 3, "quorum"]));
+    assert_eq!(
+        [0, 1, 2].map(|node| &asked["brokers"][node]["role"]),
+        ["owner", "ingress", "follower"]
+    );
+    assert_eq!(asked["cluster"][0]["queue_depth"], 256);
+
+    // Two at once: neither may mistake the other's records, keys or counters for its own.
+    for command in [
+        format!("subscribe {publish} --subscribers 2 --lone-duration 100ms"),
+        format!("cache {common} --keys 32 --in-flight 4"),
+    ] {
+        let run = || {
+            let report = command_to_json(&format!("{command} --addr {other} --addr {owner}"));
+            assert!(report["verify"]["checked"].as_u64() > Some(0), "{report}");
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(run);
+            run();
+        });
+    }
+    let (status, said) = outcome(&format!("forward {common} --addr {owner} --stream none"));
+    assert!(
+        status != Some(0) && said.contains("name one with --stream"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_sweep_recommends_one_of_the_configurations_it_measured() {
+    let report =
+        command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0");
+    assert_eq!(report["recommended"], "--cores 1 --queue-depth 64");
+    let rate = report["curves"][0]["points"][0]["records_per_s"]["median"]
+        .as_f64()
+        .unwrap();
+    assert!(rate > 0.0 && rate <= 201.0, "{report}");
 }

@@ -5,11 +5,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Result};
+use rand::Rng;
+use rand_distr::Zipf;
 
 use super::args::{CacheArgs, Mix};
 use super::check::{value_of, CacheVerify, KeyState};
 use super::session::{connect, CachePlan, Session, Told};
-use super::zipf::{Dice, Zipf};
 use crate::meter::Latency;
 
 /// Keys asked for each shard after a kill; enough that every shard is met.
@@ -65,15 +66,14 @@ pub struct Worker {
     pub workers: usize,
     pub value_bytes: usize,
     pub mix: Mix,
-    pub zipf: Rc<Zipf>,
+    pub zipf: Zipf<f64>,
     pub shared: Rc<RefCell<Shared>>,
-    pub dice: Dice,
     pub keeps_times: bool,
 }
 
 impl Worker {
     fn choose(&mut self) -> (Op, usize) {
-        let mut at = self.dice.below(self.mix.total()) as u32;
+        let mut at = rand::random_range(0..self.mix.total()) as u32;
         let mut op = Op::Add;
         for (this, share) in [
             (Op::Get, self.mix.get),
@@ -86,9 +86,9 @@ impl Worker {
             }
             at -= share;
         }
-        let key = self.zipf.pick(&mut self.dice);
-        let own = key - key % self.workers + self.index;
         let count = self.shared.borrow().keys.len();
+        let key = (rand::rng().sample(self.zipf) as usize).clamp(1, count) - 1;
+        let own = key - key % self.workers + self.index;
         match op {
             Op::Get => (op, key),
             Op::Put | Op::Delete | Op::Add if own < count => (op, own),
@@ -150,7 +150,7 @@ impl Worker {
                 session.delete(key).await
             }
             Op::Add => {
-                delta = self.dice.below(2001) as i64 - 1000;
+                delta = rand::random_range(-1000..=1000);
                 session.add(key, delta).await
             }
         };
@@ -243,16 +243,20 @@ pub async fn read_back(
 }
 
 /// The whole load: fills, runs, and leaves what came of it in `shared`.
-pub async fn run(args: &CacheArgs, plan: &CachePlan, shared: &Rc<RefCell<Shared>>) -> Result<()> {
+pub async fn run(
+    args: &CacheArgs,
+    plans: &[CachePlan],
+    shared: &Rc<RefCell<Shared>>,
+) -> Result<()> {
     let mut connections = Vec::new();
-    for _ in 0..args.connections {
+    for plan in plans.iter().cycle().take(args.connections) {
         connections.push(connect(plan).await?);
     }
-    let zipf = Rc::new(Zipf::new(args.keys, args.theta));
+    let zipf = Zipf::new(args.keys as f64, args.theta).map_err(anyhow::Error::msg)?;
     let mut sessions = Vec::new();
     for index in 0..args.in_flight {
         let (_, connection) = &connections[index % args.connections];
-        sessions.push(Session::open(plan, connection).await?);
+        sessions.push(Session::open(&plans[0], connection).await?);
     }
     let local = tokio::task::LocalSet::new();
     let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight));
@@ -265,9 +269,8 @@ pub async fn run(args: &CacheArgs, plan: &CachePlan, shared: &Rc<RefCell<Shared>
             workers: args.in_flight,
             value_bytes: args.value_bytes as usize,
             mix: args.mix,
-            zipf: Rc::clone(&zipf),
+            zipf,
             shared: Rc::clone(shared),
-            dice: Dice::new(),
             keeps_times: args.compaction,
         };
         let (barrier, begun) = (Rc::clone(&barrier), Rc::clone(&begun));
@@ -286,14 +289,31 @@ pub async fn run(args: &CacheArgs, plan: &CachePlan, shared: &Rc<RefCell<Shared>
     Ok(())
 }
 
+/// Deletes the keys of a run.
+pub async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
+    let (_endpoint, connection) = connect(plan).await?;
+    let mut workers = tokio::task::JoinSet::new();
+    for first in 0..READERS {
+        let mut session = Session::open(plan, &connection).await?;
+        workers.spawn(async move {
+            for key in (first..keys).step_by(READERS) {
+                if let Told::Refused(why) = session.delete(key as u64).await? {
+                    bail!(why);
+                }
+            }
+            Ok(())
+        });
+    }
+    workers.join_all().await.into_iter().collect()
+}
+
 /// Gets with nothing else on the way.
 pub async fn lone_gets(args: &CacheArgs, plan: &CachePlan, latency: &mut Latency) -> Result<()> {
     let (_endpoint, connection) = connect(plan).await?;
     let mut session = Session::open(plan, &connection).await?;
-    let mut dice = Dice::new();
     let end = Instant::now() + args.probe_duration;
     while Instant::now() < end {
-        let key = dice.below(args.keys as u64);
+        let key = rand::random_range(0..args.keys as u64);
         let started = Instant::now();
         match session.get(key).await? {
             Told::Value(_) => latency.record(started.elapsed().as_nanos() as u64),

@@ -8,7 +8,6 @@ mod passes;
 mod puts;
 mod report;
 mod session;
-mod zipf;
 
 pub use args::{CacheArgs, Mix};
 pub use check::CacheVerify;
@@ -24,12 +23,16 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::{Cluster, ShardedSpec};
+use felix_uring::wire::client::messages::OwnedKind;
 
+use crate::client::Target;
 use crate::cpu::{plan_cpus, resident_bytes_of, thread_cpu_seconds, usable_cpus, CpuPlan};
-use crate::forward::{metric, spec_of_own, OWN_STREAM};
+use crate::forward::{load_failed, metric, spec_of_own, OWN_STREAM};
 use crate::meter::Latency;
+use crate::place::random_u64;
 use crate::quic::tokio_side::{block_on, block_on_cpu};
-use crate::report::describe_host;
+use crate::remote::{connected, Remote, RemoteArgs};
+use crate::report::{describe_host, BrokerFacts, Described};
 use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 use load::{Measured, Shared};
@@ -57,9 +60,64 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
         args.output.save(&report).map_err(failed)?;
         return Ok(Exit::Done);
     }
-    let report = on_own_cluster(args, &plan, dir.path()).map_err(failed)?;
-    write!(out, "{}", report.render()).map_err(CommandError::failed)?;
-    args.output.save(&report).map_err(failed)?;
+    finish(
+        args,
+        &on_own_cluster(args, &plan, dir.path()).map_err(failed)?,
+        out,
+    )
+}
+
+/// The command with `--addr`.
+pub(crate) fn run_cache_on(
+    args: &CacheArgs,
+    remote: &RemoteArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    args.check()?;
+    let remote = Remote::connect(remote, OwnedKind::Cache).map_err(load_failed)?;
+    let shards = remote.layout.owners.len() as u32;
+    let mut targets = remote.targets(args.direct).map_err(load_failed)?;
+    // A worker asks for any key, whichever broker it talks to.
+    targets
+        .iter_mut()
+        .for_each(|target| target.shards = (0..shards).collect());
+    let targets = connected(&targets, args.connections.min(args.in_flight));
+    let key_prefix = format!("felix-bench-{:016x}", random_u64());
+    let plan_of = |target: &Target| CachePlan {
+        addr: target.addr,
+        tls: remote.plan.tls.clone(),
+        names: remote.plan.names.clone(),
+        server_name: remote.plan.server_name.clone(),
+        key_prefix: key_prefix.clone(),
+    };
+    let plans: Vec<_> = targets.iter().map(plan_of).collect();
+    let cpus = CpuPlan::without_brokers();
+    let driven = block_on_cpu(cpus.client, async || drive(args, &plans, &plans[0]).await);
+    if let Err(error) = block_on(load::delete_keys(&plans[0], args.keys)) {
+        eprintln!("felix-bench: warning: keys that begin with {key_prefix} may remain: {error:#}");
+    }
+    let mut report = report::make(
+        args,
+        driven.map_err(failed)?,
+        describe_host(Path::new(""), &cpus),
+    );
+    let workload = &mut report.workload;
+    workload.mode = remote.layout.mode(targets).into();
+    workload.brokers = remote.layout.brokers.len() as u64;
+    workload.cores_per_broker = remote.cores_per_broker();
+    workload.shards = shards.into();
+    workload.broker_flags.clear();
+    finish(args, &remote.describe(report, &["memory"]), out)
+}
+
+fn finish(
+    args: &CacheArgs,
+    described: &Described<CacheReport>,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    write!(out, "{}", described.render(CacheReport::render)).map_err(CommandError::failed)?;
+    args.output.save(described).map_err(failed)?;
+    let report = &described.report;
     Ok(match (report.verify.is_clean(), report.result.operations) {
         (false, _) => Exit::Damaged,
         (true, 0) => Exit::Failed,
@@ -67,7 +125,7 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
     })
 }
 
-fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<CacheReport> {
+fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
     let mut cluster = start(args, plan, dir)?;
     let owner = cluster.nodes().len() - 1;
     let asked = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
@@ -76,11 +134,14 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<CacheR
     let watch = args
         .compaction
         .then(|| PassWatch::start(cluster.node(owner).admin_addr()));
-    let mut driven = block_on_cpu(plan.client, async || drive(args, &asked, &other).await)?;
+    let mut driven = block_on_cpu(plan.client, async || {
+        drive(args, std::slice::from_ref(&asked), &other).await
+    })?;
     if let Some(watch) = watch {
         let spans = watch.finish()?;
         driven.compaction = Some(effect_of(&driven.measured.timed, &spans));
     }
+    let facts = BrokerFacts::of_all(&cluster)?;
     driven.memory = memory_of(&cluster, owner, rss_before_bytes)?;
     if !args.no_probe {
         probe(args, plan, dir, &asked, &mut driven)?;
@@ -93,7 +154,10 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<CacheR
             anyhow::bail!("a broker did not stop in order: {exit}");
         }
     }
-    Ok(report::make(args, driven, describe_host(dir, plan)))
+    Ok(Described::new(
+        report::make(args, driven, describe_host(dir, plan)),
+        facts,
+    ))
 }
 
 /// Resident bytes of a process; 0 when it cannot be told.
@@ -165,7 +229,7 @@ pub(crate) struct Driven {
     pub echo_peer: Latency,
 }
 
-async fn drive(args: &CacheArgs, asked: &CachePlan, other: &CachePlan) -> Result<Driven> {
+async fn drive(args: &CacheArgs, asked: &[CachePlan], other: &CachePlan) -> Result<Driven> {
     let shared = Rc::new(RefCell::new(Shared {
         keys: vec![Default::default(); args.keys],
         verify: CacheVerify::default(),

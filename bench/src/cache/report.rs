@@ -216,6 +216,9 @@ impl CacheReport {
 
     /// What the keys cost, how they came back, what compaction did.
     fn render_keeping(&self, out: &mut String) {
+        if self.memory == CacheMemory::default() {
+            return;
+        }
         let (m, keys) = (&self.memory, self.workload.keys.max(1));
         let grown = m.rss_after_bytes.saturating_sub(m.rss_before_bytes);
         let _ = writeln!(

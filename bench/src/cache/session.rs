@@ -17,7 +17,7 @@ use felix_uring::wire::client::{
 };
 use quinn::crypto::rustls::QuicClientConfig;
 
-use crate::client::{auth_message, trust, FelixNames};
+use crate::client::{any_local, auth_message, trust, FelixNames};
 use crate::forward::own_names;
 
 /// An answer that takes longer is given up, and with it the worker's stream.
@@ -29,6 +29,9 @@ pub struct CachePlan {
     pub addr: SocketAddr,
     pub tls: Arc<rustls::ClientConfig>,
     pub names: FelixNames,
+    pub server_name: String,
+    /// Keeps a run off the keys of a running cluster, and of earlier runs.
+    pub key_prefix: String,
 }
 
 impl CachePlan {
@@ -38,6 +41,8 @@ impl CachePlan {
             addr: cluster.node(node).client_addr(),
             tls: trust(cluster.ca())?,
             names: own_names(cluster)?,
+            server_name: "localhost".into(),
+            key_prefix: "key".into(),
         })
     }
 }
@@ -65,9 +70,9 @@ pub async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connec
     let mut transport = quinn::TransportConfig::default();
     transport.keep_alive_interval(Some(Duration::from_secs(2)));
     config.transport_config(Arc::new(transport));
-    let endpoint = quinn::Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+    let endpoint = quinn::Endpoint::client(any_local(plan.addr.is_ipv4()))?;
     let connection = endpoint
-        .connect_with(config, plan.addr, "localhost")?
+        .connect_with(config, plan.addr, &plan.server_name)?
         .await
         .with_context(|| format!("cannot connect to {}", plan.addr))?;
     Ok((endpoint, connection))
@@ -145,7 +150,7 @@ impl Session {
     }
 
     pub async fn get(&mut self, key: u64) -> Result<Told> {
-        request!(self, CacheGet, name_of(key))
+        request!(self, CacheGet, self.name_of(key))
     }
 
     /// What a key holds; an error when that is refused.
@@ -158,22 +163,22 @@ impl Session {
     }
 
     pub async fn sum(&mut self, key: u64) -> Result<Told> {
-        request!(self, CounterGet, name_of(key))
+        request!(self, CounterGet, self.name_of(key))
     }
 
     pub async fn put(&mut self, key: u64, value: Bytes) -> Result<Told> {
-        request!(self, CachePut, name_of(key), value: Blob(value), ttl_ms: None)
+        request!(self, CachePut, self.name_of(key), value: Blob(value), ttl_ms: None)
     }
 
     pub async fn delete(&mut self, key: u64) -> Result<Told> {
-        request!(self, CacheDelete, name_of(key))
+        request!(self, CacheDelete, self.name_of(key))
     }
 
     pub async fn add(&mut self, key: u64, delta: i64) -> Result<Told> {
-        request!(self, CounterAdd, name_of(key), delta: delta)
+        request!(self, CounterAdd, self.name_of(key), delta: delta)
     }
-}
 
-pub fn name_of(key: u64) -> String {
-    format!("key-{key:08}")
+    fn name_of(&self, key: u64) -> String {
+        format!("{}-{key:08}", self.plan.key_prefix)
+    }
 }

@@ -71,8 +71,9 @@ impl Load {
             // Writers start at different shards, so that few batches spread as well as many.
             next_shard: self.next_writer as usize,
             pending: Default::default(),
+            out: Default::default(),
         });
-        self.next_writer += 1;
+        self.next_writer += self.cores.count;
         Ok(())
     }
 
@@ -155,7 +156,7 @@ impl Load {
         request: u64,
     ) -> Option<(u32, Pending)> {
         let lane = &mut self.conns[index].lanes[lane];
-        let pending = lane.pending.remove(&request);
+        let pending = lane.take(request);
         if pending.is_none() {
             self.tally.late_answers += 1;
         }
@@ -256,11 +257,11 @@ impl Load {
                 life: conn.life,
             };
             for lane in &mut conn.lanes {
-                while let Some(oldest) = lane.pending.first_entry() {
-                    if oldest.get().sent_ns + patience_ns > now_ns {
+                while let Some(oldest) = lane.pending.front() {
+                    if oldest.sent_ns + patience_ns > now_ns {
                         break;
                     }
-                    oldest.remove();
+                    lane.pending.pop_front();
                     self.tally.unknown += 1;
                     self.tally.note("no answer in time");
                     self.free.push_back(slot);

@@ -2,9 +2,14 @@
 
 use std::time::Instant;
 
+use bytes::BytesMut;
+
 use super::lanes::{Op, Pending, Phase, Slot};
 use super::load::{Load, Retry};
 use super::spec::LoadError;
+
+/// Small requests of a stream share a buffer of up to this size.
+const BUFFER_BYTES: usize = 32 << 10;
 
 impl Load {
     pub(super) fn issue(&mut self, now: Instant) {
@@ -38,6 +43,12 @@ impl Load {
                 now_ns,
             );
         }
+        for (conn, lane) in self.unflushed.drain(..) {
+            let conn = &mut self.conns[conn];
+            if let Some(id) = conn.id {
+                conn.lanes[lane].flush(&mut self.pump, id);
+            }
+        }
     }
 
     pub(super) fn is_current(&self, slot: Slot) -> bool {
@@ -66,21 +77,21 @@ impl Load {
         let place = lane.next_shard % shards.len();
         lane.next_shard = place + 1;
         let (shard, first_sequence) = (shards[place], lane.next_sequence[place]);
-        let section = self
-            .maker
-            .section(lane.writer, shard, first_sequence, self.spec.batch);
-        let key = self.spec.keys.get(shard as usize).cloned().flatten();
+        if lane.out.is_empty() {
+            self.unflushed.push((slot.conn, lane_index));
+        }
+        let bytes = self.encoder.frame_bytes(shard);
+        if lane.out.capacity() - lane.out.len() < bytes {
+            lane.flush(&mut self.pump, id);
+            let frames = (BUFFER_BYTES / bytes).clamp(1, 8 * self.spec.in_flight);
+            lane.out = BytesMut::with_capacity(frames * bytes);
+        }
         let request = lane.next_request;
-        let parts = match self.spec.protocol.publish(request, key, section.freeze()) {
-            Ok(parts) => parts,
-            Err(why) => {
-                self.fatal = Some(LoadError::Setup(why));
-                return;
-            }
-        };
-        if self.pump.send_parts(id, lane.stream, parts).is_err() {
-            // The end of the connection is on its way as an event; nothing was sent.
-            self.tally.failed += 1;
+        if let Err(why) =
+            self.encoder
+                .put(&mut lane.out, request, lane.writer, shard, first_sequence)
+        {
+            self.fatal = Some(LoadError::Setup(why));
             return;
         }
         lane.next_request += 1;
@@ -89,15 +100,13 @@ impl Load {
             attempts: op.attempts + 1,
             ..op
         };
-        lane.pending.insert(
+        lane.pending.push_back(Pending {
             request,
-            Pending {
-                op,
-                shard,
-                first_sequence,
-                sent_ns: now_ns,
-            },
-        );
+            op,
+            shard,
+            first_sequence,
+            sent_ns: now_ns,
+        });
         self.ledger.on_sent(lane.writer, shard, first_sequence);
         self.per_shard[shard as usize] += u64::from(self.spec.batch);
     }

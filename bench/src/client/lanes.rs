@@ -1,9 +1,10 @@
 //! The connections and streams of the load generator, and what is outstanding on each.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use felix_uring::driver::quic::{ConnId, EndpointId, StreamId};
+use bytes::BytesMut;
+use felix_uring::driver::quic::{ConnId, EndpointId, Pump, StreamId};
 
 use super::speak::Speaker;
 
@@ -24,6 +25,7 @@ pub(super) struct Op {
 /// A batch that is not answered.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pending {
+    pub request: u64,
     pub op: Op,
     pub shard: u32,
     pub first_sequence: u64,
@@ -40,7 +42,30 @@ pub(super) struct Lane {
     /// By position in the target's list of shards.
     pub next_sequence: Vec<u64>,
     pub next_shard: usize,
-    pub pending: BTreeMap<u64, Pending>,
+    /// In the order of their request ids.
+    pub pending: VecDeque<Pending>,
+    /// The requests of this turn.
+    pub out: BytesMut,
+}
+
+impl Lane {
+    pub fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
+        if !self.out.is_empty() {
+            // A failure is followed by the connection's end, which accounts for what is pending.
+            let _ = pump.send(conn, self.stream, self.out.split().freeze());
+        }
+    }
+
+    pub fn take(&mut self, request: u64) -> Option<Pending> {
+        if self.pending.front()?.request == request {
+            return self.pending.pop_front();
+        }
+        let at = self
+            .pending
+            .binary_search_by_key(&request, |p| p.request)
+            .ok()?;
+        self.pending.remove(at)
+    }
 }
 
 /// How a connection stands.

@@ -15,21 +15,23 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use felix_uring::driver::quic::{
-    client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, SharedKeys,
+    bind_udp, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, SharedKeys,
     TransportSettings, UdpIo,
 };
 use shard_executor::rt;
 
+use super::cores::Cores;
+use super::encode::Encoder;
 use super::lanes::{Conn, Op, Phase, Slot};
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
 use crate::cpu::thread_cpu_seconds;
 use crate::meter::Meter;
-use crate::record::RecordMaker;
+use crate::poll;
 use crate::schedule::Schedule;
 use crate::verify::Ledger;
 
 /// Timeouts and reconnects are looked at this often.
-const TICK: Duration = Duration::from_millis(10);
+pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Every connection has to be up within this time at the start.
 const START_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -39,9 +41,19 @@ pub fn run_load(
     progress: Arc<Progress>,
     stop: Arc<AtomicBool>,
 ) -> Result<LoadReport, LoadError> {
+    run_core(spec, Cores::new(1), progress, stop)
+}
+
+pub(super) fn run_core(
+    spec: LoadSpec,
+    cores: Arc<Cores>,
+    progress: Arc<Progress>,
+    stop: Arc<AtomicBool>,
+) -> Result<LoadReport, LoadError> {
     on_core("load", spec.cpu, async move || {
         spec.share.apply().map_err(LoadError::setup)?;
-        Load::new(spec, progress)?.run(&stop).await
+        poll::use_exact_timeouts();
+        Load::new(spec, cores, progress)?.run(&stop)
     })
 }
 
@@ -74,7 +86,13 @@ pub(super) struct Load {
     pub(super) by_id: HashMap<ConnId, usize>,
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
-    pub(super) maker: RecordMaker,
+    pub(super) encoder: Encoder,
+    /// Connection and lane of each buffer written in this turn.
+    pub(super) unflushed: Vec<(usize, usize)>,
+    pub(super) cores: Arc<Cores>,
+    sockets: Vec<libc::pollfd>,
+    is_connected: bool,
+    published: [u64; 3],
     pub(super) schedule: Schedule,
     pub(super) meter: Meter,
     pub(super) ledger: Ledger,
@@ -91,10 +109,17 @@ pub(super) struct Load {
 }
 
 impl Load {
-    fn new(spec: LoadSpec, progress: Arc<Progress>) -> Result<Self, LoadError> {
-        let sockets = spec.sockets.clamp(1, spec.connections.max(1));
+    fn new(spec: LoadSpec, cores: Arc<Cores>, progress: Arc<Progress>) -> Result<Self, LoadError> {
         let is_v4 = |socket: usize| spec.targets[socket % spec.targets.len()].addr.is_ipv4();
-        let (pump, dial, endpoints) = load_pump(&spec.tls, (0..sockets).map(is_v4))?;
+        let mut sockets = spec.sockets.clamp(1, spec.connections.max(1));
+        if (1..spec.targets.len()).any(|target| is_v4(target) != is_v4(0)) {
+            // Each socket then serves one target, and so one address family.
+            sockets = sockets.next_multiple_of(spec.targets.len());
+        }
+        let (mut pump, dial, _) = load_pump(&spec.tls, std::iter::empty())?;
+        let (endpoints, sockets): (Vec<_>, Vec<_>) = (0..sockets)
+            .map(|socket| add_socket(&mut pump, is_v4(socket)))
+            .collect::<Result<_, _>>()?;
         let conns = (0..spec.connections)
             .map(|i| Conn::new(i % spec.targets.len(), endpoints[i % endpoints.len()]))
             .collect();
@@ -107,7 +132,12 @@ impl Load {
             by_id: HashMap::new(),
             free: VecDeque::new(),
             retries: VecDeque::new(),
-            maker: RecordMaker::new(spec.run, spec.payload_bytes),
+            encoder: Encoder::new(&spec).map_err(LoadError::Setup)?,
+            unflushed: Vec::new(),
+            cores,
+            sockets,
+            is_connected: false,
+            published: [0; 3],
             schedule: Schedule::new(spec.pace, measure_from_ns, end_ns),
             meter: Meter::new(measure_from_ns, end_ns),
             ledger: Ledger::new(spec.run, spec.batch, spec.shard_count),
@@ -126,8 +156,7 @@ impl Load {
         })
     }
 
-    async fn run(mut self, stop: &AtomicBool) -> Result<LoadReport, LoadError> {
-        let mut alarm = rt::Alarm::new();
+    fn run(mut self, stop: &AtomicBool) -> Result<LoadReport, LoadError> {
         let mut next_tick = Instant::now();
         loop {
             let now = Instant::now();
@@ -142,6 +171,10 @@ impl Load {
             if self.started.is_some() {
                 self.issue(now);
                 self.sample_cpu(now);
+            } else if let Some(&start) = self.cores.start.get().filter(|start| **start <= now) {
+                self.started = Some(start);
+                self.progress.start(start);
+                continue;
             }
             self.pump.flush(Instant::now());
             if let Some(fatal) = self.fatal.take() {
@@ -153,13 +186,19 @@ impl Load {
             if self.is_done(now) {
                 break;
             }
-            let wake_at = self.wake_at(next_tick);
-            wait(&mut self.pump, &mut alarm, wake_at).await;
-            rt::yield_if_needed().await;
+            self.park(self.wake_at(next_tick));
         }
         self.give_up_outstanding();
-        self.leave(&mut alarm).await;
+        self.leave();
         Ok(self.into_report())
+    }
+
+    /// Blocks the core, which has no other task: waiting in its executor takes several system calls.
+    fn park(&mut self, until: Instant) {
+        if !self.pump.has_work() {
+            let until = self.pump.next_timeout().map_or(until, |at| at.min(until));
+            poll::wait(&mut self.sockets, until);
+        }
     }
 
     /// Nanoseconds since the start; before the start, of no meaning to anyone but the dialling.
@@ -180,7 +219,11 @@ impl Load {
 
     fn wake_at(&self, tick: Instant) -> Instant {
         let Some(started) = self.started else {
-            return tick;
+            return self
+                .cores
+                .start
+                .get()
+                .map_or(tick, |start| tick.min(*start));
         };
         // Without room for a batch the schedule has to wait for an answer anyhow.
         let due = (!self.free.is_empty())
@@ -197,7 +240,8 @@ impl Load {
         let now_ns = self.at_ns(now);
         self.dial_what_is_due(now, now_ns)?;
         self.time_out(now_ns);
-        self.progress.publish(self.acked_records, &self.tally);
+        self.progress
+            .publish(self.acked_records, &self.tally, &mut self.published);
         if self.started.is_some() {
             if self.progress.is_ending() && now_ns < self.end_ns {
                 self.end_ns = now_ns;
@@ -207,9 +251,10 @@ impl Load {
         }
         let late = self.conns.iter().find(|c| c.phase != Phase::Ready);
         match late {
+            _ if self.is_connected => {}
             None => {
-                self.started = Some(now);
-                self.progress.start(now);
+                self.is_connected = true;
+                self.cores.on_connected(now);
             }
             Some(conn) if now > self.born + START_PATIENCE => {
                 let reason = conn.last_end.clone();
@@ -272,15 +317,16 @@ impl Load {
             self.tally.note("no answer by the end of the run");
         }
         self.tally.failed += self.retries.len() as u64;
-        self.progress.publish(self.acked_records, &self.tally);
+        self.progress
+            .publish(self.acked_records, &self.tally, &mut self.published);
     }
 
-    async fn leave(&mut self, alarm: &mut rt::Alarm) {
+    fn leave(&mut self) {
         let give_up = Instant::now() + Duration::from_secs(1);
         self.pump.close_all(0, b"done", Instant::now());
         self.pump.flush(Instant::now());
         while !self.pump.is_quiet() && Instant::now() < give_up {
-            wait(&mut self.pump, alarm, Instant::now() + TICK).await;
+            self.park(Instant::now() + TICK);
             self.pump.poll_io(Instant::now());
             while self.pump.next_event().is_some() {}
             self.pump.flush(Instant::now());
@@ -320,7 +366,7 @@ pub fn load_pump(
     let mut pump =
         Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).map_err(LoadError::setup)?;
     let endpoints = is_v4
-        .map(|is_v4| add_socket(&mut pump, is_v4))
+        .map(|is_v4| add_socket(&mut pump, is_v4).map(|(endpoint, _)| endpoint))
         .collect::<Result<_, _>>()?;
     Ok((pump, dial, endpoints))
 }
@@ -333,9 +379,11 @@ pub(crate) fn any_local(is_v4: bool) -> SocketAddr {
     }
 }
 
-fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<EndpointId, LoadError> {
-    let io =
-        UdpIo::bind(any_local(is_v4)).map_err(|e| LoadError::Setup(format!("UDP socket: {e}")))?;
+fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<(EndpointId, libc::pollfd), LoadError> {
+    let failed = |error| LoadError::Setup(format!("UDP socket: {error}"));
+    let socket = bind_udp(any_local(is_v4)).map_err(failed)?;
+    let readable = poll::readable(&socket);
+    let io = UdpIo::new(socket).map_err(failed)?;
     pump.add_endpoint(EndpointSpec {
         role: 0,
         io: Box::new(io),
@@ -344,7 +392,8 @@ fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<EndpointId, LoadError> {
         max_connections: 65_536,
         max_handshakes: 1,
     })
-    .map_err(|error| LoadError::Setup(error.to_string()))
+    .map(|endpoint| (endpoint, readable))
+    .map_err(LoadError::setup)
 }
 
 /// Waits for input or the moment.

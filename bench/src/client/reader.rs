@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use felix_uring::wire::client::messages::{
-    Answer, OwnedKind, ShardOwners, StartAt, StreamShards, Subscribe,
+    Answer, OwnedKind, ShardOwners, StartAt, StreamShards, Subscribe, Topology,
 };
 use felix_uring::wire::client::{
     encode_message, Features, FrameReader, ReadEvent, ReadLimits, ToClient,
@@ -22,6 +22,7 @@ use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
 use super::speak::{auth_message, FelixNames};
 use super::spec::{LoadError, Progress};
+use crate::remote::{resolve, Layout};
 
 /// A broker that says nothing for this long is given up.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -80,6 +81,11 @@ pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
 
 /// Asks a broker at which address each shard's owner takes clients.
 pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
+    Ok(ask_layout(plan, OwnedKind::Stream)?.owner_addrs().collect())
+}
+
+/// Asks a broker for all brokers, and for the owner of each shard.
+pub(crate) fn ask_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
@@ -88,17 +94,33 @@ pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError>
             tenant_id: names.tenant,
             namespace: names.namespace,
             name: names.stream,
-            kind: OwnedKind::Stream,
+            kind,
             request_id: 1,
         });
-        match session.ask(question).await? {
-            Answer::ShardOwnersView(view) => Ok(view
-                .owners
-                .into_iter()
-                .map(|owner| owner.addr.and_then(|addr| addr.parse().ok()))
-                .collect()),
-            other => Err(unexpected(&other)),
+        let owners = match session.ask(question).await? {
+            Answer::ShardOwnersView(view) => view.owners,
+            other => return Err(unexpected(&other)),
+        };
+        let mut brokers = std::collections::BTreeMap::new();
+        if let Answer::TopologyView(view) = session.ask(encode_message(&Topology {})).await? {
+            brokers.extend(
+                view.brokers
+                    .into_iter()
+                    .map(|broker| (broker.node_id, broker.addr)),
+            );
         }
+        brokers.extend(
+            owners
+                .iter()
+                .filter_map(|owner| owner.node_id.clone().zip(owner.addr.clone())),
+        );
+        Ok(Layout {
+            brokers: brokers
+                .into_iter()
+                .map(|(node, addr)| (node, resolve(&addr).ok()))
+                .collect(),
+            owners: owners.into_iter().map(|owner| owner.node_id).collect(),
+        })
     })
 }
 
@@ -181,7 +203,7 @@ async fn subscribe(
                 return Ok((session, end));
             }
             Answer::NotLeader(owner) => {
-                let next = owner.addr.and_then(|addr| addr.parse().ok());
+                let next = owner.addr.and_then(|addr| resolve(&addr).ok());
                 addr = next.ok_or_else(|| LoadError::Unreachable {
                     addr,
                     reason: format!("{} leads the shard, at no address", owner.node_id),

@@ -227,9 +227,15 @@ impl Progress {
         let _ = self.started.set(at);
     }
 
-    pub(super) fn publish(&self, records: u64, tally: &Tally) {
-        self.records.store(records, Ordering::Relaxed);
-        self.unknown.store(tally.unknown, Ordering::Relaxed);
-        self.failed.store(tally.failed, Ordering::Relaxed);
+    /// Adds what a core has counted since `published`.
+    pub(super) fn publish(&self, records: u64, tally: &Tally, published: &mut [u64; 3]) {
+        let counts = [
+            (&self.records, records),
+            (&self.unknown, tally.unknown),
+            (&self.failed, tally.failed),
+        ];
+        for ((sum, count), before) in counts.into_iter().zip(published) {
+            sum.fetch_add(count - std::mem::replace(before, count), Ordering::Relaxed);
+        }
     }
 }

@@ -10,6 +10,7 @@ use felix_uring::driver::quic::SPIN_BUDGET;
 use felix_uring::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_RECORD_BYTES};
 
 use crate::record::RECORD_HEADER_BYTES;
+use crate::remote::{resolve, RemoteArgs};
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
@@ -47,7 +48,7 @@ pub enum Verify {
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
     # Two brokers of its own; every batch is forwarded from one to the other\n  \
-    felix-bench\n\n  \
+    felix-bench forward\n\n  \
     # The figure to quote: five rounds, each between two rounds of the relay probe\n  \
     felix-bench forward --rounds 5 --json run.json\n\n  \
     # 100-byte records, 16 connections with one outstanding each, sent to their owner\n  \
@@ -57,7 +58,7 @@ pub enum Verify {
     # On a fixed schedule: latency counts from the moment a batch was due\n  \
     felix-bench forward --rate 50k --batch 10 --duration 30s\n\n  \
     # A cluster that runs already\n  \
-    felix-bench forward --addr 127.0.0.1:5000 --ca ca.pem --token \"$TOKEN\" --stream events\n\n\
+    felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream events\n\n\
     --in-flight counts unanswered batches of one connection: 16 connections with --in-flight 1 have\n\
     16 outstanding in all, 8 with --in-flight 64 have 512. Exit status 0 means that everything\n\
     acknowledged was found once, unchanged and in order; 5 that it was not.")]
@@ -134,8 +135,8 @@ pub struct ForwardArgs {
     /// CPU of the load generator
     #[arg(long, value_name = "CPU")]
     pub client_cpu: Option<usize>,
-    /// Client address of a broker of a running cluster
-    #[arg(long, value_name = "ADDR", requires_all = ["ca", "token"])]
+    /// Client addresses of a running cluster, separated by commas; connections are spread over them
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', action = clap::ArgAction::Append, value_parser = resolve, requires_all = ["ca", "token"])]
     pub addr: Option<SocketAddr>,
     /// CA file of the running cluster
     #[arg(long, value_name = "FILE")]
@@ -148,8 +149,8 @@ pub struct ForwardArgs {
         hide_env_values = true
     )]
     pub token: Option<String>,
-    /// Admin addresses of the running cluster's brokers, for their accounts
-    #[arg(long, value_name = "ADDR", value_delimiter = ',')]
+    /// Admin addresses of the running cluster's brokers, for their accounts and settings
+    #[arg(long, value_name = "HOST:PORT", value_parser = resolve, value_delimiter = ',')]
     pub admin: Vec<SocketAddr>,
     /// Tenant of the token
     #[arg(long, default_value = "t1", value_name = "NAME")]
@@ -229,6 +230,20 @@ impl ForwardArgs {
             return fail("--duration must be longer than 0".into());
         }
         Ok(())
+    }
+
+    /// The running cluster; `more` are the addresses of `--addr` after the first.
+    pub(super) fn remote(&self, more: &[SocketAddr]) -> RemoteArgs {
+        RemoteArgs {
+            addr: self.addr.iter().chain(more).copied().collect(),
+            ca: self.ca.clone(),
+            token: self.token.clone(),
+            admin: self.admin.clone(),
+            tenant: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            stream: self.stream.clone(),
+            server_name: self.server_name.clone(),
+        }
     }
 
     /// How the records are read back.

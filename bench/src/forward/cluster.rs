@@ -10,13 +10,16 @@ use bytes::Bytes;
 use felix_uring::cluster::{
     BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NodeExit, ShardedSpec, NAMESPACE, TENANT,
 };
+use felix_uring::wire::client::messages::OwnedKind;
 use felix_uring::wire::routing::{shard_for_key, Routing};
 
 use super::args::{Ack, ForwardArgs};
+use super::placement::Placement;
 use crate::client::{
-    ask_owners, ask_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
+    ask_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
 };
 use crate::cpu::{CpuPlan, CpuShare};
+use crate::remote::Remote;
 use crate::schedule::Pace;
 
 /// The stream or cache of a cluster of our own.
@@ -88,9 +91,21 @@ impl Destination {
         plan: &CpuPlan,
         leaders: Option<Vec<usize>>,
     ) -> Result<Self> {
-        let brokers = usize::from(args.brokers);
-        let (mut spec, owners) = spec_of_own(dir, plan, brokers)?;
-        let owners = leaders.unwrap_or(owners);
+        let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
+        Self::launch(args, spec, leaders.unwrap_or(owners))
+    }
+
+    pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
+        let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
+        // Brokers keep off the CPUs of every entry but their own.
+        spec.cpus.push(placed.reserved.clone());
+        if let Some(program) = &placed.program {
+            spec.program = BrokerProgram::serve_of(program);
+        }
+        Self::launch(args, spec, owners)
+    }
+
+    fn launch(args: &ForwardArgs, mut spec: ClusterSpec, owners: Vec<usize>) -> Result<Self> {
         spec.etcd = (args.catalog == "etcd").then(|| EtcdSpec::new(1));
         spec.cores_per_node = usize::from(args.cores_per_broker);
         spec.queue_depth = Some(args.queue_depth);
@@ -138,55 +153,31 @@ impl Destination {
 
     /// Looks at a running cluster: the width of the stream, and with `--direct` its owners.
     pub fn find(args: &ForwardArgs) -> Result<Self, LoadError> {
-        let (Some(addr), Some(ca), Some(token)) = (args.addr, &args.ca, &args.token) else {
-            return Err(LoadError::Setup("--addr needs --ca and --token".into()));
-        };
-        let tls = trust(ca).map_err(|error| LoadError::Setup(format!("{error:#}")))?;
-        let names = FelixNames {
-            tenant: args.tenant.clone(),
-            namespace: args.namespace.clone(),
-            stream: args.stream.clone(),
-            token: token.clone(),
-        };
-        let plan = ReadPlan {
-            addr,
-            server_name: args.server_name.clone(),
-            tls: tls.clone(),
-            names: names.clone(),
-        };
-        let width = ask_width(&plan)?;
-        let all: Vec<u32> = (0..width.shards).collect();
-        let targets = match args.direct {
-            false => vec![Target { addr, shards: all }],
-            true => {
-                let owners = ask_owners(&plan)?;
-                let mut targets: Vec<Target> = Vec::new();
-                for (shard, owner) in all.into_iter().zip(owners) {
-                    let addr = owner.ok_or_else(|| {
-                        LoadError::Refused(format!("shard {shard} has no owner with an address"))
-                    })?;
-                    match targets.iter_mut().find(|t| t.addr == addr) {
-                        Some(target) => target.shards.push(shard),
-                        None => targets.push(Target {
-                            addr,
-                            shards: vec![shard],
-                        }),
-                    }
-                }
-                targets
-            }
-        };
-        let admins = args
-            .admin
+        Self::of_remote(
+            &Remote::connect(&args.remote(&[]), OwnedKind::Stream)?,
+            args.direct,
+        )
+    }
+
+    pub(super) fn of_remote(remote: &Remote, direct: bool) -> Result<Self, LoadError> {
+        let width = ask_width(&remote.plan)?;
+        let ReadPlan {
+            tls,
+            server_name,
+            names,
+            ..
+        } = remote.plan.clone();
+        let admins = remote
+            .admins
             .iter()
-            .map(|addr| (addr.to_string(), *addr))
+            .map(|(facts, addr)| (facts.node_id.clone(), *addr))
             .collect();
         Ok(Self {
             own: None,
             tls,
-            server_name: args.server_name.clone(),
+            server_name,
             names,
-            targets,
+            targets: remote.targets(direct)?,
             shards: width.shards,
             keys: keys_for(width.shards, width.routing),
             owner_of: Vec::new(),

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::client::{run_load, LoadError, LoadReport, LoadSpec, Progress};
+use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
 use crate::report::count;
 
-const STEP: Duration = Duration::from_millis(2);
+/// Seldom, since this thread wakes on a CPU that is being measured.
+const STEP: Duration = Duration::from_millis(20);
 const REDRAW: Duration = Duration::from_millis(200);
 
 /// One end of the measured time.
@@ -28,6 +29,17 @@ pub enum Edge {
 pub fn drive(
     label: &str,
     spec: LoadSpec,
+    at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
+    watch: impl FnMut() -> anyhow::Result<()>,
+) -> Result<LoadReport, LoadError> {
+    drive_on(label, spec, Vec::new(), at_edge, watch)
+}
+
+/// The same with further cores.
+pub(super) fn drive_on(
+    label: &str,
+    spec: LoadSpec,
+    more_cpus: Vec<usize>,
     mut at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     mut watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
@@ -38,7 +50,7 @@ pub fn drive(
         let (progress, stop) = (Arc::clone(&progress), Arc::clone(&stop));
         std::thread::Builder::new()
             .name("load-control".into())
-            .spawn(move || run_load(spec, progress, stop))
+            .spawn(move || run_load_on(&spec, &more_cpus, &progress, &stop))
             .map_err(|error| LoadError::Setup(error.to_string()))?
     };
     let bar = Line::new(label, warmup + duration);
@@ -47,11 +59,16 @@ pub fn drive(
         .peekable();
     let mut failed = None;
     let mut redraw_at = Instant::now();
-    while !load.is_finished() {
-        std::thread::sleep(STEP);
+    let mut is_finished = false;
+    while !is_finished {
+        let next_edge = progress.started().zip(edges.peek());
+        std::thread::sleep(next_edge.map_or(STEP, |(started, (_, at))| {
+            at.saturating_sub(started.elapsed()).min(STEP)
+        }));
+        is_finished = load.is_finished();
         if let Some(started) = progress.started() {
             let gone = started.elapsed();
-            if let Some((edge, _)) = edges.next_if(|(_, at)| *at <= gone) {
+            while let Some((edge, _)) = edges.next_if(|(_, at)| *at <= gone) {
                 failed = failed.or(at_edge(edge).err());
             }
         }

@@ -7,6 +7,7 @@ mod cluster;
 mod copies;
 mod drive;
 mod path;
+mod placement;
 mod readback;
 mod rounds;
 mod stages;
@@ -19,27 +20,35 @@ pub(crate) use cluster::{own_names, OWN_STREAM};
 pub use copies::compare_copies;
 pub use drive::{drive, Edge};
 pub use path::{one_outstanding, PathProbe, PathSample};
+pub(crate) use placement::{Launch, Placement};
 pub(crate) use readback::read_back;
 pub use readback::read_back_shard;
 
 use std::io::Write;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use felix_uring::cli::{CommandError, Exit};
+use felix_uring::wire::client::messages::OwnedKind;
 
 use crate::client::LoadError;
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
+use crate::cpu::{usable_cpus, CpuPlan};
 use crate::limits;
 use crate::place::WorkDir;
-use crate::report::{self, describe_host, CopyCounts, RunReport, Workload, SCHEMA};
-use crate::run_args::failed;
+use crate::remote::{connected, Remote};
+use crate::report::{
+    self, describe_host, BrokerFacts, CopyCounts, Described, RunReport, Workload, SCHEMA,
+};
+use crate::run_args::{failed, SEGMENT_BYTES};
 use rounds::Rounds;
 
 /// How long followers may take to become level after the load.
 const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
 /// Length of each measurement of the limits.
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
+/// The file of each relay process that writes, and of the disk measurement.
+const PROBE_FILE_BYTES: u64 = 256 << 20;
 /// A guess of the group size for the disk measurement when no broker tells its own.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
 /// Groups on their way to the disk at once.
@@ -47,22 +56,42 @@ const GROUPS_IN_FLIGHT: usize = 2;
 
 /// Runs the command.
 pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    run_launched(args, &Launch::default(), &[], out)
+}
+
+/// A verified run on brokers of our own, for commands that make many.
+pub(crate) fn measure(args: &ForwardArgs, launch: &Launch) -> Result<RunReport, CommandError> {
     args.check()?;
-    let mut plan = plan_cpus(
-        &usable_cpus(),
-        usize::from(args.brokers),
-        usize::from(args.cores_per_broker),
-    );
-    plan.client = args.client_cpu.unwrap_or(plan.client);
+    let report = on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?.report;
+    match verdict(args, &report) {
+        Exit::Done => Ok(report),
+        exit => Err(CommandError::new(exit, report::render(&report))),
+    }
+}
+
+pub(crate) fn run_launched(
+    args: &ForwardArgs,
+    launch: &Launch,
+    more_addrs: &[SocketAddr],
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    args.check()?;
+    let placed = Placement::new(args, launch, &usable_cpus());
+    if launch.load_cores > Some(args.connections) {
+        eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
+    }
+    if args.addr.is_none() && args.ack == Ack::Quorum && args.replicas == 1 {
+        eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
+    }
     let report = match args.addr {
-        None => on_own_cluster(args, &plan)?,
-        Some(_) => on_running_cluster(args, &plan)?,
+        None => on_own_cluster(args, &placed)?,
+        Some(_) => on_running_cluster(args, more_addrs, &placed)?,
     };
-    write!(out, "{}", report::render(&report)).map_err(CommandError::failed)?;
+    write!(out, "{}", report.render(report::render)).map_err(CommandError::failed)?;
     for path in files(args) {
         report::write_json(&path, &report).map_err(failed)?;
     }
-    Ok(verdict(args, &report))
+    Ok(verdict(args, &report.report))
 }
 
 fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
@@ -87,22 +116,32 @@ fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
     }
 }
 
-fn on_own_cluster(args: &ForwardArgs, plan: &CpuPlan) -> Result<RunReport, CommandError> {
+fn on_own_cluster(
+    args: &ForwardArgs,
+    placed: &Placement,
+) -> Result<Described<RunReport>, CommandError> {
     let mut dir = WorkDir::for_logs(
         args.output.data_dir.as_deref(),
         usize::from(args.cores_per_broker),
         args.queue_depth as usize,
     )?;
+    dir.require_space(least_bytes(args))?;
     if args.keep_data {
         dir.keep();
         eprintln!("felix-bench: the data stays in {}", dir.path().display());
     }
-    let mut destination = Destination::start(args, dir.path(), plan).map_err(failed)?;
-    let mut rounds = Rounds::new(args, plan, Some(dir.path())).map_err(failed)?;
+    let mut destination = Destination::start_placed(args, dir.path(), placed).map_err(failed)?;
+    connected(&destination.targets, args.connections.into());
+    let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
     if args.replicas > 1 {
         destination.wait_level(LEVEL_PATIENCE).map_err(failed)?;
     }
+    let cluster = destination
+        .own
+        .as_ref()
+        .map_or(Ok(Vec::new()), BrokerFacts::of_all)
+        .map_err(failed)?;
     let mode = args.verify_mode();
     // Subscribers need running brokers; the files need stopped ones.
     if mode != Verify::Subscribe {
@@ -117,22 +156,61 @@ fn on_own_cluster(args: &ForwardArgs, plan: &CpuPlan) -> Result<RunReport, Comma
         report.copies = Some(compare_copies(&destination).map_err(failed)?);
     }
     if !args.no_probe {
-        add_limits(args, plan, &dir, &rounds, &mut report).map_err(failed)?;
+        add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
     }
-    complete(args, plan, &mut report, dir.path().to_path_buf());
-    Ok(report)
+    complete(args, placed, &mut report, dir.path().to_path_buf());
+    Ok(Described::new(report, cluster))
 }
 
-fn on_running_cluster(args: &ForwardArgs, plan: &CpuPlan) -> Result<RunReport, CommandError> {
-    felix_uring::preflight::raise_soft_limits();
-    let mut destination = Destination::find(args).map_err(load_failed)?;
-    let mut rounds = Rounds::new(args, plan, None).map_err(failed)?;
+/// The disk space that a run is known to need. How much a closed loop writes shows only while it runs.
+fn least_bytes(args: &ForwardArgs) -> u64 {
+    let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
+    let probes = if args.no_probe {
+        0
+    } else {
+        (u64::from(args.replicas) + 1) * PROBE_FILE_BYTES
+    };
+    let is_kept = !args
+        .serve
+        .serve_flags
+        .iter()
+        .any(|flag| flag.starts_with("--retention"));
+    let seconds = (args.warmup + args.duration).as_secs_f64() * f64::from(args.rounds);
+    let records = args.rate.filter(|_| is_kept).unwrap_or(0.0) * seconds * f64::from(args.replicas);
+    (records as u64)
+        .saturating_mul(args.payload_bytes)
+        .saturating_add(segments + probes)
+}
+
+fn on_running_cluster(
+    args: &ForwardArgs,
+    more_addrs: &[SocketAddr],
+    placed: &Placement,
+) -> Result<Described<RunReport>, CommandError> {
+    let remote =
+        Remote::connect(&args.remote(more_addrs), OwnedKind::Stream).map_err(load_failed)?;
+    let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
+    let targets = connected(&destination.targets, args.connections.into()).to_vec();
+    let mut rounds = Rounds::new(args, placed, None).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
     let mut report = rounds.report(&destination);
     let ledger = rounds.ledger(destination.shards);
     report.verify = read_back(&destination, ledger, args.verify_mode()).map_err(failed)?;
-    complete(args, plan, &mut report, PathBuf::new());
-    Ok(report)
+    for broker in &mut report.brokers {
+        broker.role = remote.layout.role(&broker.node_id, &targets).into();
+    }
+    complete(args, placed, &mut report, PathBuf::new());
+    let workload = &mut report.workload;
+    workload.mode = remote.layout.mode(&targets).into();
+    workload.brokers = remote.layout.brokers.len() as u64;
+    workload.cores_per_broker = remote.cores_per_broker();
+    workload.broker_flags.clear();
+    (workload.replicas, workload.ack) = remote.replication().unwrap_or((0, "unknown".into()));
+    let unknown: &[_] = match workload.replicas {
+        0 => &["workload.replicas", "workload.ack"],
+        _ => &[],
+    };
+    Ok(remote.describe(report, unknown))
 }
 
 fn add_limits(
@@ -146,8 +224,9 @@ fn add_limits(
         .group_bytes()
         .unwrap_or(USUAL_GROUP_BYTES)
         .next_multiple_of(4096);
-    let disk = limits::disk(dir.path(), group, GROUPS_IN_FLIGHT, LIMITS_DURATION)?;
-    let hop = limits::hop(dir.path(), plan.client, plan.brokers[0][0], LIMITS_DURATION)?;
+    let duration = LIMITS_DURATION.min(args.duration);
+    let disk = limits::disk(dir.path(), group, GROUPS_IN_FLIGHT, duration)?;
+    let hop = limits::hop(dir.path(), plan.client, plan.brokers[0][0], duration)?;
     let bound = limits::bound_mb_per_s(disk.mb_per_s, hop.cpu_s_per_gb, args.hops(), plan.distinct);
     let l = &mut report.limits;
     l.disk_append_mb_per_s = Some(disk.mb_per_s);
@@ -158,14 +237,17 @@ fn add_limits(
     Ok(())
 }
 
-fn complete(args: &ForwardArgs, plan: &CpuPlan, report: &mut RunReport, data_dir: PathBuf) {
+fn complete(args: &ForwardArgs, placed: &Placement, report: &mut RunReport, data_dir: PathBuf) {
     report.schema = SCHEMA.to_string();
-    report.host = describe_host(&data_dir, plan);
+    report.host = describe_host(&data_dir, &placed.plan);
+    report.host.placement.pop();
+    report.host.placement.push(placed.load.clone());
     let shards = report.workload.shards;
-    let brokers = match args.addr {
-        Some(_) => 0,
-        None => u64::from(args.brokers),
-    };
+    for broker in &mut report.brokers {
+        if broker.role == "idle" && broker.appended_bytes > 0 {
+            broker.role = "follower".into();
+        }
+    }
     report.workload = Workload {
         mode: args.mode().to_string(),
         payload_bytes: args.payload_bytes,
@@ -174,7 +256,7 @@ fn complete(args: &ForwardArgs, plan: &CpuPlan, report: &mut RunReport, data_dir
         streams: u64::from(args.streams),
         in_flight: u64::from(args.in_flight),
         rate: args.rate,
-        brokers,
+        brokers: u64::from(args.brokers),
         cores_per_broker: u64::from(args.cores_per_broker),
         replicas: u64::from(args.replicas),
         shards,
@@ -192,7 +274,7 @@ fn complete(args: &ForwardArgs, plan: &CpuPlan, report: &mut RunReport, data_dir
     };
 }
 
-fn load_failed(error: LoadError) -> CommandError {
+pub(crate) fn load_failed(error: LoadError) -> CommandError {
     let exit = match &error {
         LoadError::Unreachable { .. } => Exit::Unreachable,
         LoadError::Refused(_) => Exit::Refused,

@@ -1,19 +1,18 @@
 //! The rounds of a run: relay probe, brokers, relay probe, and so on, so that a drift of the machine meets
 //! both alike.
 
-use std::path::Path;
-
 use anyhow::Result;
 
 use super::accounts::{Account, Snapshot};
 use super::args::{Ack, ForwardArgs};
 use super::cluster::Destination;
-use super::drive::{drive, Edge};
+use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
+use super::placement::Placement;
 use crate::client::{trust, LoadError, LoadReport, LoadSpec, Protocol, Tally, Target};
-use crate::cpu::{CpuPlan, CpuShare};
+use crate::cpu::CpuShare;
 use crate::meter::{Latency, SeriesPoint, Spread};
-use crate::place::random_u64;
+use crate::place::{random_u64, WorkDir};
 use crate::relay::{RelayPair, RelayPlan};
 use crate::report::{Limits, Round, RunReport, RunResult};
 use crate::schedule::Pace;
@@ -33,7 +32,8 @@ struct RelayRound {
 /// All rounds of one run.
 pub struct Rounds<'a> {
     args: &'a ForwardArgs,
-    plan: &'a CpuPlan,
+    placed: &'a Placement,
+    work_dir: Option<&'a WorkDir>,
     run: u64,
     relay: Option<RelayPair>,
     path: Option<PathProbe>,
@@ -46,10 +46,20 @@ pub struct Rounds<'a> {
 
 impl<'a> Rounds<'a> {
     /// Prepares a run; with a directory, a relay probe in it unless it is not wanted.
-    pub fn new(args: &'a ForwardArgs, plan: &'a CpuPlan, dir: Option<&Path>) -> Result<Self> {
+    pub fn new(
+        args: &'a ForwardArgs,
+        placed: &'a Placement,
+        work_dir: Option<&'a WorkDir>,
+    ) -> Result<Self> {
+        let dir = work_dir.map(WorkDir::path);
+        let plan = &placed.plan;
         let owner = plan.brokers.last().and_then(|cpus| cpus.first());
         let relay_plan = RelayPlan {
-            ingress: (!args.direct).then(|| plan.brokers[0][0]),
+            ingress: plan
+                .brokers
+                .first()
+                .filter(|_| !args.direct)
+                .map(|cpus| cpus[0]),
             owner: owner.copied().unwrap_or(0),
             spin_us: args.broker_spin_us(),
             replicas: plan
@@ -66,13 +76,16 @@ impl<'a> Rounds<'a> {
         };
         Ok(Self {
             args,
-            plan,
+            placed,
+            work_dir,
             run: random_u64(),
             relay,
             path: match dir {
-                Some(dir) if !args.no_probe && args.is_one_outstanding() => {
-                    Some(PathProbe::start(dir, plan, args.payload_bytes as usize)?)
-                }
+                Some(dir) if !args.no_probe && args.is_one_outstanding() => Some(PathProbe::start(
+                    dir,
+                    &placed.first_hop(args),
+                    args.payload_bytes as usize,
+                )?),
                 _ => None,
             },
             path_samples: Vec::new(),
@@ -126,7 +139,7 @@ impl<'a> Rounds<'a> {
                 true => 1,
                 false => SOCKETS,
             },
-            cpu: Some(self.plan.client),
+            cpu: Some(self.placed.plan.client),
             share: CpuShare::Usual,
             first_writer: 0,
         }
@@ -149,9 +162,10 @@ impl<'a> Rounds<'a> {
             return Ok(());
         };
         let pair = std::cell::RefCell::new(pair);
-        let load = drive(
+        let load = drive_on(
             "relay probe",
             spec,
+            self.placed.load[1..].to_vec(),
             |edge| {
                 cpu[usize::from(edge == Edge::End)] = pair.borrow().cpu_seconds();
                 Ok(())
@@ -190,9 +204,10 @@ impl<'a> Rounds<'a> {
         spec.first_writer = self.next_writer;
         let admins = destination.admins.clone();
         let mut snapshots: [Vec<Snapshot>; 2] = Default::default();
-        let load = drive(
+        let load = drive_on(
             self.args.mode(),
             spec,
+            self.placed.load[1..].to_vec(),
             |edge| {
                 let taken: Result<Vec<_>> = admins
                     .iter()
@@ -201,7 +216,10 @@ impl<'a> Rounds<'a> {
                 snapshots[usize::from(edge == Edge::End)] = taken?;
                 Ok(())
             },
-            || destination.check_alive(),
+            || {
+                self.work_dir.map_or(Ok(()), WorkDir::check_reserve)?;
+                destination.check_alive()
+            },
         )?;
         let [from, to] = &snapshots;
         for ((account, from), to) in self.accounts.iter_mut().zip(from).zip(to) {

@@ -5,6 +5,8 @@ use std::fs::read_to_string;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use procfs::{CpuInfo, Current, Meminfo};
+
 use super::model::Host;
 use crate::cpu::{usable_cpus, CpuPlan};
 
@@ -14,15 +16,13 @@ pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
     placement.push(vec![plan.client]);
     Host {
         name: line("/proc/sys/kernel/hostname"),
-        cpu: field("/proc/cpuinfo", "model name"),
+        cpu: CpuInfo::current()
+            .ok()
+            .and_then(|info| info.model_name(0).map(String::from))
+            .unwrap_or_default(),
         cpus: usable_cpus().len() as u64,
         kernel: line("/proc/sys/kernel/osrelease"),
-        memory_bytes: field("/proc/meminfo", "MemTotal")
-            .split_whitespace()
-            .next()
-            .and_then(|kib| kib.parse::<u64>().ok())
-            .unwrap_or(0)
-            * 1024,
+        memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
         file_system: file_system(data_dir),
         data_dir: data_dir.display().to_string(),
         commit: commit(),
@@ -34,15 +34,6 @@ pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
 
 fn line(path: &str) -> String {
     read_to_string(path).unwrap_or_default().trim().to_string()
-}
-
-fn field(path: &str, name: &str) -> String {
-    let text = read_to_string(path).unwrap_or_default();
-    let value = text
-        .lines()
-        .find(|line| line.starts_with(name))
-        .and_then(|line| line.split_once(':'));
-    value.map_or_else(String::new, |(_, value)| value.trim().to_string())
 }
 
 /// The present moment as `2025-01-31T12:00:00Z`.

@@ -63,7 +63,7 @@ impl CopyCounts {
 /// What a run was asked to do.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Workload {
-    /// `forward` or `direct`.
+    /// `forward` or `direct`; of a running cluster also `mixed` or `unknown`.
     pub mode: String,
     /// Bytes of a record.
     pub payload_bytes: u64,
@@ -77,17 +77,17 @@ pub struct Workload {
     pub in_flight: u64,
     /// Records a second of an open loop; null for a closed one.
     pub rate: Option<f64>,
-    /// Broker processes; 0 when the cluster is not ours.
+    /// Brokers; 0 when unknown.
     pub brokers: u64,
-    /// Data cores of each.
+    /// Data cores of each; 0 when unknown or unequal.
     pub cores_per_broker: u64,
-    /// Copies of a record.
+    /// Copies of a record; 0 when unknown.
     pub replicas: u64,
     /// Shards of the stream.
     pub shards: u64,
     /// `fsync`.
     pub durability: String,
-    /// `leader` or `quorum`.
+    /// `leader`, `quorum` or `unknown`.
     pub ack: String,
     /// Length of each measured round.
     pub duration_s: f64,
@@ -160,7 +160,7 @@ pub struct Round {
 pub struct BrokerAccount {
     /// Its name.
     pub node_id: String,
-    /// `ingress`, `owner` or `both`.
+    /// `ingress`, `owner`, `both`, `follower`, `idle` or `unknown`.
     pub role: String,
     /// CPU seconds.
     pub cpu_s: f64,

@@ -7,9 +7,21 @@ use serde::Serialize;
 
 use super::host::{commit, utc_now};
 
-/// Writes one JSON object, whole or not at all.
+#[derive(Serialize)]
+struct WithSettings<R, S> {
+    #[serde(flatten)]
+    report: R,
+    settings: S,
+}
+
+/// Writes one JSON object, whole or not at all. The program adds its flags as `settings`.
 pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
-    let mut text = serde_json::to_string_pretty(report)?;
+    let mut text = match crate::invocation::settings() {
+        Some(settings) if serde_json::to_value(report)?.is_object() => {
+            serde_json::to_string_pretty(&WithSettings { report, settings })?
+        }
+        _ => serde_json::to_string_pretty(report)?,
+    };
     text.push('\n');
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).with_context(|| format!("{}", parent.display()))?;

@@ -31,6 +31,9 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
         w.rounds,
         w.duration_s
     )?;
+    if w.replicas > 0 {
+        writeln!(out, "replicas {}, ack {}", w.replicas, w.ack)?;
+    }
     writeln!(out)?;
     writeln!(
         out,

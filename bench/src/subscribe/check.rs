@@ -43,9 +43,18 @@ impl FanoutVerify {
 pub struct Follower {
     next_sequence: u64,
     next_offset: Option<u64>,
+    is_shared: bool,
 }
 
 impl Follower {
+    /// On a shared stream the records of others are skipped, and damage shows as a missing record.
+    pub fn new(is_shared: bool) -> Self {
+        Self {
+            is_shared,
+            ..Self::default()
+        }
+    }
+
     /// Records from the start on that it has or will never have.
     pub fn position(&self) -> u64 {
         self.next_sequence
@@ -65,6 +74,7 @@ impl Follower {
             verify.checked += 1;
             match parse_record(payload) {
                 Ok(id) if id.run == run => self.on_sequence(id.sequence, verify),
+                _ if self.is_shared => {}
                 Ok(_) | Err(_) => verify.corrupt += 1,
             }
         }

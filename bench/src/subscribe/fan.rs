@@ -290,7 +290,7 @@ impl Fan {
             let (addr, dial) = (self.spec.addr, self.dial.clone());
             let id = self
                 .pump
-                .connect(endpoint, addr, "localhost", dial, now)
+                .connect(endpoint, addr, &self.spec.server_name, dial, now)
                 .map_err(|error| LoadError::Setup(format!("cannot dial {addr}: {error}")))?;
             self.conns[index].id = Some(id);
             self.by_id.insert(id, index);
@@ -307,7 +307,7 @@ impl Fan {
                 self.on_connected(conn)
             }
             PumpEvent::StreamOpened { conn, stream, .. } => {
-                let follower = Follower::default();
+                let follower = Follower::new(self.spec.is_shared);
                 self.listeners
                     .insert((conn, stream), (Listener::felix(), follower));
                 Ok(())
@@ -459,7 +459,7 @@ fn subscribe_request(names: &FelixNames) -> Result<Bytes, felix_uring::wire::cli
         stream: names.stream.clone(),
         subscription_id: None,
         start: Some(StartAt::Latest),
-        shard: None,
+        shard: Some(0),
         queue_capacity: None,
     })?);
     Ok(request.freeze())

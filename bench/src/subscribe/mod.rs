@@ -20,17 +20,22 @@ pub use report::SubscribeReport;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, Result};
 use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::{Cluster, ShardedSpec};
+use felix_uring::wire::client::messages::OwnedKind;
 
 use crate::client::{trust, Protocol};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{broker_spin_us, own_names, spec_of_own, PathProbe, PathSample, OWN_STREAM};
+use crate::forward::{
+    broker_spin_us, load_failed, own_names, spec_of_own, PathProbe, PathSample, OWN_STREAM,
+};
 use crate::place::random_u64;
-use crate::report::describe_host;
+use crate::remote::{Remote, RemoteArgs};
+use crate::report::{describe_host, BrokerFacts, Described};
 use crate::run_args::failed;
 use fan::run_fan;
 use probe::FanoutProcess;
@@ -52,9 +57,49 @@ pub fn run_subscribe(args: &SubscribeArgs, out: &mut dyn Write) -> Result<Exit, 
         _ => {
             let report = measure(args, &plan, dir.path()).map_err(failed)?;
             args.output.save(&report).map_err(failed)?;
-            (report.render(), report.verify.is_clean())
+            (
+                report.render(SubscribeReport::render),
+                report.report.verify.is_clean(),
+            )
         }
     };
+    finish(&text, is_clean, out)
+}
+
+/// The command with `--addr`. Subscriptions are not forwarded, so all connections go to the shard's owner.
+pub(crate) fn run_subscribe_on(
+    args: &SubscribeArgs,
+    remote: &RemoteArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    args.check()?;
+    let remote = Remote::connect(remote, OwnedKind::Stream).map_err(load_failed)?;
+    let owner = remote.targets(true).map_err(load_failed)?[0].addr;
+    let plan = CpuPlan::without_brokers();
+    let spec = FanSpec {
+        protocol: Protocol::Felix(remote.plan.names.clone()),
+        server_name: remote.plan.server_name.clone(),
+        is_shared: true,
+        ..spec_of(args, &plan, owner, remote.plan.tls.clone())
+    };
+    let mut rounds = Rounds::default();
+    for _ in 0..args.rounds {
+        rounds.broker.push(round(&spec).map_err(failed)?);
+        rounds.lone.push(round(&lone(&spec, args)).map_err(failed)?);
+    }
+    let mut report = report::make(args, &rounds, describe_host(Path::new(""), &plan));
+    report.workload.cores_per_broker = remote.cores_per_broker();
+    report.workload.broker_flags.clear();
+    let report = remote.describe(report, &["result.broker_cpu_us_per_delivery"]);
+    args.output.save(&report).map_err(failed)?;
+    finish(
+        &report.render(SubscribeReport::render),
+        report.report.verify.is_clean(),
+        out,
+    )
+}
+
+fn finish(text: &str, is_clean: bool, out: &mut dyn Write) -> Result<Exit, CommandError> {
     write!(out, "{text}").map_err(CommandError::failed)?;
     Ok(match is_clean {
         true => Exit::Done,
@@ -81,7 +126,7 @@ impl Broker {
         let spec = FanSpec {
             protocol: Protocol::Felix(own_names(&cluster)?),
             pid: node.pid(),
-            ..spec_of(args, plan, node.client_addr(), cluster.ca())?
+            ..spec_of(args, plan, node.client_addr(), trust(cluster.ca())?)
         };
         Ok(Self { cluster, spec })
     }
@@ -97,11 +142,18 @@ impl Broker {
 }
 
 /// A run of the flags, against a bare fan-out.
-fn spec_of(args: &SubscribeArgs, plan: &CpuPlan, addr: SocketAddr, ca: &Path) -> Result<FanSpec> {
-    Ok(FanSpec {
+fn spec_of(
+    args: &SubscribeArgs,
+    plan: &CpuPlan,
+    addr: SocketAddr,
+    tls: Arc<rustls::ClientConfig>,
+) -> FanSpec {
+    FanSpec {
         protocol: Protocol::Relay,
         addr,
-        tls: trust(ca)?,
+        tls,
+        server_name: "localhost".into(),
+        is_shared: false,
         pid: None,
         connections: args.subscribers as usize,
         streams: 1,
@@ -114,7 +166,7 @@ fn spec_of(args: &SubscribeArgs, plan: &CpuPlan, addr: SocketAddr, ca: &Path) ->
         duration: args.duration,
         cpu: plan.client,
         run: 0,
-    })
+    }
 }
 
 /// One record at a time to one subscriber.
@@ -149,7 +201,7 @@ struct Rounds {
     path: Vec<PathSample>,
 }
 
-fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<SubscribeReport> {
+fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<SubscribeReport>> {
     let broker = Broker::start(args, plan, dir, &[])?;
     let spin_us = broker_spin_us(&args.serve.serve_flags);
     let probes = match args.no_probe {
@@ -158,7 +210,7 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Subscribe
             let bare = FanoutProcess::start(&dir.join("fanout"), plan.brokers[0][0], spin_us)?;
             let spec = FanSpec {
                 pid: Some(bare.child.pid()),
-                ..spec_of(args, plan, bare.addr, &bare.ca)?
+                ..spec_of(args, plan, bare.addr, trust(&bare.ca)?)
             };
             let path = PathProbe::start(dir, plan, args.payload_bytes as usize)?;
             Some((bare, spec, path))
@@ -177,6 +229,10 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Subscribe
         }
     }
     drop(probes);
+    let facts = BrokerFacts::of_all(&broker.cluster)?;
     broker.stop()?;
-    Ok(report::make(args, &rounds, describe_host(dir, plan)))
+    Ok(Described::new(
+        report::make(args, &rounds, describe_host(dir, plan)),
+        facts,
+    ))
 }

@@ -190,11 +190,13 @@ impl SubscribeReport {
             micros(r.latency_us.p99),
             micros(r.latency_us.max)
         );
-        let _ = writeln!(
-            out,
-            "cpu      broker {:.3} us a delivery",
-            r.broker_cpu_us_per_delivery
-        );
+        if r.broker_cpu_us_per_delivery > 0.0 {
+            let _ = writeln!(
+                out,
+                "cpu      broker {:.3} us a delivery",
+                r.broker_cpu_us_per_delivery
+            );
+        }
         let _ = writeln!(
             out,
             "lone     one record at a time: p50 {}  p99 {}",

@@ -15,6 +15,10 @@ pub struct FanSpec {
     pub protocol: Protocol,
     /// Where it listens.
     pub addr: SocketAddr,
+    /// The name in its certificate.
+    pub server_name: String,
+    /// Whether others may publish to the stream too.
+    pub is_shared: bool,
     /// Trust.
     pub tls: Arc<rustls::ClientConfig>,
     /// Its process, for its accounts.

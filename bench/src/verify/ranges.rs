@@ -15,6 +15,10 @@ impl RangeSet {
         if start >= end {
             return;
         }
+        if let Some(mut last) = self.ranges.last_entry().filter(|last| *last.get() == start) {
+            last.insert(end);
+            return;
+        }
         while let Some((&s, &e)) = self.ranges.range(..=end).next_back() {
             if e < start {
                 break;

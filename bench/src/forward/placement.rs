@@ -1,0 +1,117 @@
+//! Which program runs the brokers of `forward`, and on which CPUs they and the load run.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::args::ForwardArgs;
+use crate::cpu::{plan_cpus, CpuPlan};
+
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct Launch {
+    /// Cores of the load generator, which divide the connections [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub load_cores: Option<u16>,
+    /// Run the brokers from this felix-uring program, to measure another build
+    #[arg(long, value_name = "FILE")]
+    pub broker_program: Option<PathBuf>,
+    /// Keeps the brokers' helper threads off spare CPUs too.
+    #[arg(skip)]
+    pub is_confined: bool,
+}
+
+pub(crate) struct Placement {
+    pub plan: CpuPlan,
+    /// The load generator's CPUs, beginning with that of the plan.
+    pub load: Vec<usize>,
+    /// CPUs that a broker uses only if it has a core there.
+    pub reserved: Vec<usize>,
+    pub program: Option<PathBuf>,
+}
+
+impl Placement {
+    /// The load takes free CPUs, then those of a broker that neither owns nor forwards, then the owners'.
+    pub fn new(args: &ForwardArgs, launch: &Launch, cpus: &[usize]) -> Self {
+        let cpus = if cpus.is_empty() { &[0] } else { cpus };
+        let mut plan = plan_cpus(
+            cpus,
+            args.brokers.max(2).into(),
+            args.cores_per_broker.into(),
+        );
+        if args.addr.is_some() {
+            plan.brokers.clear();
+        } else if args.brokers == 1 {
+            plan.brokers.remove(0);
+        }
+        let first_busy = usize::from(args.direct && args.brokers > 1);
+        let is_used = |cpu, from| {
+            plan.brokers
+                .iter()
+                .skip(from)
+                .flatten()
+                .any(|used| *used == cpu)
+        };
+        let mut order = cpus.to_vec();
+        order.retain(|cpu| Some(*cpu) != args.client_cpu);
+        order.sort_by_key(|cpu| (is_used(*cpu, first_busy), is_used(*cpu, 0)));
+        let count = launch.load_cores.unwrap_or(1).min(args.connections).max(1);
+        let load: Vec<usize> = args
+            .client_cpu
+            .into_iter()
+            .chain(order)
+            .cycle()
+            .take(count.into())
+            .collect();
+        plan.distinct = cpus
+            .iter()
+            .filter(|cpu| is_used(**cpu, 0) || load.contains(cpu))
+            .count();
+        plan.client = load[0];
+        Self {
+            plan,
+            reserved: if launch.is_confined { cpus } else { &load }.to_vec(),
+            load,
+            program: launch.broker_program.clone(),
+        }
+    }
+
+    /// The plan with a broker that the load talks to in front, for probes of that hop.
+    pub fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
+        let mut plan = self.plan.clone();
+        if args.direct && plan.brokers.len() > 1 {
+            plan.brokers.remove(0);
+        }
+        plan
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_load_avoids_the_brokers_that_work() {
+        let place = |flags: &[&str], load_cores, cpus: &[usize]| {
+            let launch = Launch {
+                load_cores,
+                ..Launch::default()
+            };
+            let placed = Placement::new(&ForwardArgs::of(flags).unwrap(), &launch, cpus);
+            format!("{:?} {:?}", placed.plan.brokers, placed.load)
+        };
+        assert_eq!(place(&[], None, &[1, 0]), "[[0], [1]] [1]");
+        assert_eq!(place(&["--direct"], None, &[1, 0]), "[[0], [1]] [0]");
+        assert_eq!(
+            place(&["--direct", "--brokers=1"], None, &[1, 0]),
+            "[[1]] [0]"
+        );
+        assert_eq!(
+            place(&[], Some(3), &[0, 1, 2, 3, 4]),
+            "[[2], [0]] [1, 3, 4]"
+        );
+        assert_eq!(
+            place(&["--client-cpu=3"], Some(2), &[0, 1, 2, 3]),
+            "[[2], [0]] [3, 1]"
+        );
+    }
+}

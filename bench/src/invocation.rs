@@ -1,0 +1,77 @@
+//! The command line of this process: which flags have no effect, and the settings that its report records.
+
+use std::sync::OnceLock;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command};
+use serde_json::{Map, Value};
+
+static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
+
+/// A flag, whether it is given, and the flags that then have no effect.
+const IGNORED: [(&str, bool, &str); 8] = [
+    (
+        "addr",
+        true,
+        "brokers cores_per_broker queue_depth shards replicas ack durability catalog data_dir \
+        keep_data broker_program serve_flags probe_duration no_probe",
+    ),
+    (
+        "addr",
+        false,
+        "ca token admin tenant namespace stream server_name",
+    ),
+    (
+        "beside_publishes",
+        true,
+        "mix keys theta compaction read_back probe_duration",
+    ),
+    ("beside_publishes", false, "rounds"),
+    (
+        "idle_connections",
+        true,
+        "subscribers batch in_flight rounds duration warmup lone_duration",
+    ),
+    ("idle_connections", false, "idle_streams quiet"),
+    ("no_probe", true, "probe_duration"),
+    ("rates", true, "loads"),
+];
+
+/// Every flag that has an effect, defaults included and the token left out.
+pub fn settings() -> Option<&'static Map<String, Value>> {
+    SETTINGS.get()
+}
+
+/// Records the settings of a command, and warns of given flags that have no effect.
+pub fn record(command: &Command, matches: &ArgMatches) {
+    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let exists = |id: &str| command.get_arguments().any(|arg| arg.get_id() == id);
+    let mut settings = Map::new();
+    for arg in command.get_arguments() {
+        let id = arg.get_id().as_str();
+        let rule = IGNORED.iter().find(|(cause, given, ignored)| {
+            exists(cause) && is_given(*cause) == *given && ignored.split(' ').any(|it| it == id)
+        });
+        match rule {
+            Some((cause, given, _)) if is_given(id) => eprintln!(
+                "felix-bench: warning: --{} has no effect {} --{}",
+                arg.get_long().unwrap_or(" SERVE FLAGS"),
+                if *given { "with" } else { "without" },
+                cause.replace('_', "-"),
+            ),
+            None if id != "token" => {
+                let mut values = matches.get_raw(id).into_iter().flatten().map(|raw| {
+                    let text = raw.to_string_lossy();
+                    serde_json::from_str(&text).unwrap_or(Value::from(text))
+                });
+                let value = match arg.get_action() {
+                    clap::ArgAction::Append => values.collect(),
+                    _ => values.next().unwrap_or_default(),
+                };
+                settings.insert(id.into(), value);
+            }
+            _ => {}
+        }
+    }
+    SETTINGS.get_or_init(|| settings);
+}

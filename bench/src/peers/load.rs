@@ -1,0 +1,180 @@
+//! The closed loop of `forward` over TCP: the same records and meter, and one write a connection and turn.
+
+use std::collections::VecDeque;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure, Result};
+use bytes::{Buf, BytesMut};
+
+use super::protocol::{Incoming, Peer};
+use super::report::Sample;
+use super::server::Server;
+use crate::cpu::thread_cpu_seconds;
+use crate::forward::ForwardArgs;
+use crate::meter::Meter;
+use crate::place::random_u64;
+use crate::poll;
+use crate::record::RecordMaker;
+
+const INPUT_BYTES: usize = 256 << 10;
+
+struct Connection {
+    peer: Peer,
+    socket: TcpStream,
+    input: Vec<u8>,
+    filled: usize,
+    output: BytesMut,
+}
+
+impl Connection {
+    fn open(peer: Peer, addr: SocketAddr, index: usize) -> Result<Self> {
+        let socket = TcpStream::connect(addr)?;
+        socket.set_nodelay(true)?;
+        socket.set_nonblocking(true)?;
+        Ok(Self {
+            peer,
+            socket,
+            input: vec![0; INPUT_BYTES],
+            filled: 0,
+            output: peer.hello(index).as_str().into(),
+        })
+    }
+
+    /// Writes what the socket takes, and returns what to wait for.
+    fn flush(&mut self) -> Result<libc::pollfd> {
+        if !self.output.is_empty() {
+            match self.socket.write(&self.output) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                written => self.output.advance(written?),
+            }
+        }
+        let mut interest = poll::readable(&self.socket);
+        if !self.output.is_empty() {
+            interest.events |= libc::POLLOUT;
+        }
+        Ok(interest)
+    }
+
+    fn receive(&mut self, mut on_reply: impl FnMut(&[u8])) -> Result<()> {
+        match self.socket.read(&mut self.input[self.filled..]) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Ok(0) => bail!("the server closed a connection"),
+            read => self.filled += read?,
+        }
+        let mut rest = &self.input[..self.filled];
+        while let Some(message) = self.peer.next(&mut rest)? {
+            match message {
+                Incoming::Reply(body) => on_reply(body),
+                Incoming::Ping => self.output.extend_from_slice(b"PONG\r\n"),
+                Incoming::Notice => {}
+            }
+        }
+        let left = rest.len();
+        self.input.copy_within(self.filled - left..self.filled, 0);
+        self.filled = left;
+        Ok(())
+    }
+}
+
+/// The records in the stream, which exists afterwards.
+pub fn stored(peer: Peer, addr: SocketAddr, patience: Duration) -> Result<u64> {
+    let mut conn = Connection::open(peer, addr, usize::MAX)?;
+    conn.output
+        .extend_from_slice(peer.length_request(usize::MAX).as_bytes());
+    let (give_up, mut length) = (Instant::now() + patience, None);
+    while Instant::now() < give_up {
+        poll::wait(&mut [conn.flush()?], give_up);
+        conn.receive(|reply| length = Some(peer.length(reply)))?;
+        if let Some(length) = length {
+            return length;
+        }
+    }
+    bail!("no answer in time")
+}
+
+struct Writer {
+    conn: Connection,
+    header: String,
+    sent: u64,
+    acked: u64,
+    /// Of each batch in flight: `sent` after it, and when it was sent.
+    batches: VecDeque<(u64, u64)>,
+}
+
+/// Runs the workload on the calling thread, and checks that the server holds what it acknowledged.
+pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
+    let (batch, maker) = (
+        u64::from(args.batch),
+        RecordMaker::new(random_u64(), args.payload_bytes as usize),
+    );
+    let (mut writers, mut sockets) = (Vec::new(), Vec::new());
+    for index in 0..args.connections.into() {
+        let mut conn = Connection::open(server.peer, server.addr, index)?;
+        sockets.push(conn.flush()?);
+        let header = server.peer.append_header(index, maker.payload_bytes());
+        writers.push(Writer {
+            conn,
+            header,
+            sent: 0,
+            acked: 0,
+            batches: VecDeque::new(),
+        });
+    }
+    let edges = [args.warmup, args.warmup + args.duration].map(|at| at.as_nanos() as u64);
+    let mut meter = Meter::new(edges[0], edges[1]);
+    let mut cpu = Vec::new();
+    let start = Instant::now();
+    let mut give_up = start + args.request_timeout;
+    loop {
+        let now = Instant::now();
+        let now_ns = (now - start).as_nanos() as u64;
+        while edges.get(cpu.len()).is_some_and(|at| *at <= now_ns) {
+            cpu.push((server.cpu_seconds(), thread_cpu_seconds()));
+        }
+        for ((index, writer), socket) in (0..).zip(&mut writers).zip(&mut sockets) {
+            if socket.revents & !libc::POLLOUT != 0 {
+                writer.conn.receive(|_| writer.acked += 1)?;
+            }
+            while let Some(&(_, sent_ns)) = writer
+                .batches
+                .front()
+                .filter(|(end, _)| *end <= writer.acked)
+            {
+                meter.on_acked(now_ns, sent_ns, batch, batch * args.payload_bytes);
+                writer.batches.pop_front();
+                give_up = now + args.request_timeout;
+            }
+            while now_ns < edges[1] && writer.batches.len() < args.in_flight as usize {
+                let out = &mut writer.conn.output;
+                for sequence in writer.sent..writer.sent + batch {
+                    out.extend_from_slice(writer.header.as_bytes());
+                    maker.put(out, index, 0, sequence);
+                    out.extend_from_slice(b"\r\n");
+                }
+                writer.sent += batch;
+                writer.batches.push_back((writer.sent, now_ns));
+            }
+            *socket = writer.conn.flush()?;
+        }
+        if writers.iter().all(|writer| writer.batches.is_empty()) {
+            break;
+        }
+        ensure!(now < give_up, "no answer in time");
+        poll::wait(&mut sockets, give_up);
+    }
+    let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
+    let stored = stored(server.peer, server.addr, args.request_timeout)?;
+    ensure!(
+        stored == acked,
+        "{acked} records were acknowledged, but {stored} are stored"
+    );
+    Ok(Sample {
+        records_per_s: meter.records() as f64 / meter.seconds(),
+        latency_us: meter.latency().summary(),
+        server_cpus: (cpu[1].0 - cpu[0].0) / meter.seconds(),
+        load_cpus: (cpu[1].1 - cpu[0].1) / meter.seconds(),
+        stored,
+    })
+}

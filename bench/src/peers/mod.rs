@@ -1,0 +1,200 @@
+//! `peers`: the same durable publishes to Redis Streams, NATS JetStream and this broker, in turns.
+
+mod load;
+mod protocol;
+mod report;
+mod server;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, ValueEnum};
+use felix_uring::cli::{CommandError, Exit};
+use serde::{Deserialize, Serialize};
+
+use crate::chart;
+use crate::cpu::usable_cpus;
+use crate::forward::{measure, ForwardArgs, Launch, Placement};
+use crate::quic::tokio_side::block_on_cpu;
+use crate::report::{count, describe_host};
+use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::units::parse_duration;
+use protocol::Peer;
+pub(crate) use report::{PeersReport, SCHEMA};
+use report::{Sample, ShapeReport};
+use server::Server;
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "Examples:\n  \
+    # Everything; redis-server and nats-server (2.10 or newer) must be on the PATH\n  \
+    felix-bench peers --json peers.json --plot peers.svg\n\n  \
+    # One question\n  \
+    felix-bench peers --shapes 16x1 --systems direct,redis --rounds 3\n\n\
+    Each round starts each server afresh, with all its threads on one CPU and the load on another.\n\
+    Redis and NATS speak plain TCP and get a batch as pipelined appends; this broker uses TLS.\n\
+    Their stream's length must equal what they acknowledged; this broker's records are read back.")]
+pub(crate) struct PeersArgs {
+    /// Workloads, as connections x requests in flight on each
+    #[arg(long, value_delimiter = ',', default_value = "1x1,16x1,8x64,batches")]
+    shapes: Vec<Shape>,
+    /// Servers
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "direct,forwarded,redis,nats"
+    )]
+    systems: Vec<System>,
+    /// Turns of each server in each shape; the median is reported
+    #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Measured length of a turn
+    #[arg(long, default_value = "2s", value_parser = parse_duration)]
+    duration: Duration,
+    /// Time before it that is not measured
+    #[arg(long, default_value = "1s", value_parser = parse_duration)]
+    warmup: Duration,
+    /// Run the brokers from this felix-uring program, to measure another build
+    #[arg(long, value_name = "FILE")]
+    broker_program: Option<PathBuf>,
+    /// Draw the result as SVG
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Shape {
+    /// One 100 B record at a time
+    #[value(name = "1x1")]
+    Single,
+    /// The same on 16 connections
+    #[value(name = "16x1")]
+    Concurrent,
+    /// Single 100 B records, pipelined
+    #[value(name = "8x64")]
+    Pipelined,
+    /// Batches of 64 records of 1 KiB, 4x16
+    Batches,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum System {
+    /// One broker
+    Direct,
+    /// Two brokers, one forwarding to the other, which on two CPUs shares the load's
+    Forwarded,
+    /// Redis Streams with appendfsync always
+    Redis,
+    /// NATS JetStream with sync_interval always
+    Nats,
+}
+
+impl System {
+    fn peer(self) -> Option<Peer> {
+        match self {
+            Self::Direct | Self::Forwarded => None,
+            Self::Redis => Some(Peer::Redis),
+            Self::Nats => Some(Peer::Nats),
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Direct => "felix-uring",
+            Self::Forwarded => "felix-uring, forwarded",
+            Self::Redis => "Redis Streams",
+            Self::Nats => "NATS JetStream",
+        }
+    }
+}
+
+pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let launch = Launch {
+        load_cores: None,
+        broker_program: args.broker_program.clone(),
+        is_confined: true,
+    };
+    let mut load = ForwardArgs {
+        duration: args.duration,
+        warmup: args.warmup,
+        output: args.output.clone(),
+        serve: args.serve.clone(),
+        ..ForwardArgs::of(&["--direct", "--brokers=1", "--rounds=1", "--no-probe"])
+            .map_err(CommandError::failed)?
+    };
+    load.check()?;
+    let mut report = PeersReport {
+        schema: SCHEMA.into(),
+        ..PeersReport::default()
+    };
+    for peer in args.systems.iter().filter_map(|system| system.peer()) {
+        report
+            .versions
+            .insert(peer.program().into(), peer.version().map_err(failed)?);
+    }
+    let plan = Placement::new(&load, &launch, &usable_cpus()).plan;
+    report.host = describe_host(args.output.work_dir(1)?.path(), &plan);
+    let turn = |system: System, load: &ForwardArgs| {
+        let dir = args.output.work_dir(1)?;
+        dir.sync().map_err(failed)?;
+        let Some(peer) = system.peer() else {
+            let direct = system == System::Direct;
+            let load = ForwardArgs {
+                direct,
+                brokers: if direct { 1 } else { 2 },
+                ..load.clone()
+            };
+            return measure(&load, &launch).map(|run| Sample::of(&run));
+        };
+        Server::start(peer, dir.path(), plan.brokers[0][0])
+            .and_then(|server| block_on_cpu(plan.client, async || load::run(&server, load)))
+            .context(peer.program())
+            .map_err(failed)
+    };
+    for shape in &args.shapes {
+        (
+            load.payload_bytes,
+            load.batch,
+            load.connections,
+            load.in_flight,
+        ) = match shape {
+            Shape::Single => (100, 1, 1, 1),
+            Shape::Concurrent => (100, 1, 16, 1),
+            Shape::Pipelined => (100, 1, 8, 64),
+            Shape::Batches => (1024, 64, 4, 16),
+        };
+        let name = format!(
+            "{} B x batch {}, {} x {} in flight",
+            load.payload_bytes, load.batch, load.connections, load.in_flight
+        );
+        let mut samples: Vec<_> = args
+            .systems
+            .iter()
+            .map(|system| (*system, Vec::new()))
+            .collect();
+        for round in 1..=args.rounds {
+            for (system, samples) in &mut samples {
+                let sample = turn(*system, &load)?;
+                eprintln!(
+                    "{name}, round {round}, {}: {} records/s",
+                    system.name(),
+                    count(sample.records_per_s)
+                );
+                samples.push(sample);
+            }
+        }
+        report.shapes.push(ShapeReport::new(name, &samples));
+    }
+    report.print(out).map_err(CommandError::failed)?;
+    args.output.save(&report).map_err(failed)?;
+    if let Some(path) = &args.plot {
+        chart::save(path, report.draw())?;
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,122 @@
+//! As much of the Redis and NATS protocols as it takes to append to a stream and to ask for its length.
+
+use anyhow::{bail, ensure, Context, Result};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Peer {
+    Redis,
+    Nats,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Incoming<'a> {
+    /// The reply to the oldest request, which succeeded.
+    Reply(&'a [u8]),
+    Ping,
+    Notice,
+}
+
+impl Peer {
+    /// What a connection sends first.
+    pub fn hello(self, conn: usize) -> String {
+        match self {
+            Self::Redis => String::new(),
+            Self::Nats => format!("CONNECT {{\"verbose\":false}}\r\nSUB r{conn} 1\r\n"),
+        }
+    }
+
+    /// What precedes a record; CRLF follows it.
+    pub fn append_header(self, conn: usize, bytes: usize) -> String {
+        match self {
+            Self::Redis => {
+                format!("*5\r\n$4\r\nXADD\r\n$1\r\ns\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n")
+            }
+            Self::Nats => format!("PUB s r{conn} {bytes}\r\n"),
+        }
+    }
+
+    /// Asks for the stream's length. Creating a JetStream stream is idempotent and replies with its state.
+    pub fn length_request(self, conn: usize) -> String {
+        let config = r#"{"name":"s","subjects":["s"],"storage":"file"}"#;
+        match self {
+            Self::Redis => "XLEN s\r\n".into(),
+            Self::Nats => format!(
+                "PUB $JS.API.STREAM.CREATE.s r{conn} {}\r\n{config}\r\n",
+                config.len()
+            ),
+        }
+    }
+
+    pub fn length(self, reply: &[u8]) -> Result<u64> {
+        let reply: serde_json::Value = serde_json::from_slice(reply)?;
+        let length = match self {
+            Self::Redis => &reply,
+            Self::Nats => &reply["state"]["messages"],
+        };
+        length
+            .as_u64()
+            .with_context(|| format!("no stream length in {reply}"))
+    }
+
+    /// Takes the first message off `input`, if it is complete.
+    pub fn next<'a>(self, input: &mut &'a [u8]) -> Result<Option<Incoming<'a>>> {
+        let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
+            return Ok(None);
+        };
+        let (line, mut rest) = (input[..end].trim_ascii_end(), &input[end + 1..]);
+        let message = match (self, line) {
+            (Self::Redis, [b':', number @ ..]) => Incoming::Reply(number),
+            (Self::Redis, [b'$', words @ ..]) | (Self::Nats, [b'M', b'S', b'G', words @ ..]) => {
+                let length = words
+                    .rsplit(|byte| *byte == b' ')
+                    .next()
+                    .unwrap_or_default();
+                let length: u16 = std::str::from_utf8(length)?.parse()?;
+                let Some((body, after)) = rest.split_at_checked(usize::from(length) + 2) else {
+                    return Ok(None);
+                };
+                ensure!(
+                    !body.starts_with(b"{\"error\""),
+                    "{}",
+                    String::from_utf8_lossy(body)
+                );
+                rest = after;
+                Incoming::Reply(body.trim_ascii_end())
+            }
+            (Self::Nats, b"PING") => Incoming::Ping,
+            (Self::Nats, _) if line.starts_with(b"INFO ") => Incoming::Notice,
+            _ => bail!("{}", String::from_utf8_lossy(line)),
+        };
+        *input = rest;
+        Ok(Some(message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_success_counts() {
+        for (peer, reply, refusal) in [
+            (Peer::Redis, "$3\r\n1-0\r\n", "-MISCONF no space\r\n"),
+            (
+                Peer::Nats,
+                "MSG r0 1 3\r\n1-0\r\n",
+                "MSG r0 1 12\r\n{\"error\":{}}\r\n",
+            ),
+        ] {
+            let mut reply = reply.as_bytes();
+            for cut in 0..reply.len() {
+                let mut part = &reply[..cut];
+                assert_eq!((peer.next(&mut part).unwrap(), part.len()), (None, cut));
+            }
+            assert_eq!(
+                peer.next(&mut reply).unwrap(),
+                Some(Incoming::Reply(b"1-0"))
+            );
+            assert!(reply.is_empty());
+            assert!(peer.next(&mut refusal.as_bytes()).is_err());
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The result of `peers` as JSON, table and plot.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use serde::{Deserialize, Serialize};
+
+use super::System;
+use crate::chart;
+use crate::meter::{LatencySummary, Spread};
+use crate::report::{count, micros, Host, RunReport};
+
+pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
+
+/// One turn of one system.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Sample {
+    pub records_per_s: f64,
+    pub latency_us: LatencySummary,
+    /// CPUs kept busy.
+    pub server_cpus: f64,
+    pub load_cpus: f64,
+    /// Records found afterwards, warm-up included.
+    pub stored: u64,
+}
+
+impl Sample {
+    pub fn of(run: &RunReport) -> Self {
+        Self {
+            records_per_s: run.result.records_per_s,
+            latency_us: run.result.latency_us,
+            server_cpus: run.brokers.iter().map(|b| b.cpu_s).sum::<f64>() / run.workload.duration_s,
+            load_cpus: run.result.client_cpu_s / run.workload.duration_s,
+            stored: run.verify.checked,
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SystemReport {
+    system: System,
+    records_per_s: Spread,
+    /// Round by round.
+    ratio_to_redis: Option<Spread>,
+    rounds: Vec<Sample>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ShapeReport {
+    shape: String,
+    systems: Vec<SystemReport>,
+}
+
+impl ShapeReport {
+    pub(super) fn new(shape: String, samples: &[(System, Vec<Sample>)]) -> Self {
+        let redis = samples.iter().find(|(system, rounds)| {
+            *system == System::Redis && rounds.iter().all(|r| r.records_per_s > 0.0)
+        });
+        let systems = samples.iter().map(|(system, rounds)| SystemReport {
+            system: *system,
+            records_per_s: Spread::of(rounds.iter().map(|r| r.records_per_s)),
+            ratio_to_redis: redis.map(|(_, redis)| {
+                Spread::of(
+                    rounds
+                        .iter()
+                        .zip(redis)
+                        .map(|(a, b)| a.records_per_s / b.records_per_s),
+                )
+            }),
+            rounds: rounds.clone(),
+        });
+        Self {
+            shape,
+            systems: systems.collect(),
+        }
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PeersReport {
+    pub schema: String,
+    pub versions: BTreeMap<String, String>,
+    pub shapes: Vec<ShapeReport>,
+    pub host: Host,
+}
+
+impl PeersReport {
+    pub fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
+        for shape in &self.shapes {
+            writeln!(
+                out,
+                "{:<36} records/s        p50        p99  CPU us/record  load CPU  to Redis",
+                shape.shape
+            )?;
+            for row in &shape.systems {
+                let median = |of: fn(&Sample) -> f64| Spread::of(row.rounds.iter().map(of)).median;
+                let ratio = row.ratio_to_redis.map_or("-".into(), |r| {
+                    format!("{:.2} ({:.2} to {:.2})", r.median, r.min, r.max)
+                });
+                writeln!(
+                    out,
+                    "  {:<33} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
+                    row.system.name(),
+                    count(row.records_per_s.median),
+                    micros(median(|s| s.latency_us.p50)),
+                    micros(median(|s| s.latency_us.p99)),
+                    median(|s| s.server_cpus * 1e6 / s.records_per_s),
+                    median(|s| s.load_cpus * 100.0),
+                )?;
+            }
+            writeln!(out)?;
+        }
+        for (program, version) in &self.versions {
+            writeln!(out, "{program} {version}")?;
+        }
+        writeln!(out, "Every server held what it had acknowledged.")
+    }
+
+    pub fn draw(&self) -> anyhow::Result<String> {
+        let title =
+            "Records a second, each synced before its answer (median and range of the rounds)";
+        let grid = (
+            self.shapes.len().div_ceil(2).max(1),
+            self.shapes.len().clamp(1, 2),
+        );
+        chart::figure(title, grid, 160, |panels| {
+            panels
+                .iter()
+                .zip(&self.shapes)
+                .try_for_each(|(panel, shape)| {
+                    let bars: Vec<_> = shape
+                        .systems
+                        .iter()
+                        .map(|row| {
+                            (
+                                row.system.name(),
+                                row.records_per_s,
+                                row.system.peer().is_none(),
+                            )
+                        })
+                        .collect();
+                    chart::bars(panel, &shape.shape, &bars)
+                })
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! A Redis or NATS server on loopback and one CPU, set to sync before it answers.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure, Context, Result};
+use felix_uring::cluster::{free_ports, ChildProcess, ChildSpec};
+
+use super::load::stored;
+use super::protocol::Peer;
+use crate::cpu::process_cpu_seconds_of;
+
+const START_PATIENCE: Duration = Duration::from_secs(30);
+
+impl Peer {
+    pub fn program(self) -> &'static str {
+        match self {
+            Self::Redis => "redis-server",
+            Self::Nats => "nats-server",
+        }
+    }
+
+    /// The version on the PATH, if it can do the job.
+    pub fn version(self) -> Result<String> {
+        let program = self.program();
+        let output = Command::new(program)
+            .arg("--version")
+            .output()
+            .with_context(|| format!("{program} must be on the PATH, or left out of --systems"))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let version = text
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix('v'))
+            .with_context(|| format!("{program} --version prints no version"))?
+            .trim_start_matches('=');
+        let numbers = version
+            .split('.')
+            .map_while(|part| part.parse::<u32>().ok());
+        ensure!(
+            self != Self::Nats || numbers.ge([2, 10]),
+            "{program} {version} cannot sync before it answers; 2.10 or newer can"
+        );
+        Ok(version.into())
+    }
+
+    fn config(self, dir: &Path, port: u16) -> String {
+        match self {
+            // Snapshots and rewrites would only slow it down.
+            Self::Redis => format!(
+                "bind 127.0.0.1\nport {port}\ndir {dir:?}\nappendonly yes\nappendfsync always\n\
+                 save \"\"\nauto-aof-rewrite-percentage 0\n"
+            ),
+            Self::Nats => format!("listen: 127.0.0.1:{port}\njetstream {{ store_dir: {dir:?}, sync_interval: always }}\n"),
+        }
+    }
+}
+
+/// Killed when dropped.
+pub struct Server {
+    pub peer: Peer,
+    pub addr: SocketAddr,
+    child: ChildProcess,
+}
+
+impl Server {
+    pub fn start(peer: Peer, dir: &Path, cpu: usize) -> Result<Self> {
+        let addr = SocketAddr::from(([127, 0, 0, 1], free_ports(1)?[0]));
+        let config = dir.join("server.conf");
+        std::fs::write(&config, peer.config(dir, addr.port()))?;
+        let mut args = vec!["-c".into(), cpu.to_string().into(), peer.program().into()];
+        args.extend((peer == Peer::Nats).then(|| "-c".into()));
+        args.push(config.into());
+        let spec = ChildSpec {
+            program: "taskset".into(),
+            args,
+            env: Vec::new(),
+            log: dir.join("server.log"),
+        };
+        let mut child = ChildProcess::start(&spec).context("taskset cannot be started")?;
+        let give_up = Instant::now() + START_PATIENCE;
+        while let Err(error) = stored(peer, addr, START_PATIENCE / 10) {
+            if child.poll_exit()?.is_some() || Instant::now() > give_up {
+                bail!("it did not start: {error}\n{}", child.log_tail());
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(Self { peer, addr, child })
+    }
+
+    pub fn cpu_seconds(&self) -> f64 {
+        process_cpu_seconds_of(self.child.pid()).unwrap_or(0.0)
+    }
+}

@@ -1,0 +1,36 @@
+//! Waiting for sockets with one system call. All load generators wait this way, so that it costs them the same.
+
+use std::os::fd::AsRawFd;
+use std::time::Instant;
+
+pub fn readable(socket: &impl AsRawFd) -> libc::pollfd {
+    libc::pollfd {
+        fd: socket.as_raw_fd(),
+        events: libc::POLLIN,
+        revents: 0,
+    }
+}
+
+/// Keeps the kernel from delaying the calling thread's timeouts, which an open loop would count as latency.
+pub fn use_exact_timeouts() {
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong) };
+}
+
+/// Blocks until a socket is ready, or `until`. It may return early.
+pub fn wait(sockets: &mut [libc::pollfd], until: Instant) {
+    let left = until.saturating_duration_since(Instant::now());
+    let timeout = libc::timespec {
+        tv_sec: left.as_secs() as _,
+        tv_nsec: left.subsec_nanos().into(),
+    };
+    // SAFETY: the pointer and length are those of a slice, and the timeout outlives the call.
+    unsafe {
+        libc::ppoll(
+            sockets.as_mut_ptr(),
+            sockets.len() as _,
+            &timeout,
+            std::ptr::null(),
+        )
+    };
+}

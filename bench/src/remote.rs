@@ -1,0 +1,309 @@
+//! A cluster that runs already: the flags that name it, and what it says about itself.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use felix_uring::admin;
+use felix_uring::wire::client::messages::OwnedKind;
+use serde_json::Value;
+
+use crate::client::{ask_layout, trust, FelixNames, LoadError, ReadPlan, Target};
+use crate::report::{BrokerFacts, Described};
+
+/// `HOST:PORT`. Of several addresses IPv4 is preferred, which brokers listen on by default.
+pub fn resolve(text: &str) -> Result<SocketAddr, String> {
+    let found = text
+        .trim()
+        .to_socket_addrs()
+        .map_err(|error| format!("{error}; write HOST:PORT"))?;
+    found
+        .min_by_key(SocketAddr::is_ipv6)
+        .ok_or_else(|| "the name has no address".into())
+}
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct RemoteArgs {
+    /// Client addresses of a running cluster, separated by commas
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve, requires_all = ["ca", "token"])]
+    pub addr: Vec<SocketAddr>,
+    /// CA file of the running cluster
+    #[arg(long, value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// Token for the running cluster
+    #[arg(long, env = "FELIX_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// Admin addresses of its brokers, for their settings
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve)]
+    pub admin: Vec<SocketAddr>,
+    /// Tenant of the token
+    #[arg(long, default_value = "t1", value_name = "NAME")]
+    pub tenant: String,
+    /// Namespace in the running cluster
+    #[arg(long, default_value = "default", value_name = "NAME")]
+    pub namespace: String,
+    /// Stream of the running cluster; its first shard is used
+    #[arg(long, default_value = "events", value_name = "NAME")]
+    pub stream: String,
+    /// Name in the running brokers' certificates
+    #[arg(long, default_value = "localhost", value_name = "NAME")]
+    pub server_name: String,
+}
+
+/// Where the shards of a stream or cache are.
+pub struct Layout {
+    /// The client address that each node advertises.
+    pub brokers: BTreeMap<String, Option<SocketAddr>>,
+    /// By shard.
+    pub owners: Vec<Option<String>>,
+}
+
+impl Layout {
+    pub fn owner_addrs(&self) -> impl Iterator<Item = Option<SocketAddr>> + '_ {
+        self.owners
+            .iter()
+            .map(|owner| *self.brokers.get(owner.as_ref()?)?)
+    }
+
+    /// For each shard of each target, the node that takes its requests and whether it forwards them.
+    /// `None` if a target is not an advertised address, as behind a load balancer.
+    fn paths(&self, targets: &[Target]) -> Option<Vec<(&str, bool)>> {
+        let mut paths = Vec::new();
+        for target in targets {
+            let (node, _) = self
+                .brokers
+                .iter()
+                .find(|(_, addr)| **addr == Some(target.addr))?;
+            for shard in &target.shards {
+                paths.push((
+                    node.as_str(),
+                    self.owners.get(*shard as usize)?.as_ref()? != node,
+                ));
+            }
+        }
+        Some(paths)
+    }
+
+    pub fn mode(&self, targets: &[Target]) -> &'static str {
+        match self.paths(targets) {
+            None => "unknown",
+            Some(paths) if paths.iter().all(|(_, forwards)| *forwards) => "forward",
+            Some(paths) if paths.iter().any(|(_, forwards)| *forwards) => "mixed",
+            Some(_) => "direct",
+        }
+    }
+
+    pub fn role(&self, node: &str, targets: &[Target]) -> &'static str {
+        let owns = self.owners.iter().flatten().any(|owner| owner == node);
+        match (
+            owns,
+            self.paths(targets)
+                .map(|paths| paths.contains(&(node, true))),
+        ) {
+            (true, Some(true)) => "both",
+            (true, _) => "owner",
+            (false, Some(true)) => "ingress",
+            (false, Some(false)) => "idle",
+            (false, None) => "unknown",
+        }
+    }
+}
+
+pub struct Remote {
+    pub plan: ReadPlan,
+    pub layout: Layout,
+    /// The given addresses that answered.
+    addrs: Vec<SocketAddr>,
+    pub admins: Vec<(BrokerFacts, SocketAddr)>,
+}
+
+impl Remote {
+    pub fn connect(args: &RemoteArgs, kind: OwnedKind) -> Result<Self, LoadError> {
+        let (Some(&addr), Some(ca), Some(token)) = (args.addr.first(), &args.ca, &args.token)
+        else {
+            return Err(LoadError::setup("--addr needs --ca and --token"));
+        };
+        felix_uring::preflight::raise_soft_limits();
+        let setup = |error| LoadError::Setup(format!("{error:#}"));
+        let mut plan = ReadPlan {
+            addr,
+            server_name: args.server_name.clone(),
+            tls: trust(ca).map_err(setup)?,
+            names: FelixNames {
+                tenant: args.tenant.clone(),
+                namespace: args.namespace.clone(),
+                stream: args.stream.clone(),
+                token: token.trim().into(),
+            },
+        };
+        let (mut addrs, mut layout) = (Vec::new(), None);
+        for &addr in &args.addr {
+            plan.addr = addr;
+            match ask_layout(&plan, kind) {
+                Err(error @ LoadError::Unreachable { .. })
+                    if layout.is_some() || args.addr.last() != Some(&addr) =>
+                {
+                    eprintln!("felix-bench: warning: {error}; going on without it");
+                }
+                answer => {
+                    layout = Some(answer?);
+                    addrs.push(addr);
+                }
+            }
+        }
+        let layout = layout
+            .filter(|layout| !layout.owners.is_empty())
+            .ok_or_else(|| {
+                let kind = if kind == OwnedKind::Stream {
+                    "stream"
+                } else {
+                    "cache"
+                };
+                LoadError::Refused(format!(
+                    "there is no {kind} {:?}; name one with --{kind}",
+                    args.stream
+                ))
+            })?;
+        plan.addr = addrs[0];
+        let admins = args
+            .admin
+            .iter()
+            .map(|addr| Ok((BrokerFacts::fetch(*addr)?, *addr)));
+        Ok(Self {
+            plan,
+            layout,
+            addrs,
+            admins: admins.collect::<anyhow::Result<_>>().map_err(setup)?,
+        })
+    }
+
+    /// Each owner with its shards, or each given address with all.
+    pub fn targets(&self, direct: bool) -> Result<Vec<Target>, LoadError> {
+        if !direct {
+            let shards = 0..self.layout.owners.len() as u32;
+            return Ok(self
+                .addrs
+                .iter()
+                .map(|&addr| Target {
+                    addr,
+                    shards: shards.clone().collect(),
+                })
+                .collect());
+        }
+        let mut targets: Vec<Target> = Vec::new();
+        for (shard, owner) in (0..).zip(self.layout.owner_addrs()) {
+            let addr = owner.ok_or_else(|| {
+                LoadError::Refused(format!("shard {shard} has no owner with an address"))
+            })?;
+            match targets.iter_mut().find(|target| target.addr == addr) {
+                Some(target) => target.shards.push(shard),
+                None => targets.push(Target {
+                    addr,
+                    shards: vec![shard],
+                }),
+            }
+        }
+        Ok(targets)
+    }
+
+    /// 0 unless all brokers that were asked have the same number.
+    pub fn cores_per_broker(&self) -> u64 {
+        let cores = self.admins.iter().map(|(facts, _)| facts.cores);
+        cores.reduce(|a, b| if a == b { a } else { 0 }).unwrap_or(0)
+    }
+
+    /// The stream's replicas and consistency, from a broker that holds a log of it.
+    pub fn replication(&self) -> Option<(u64, String)> {
+        let FelixNames {
+            tenant,
+            namespace,
+            stream,
+            ..
+        } = &self.plan.names;
+        let [tenant, namespace, stream] = [tenant, namespace, stream].map(|name| escape(name));
+        self.admins.iter().find_map(|(facts, addr)| {
+            let led = self
+                .layout
+                .owners
+                .iter()
+                .position(|owner| owner.as_ref() == Some(&facts.node_id));
+            let path = format!(
+                "/shards/stream/{tenant}/{namespace}/{stream}/{}",
+                led.unwrap_or(0)
+            );
+            // 202 until the shard's core has answered, which it does once a second.
+            let answer = (0..100)
+                .map_while(|_| {
+                    std::thread::sleep(Duration::from_millis(100));
+                    admin::get(*addr, &path, Duration::from_secs(5)).ok()
+                })
+                .find(|answer| answer.status != 202)?;
+            let log = &serde_json::from_str::<Value>(&answer.body).ok()?["log"];
+            Some((
+                log["replicas"].as_u64()?,
+                log["consistency"].as_str()?.into(),
+            ))
+        })
+    }
+
+    pub fn describe<R>(&self, report: R, unknown: &[&'static str]) -> Described<R> {
+        let mut described = Described::new(
+            report,
+            self.admins.iter().map(|(facts, _)| facts.clone()).collect(),
+        );
+        described.unknown.extend(unknown);
+        if self.cores_per_broker() == 0 {
+            described.unknown.push("workload.cores_per_broker");
+        }
+        described
+    }
+}
+
+fn escape(name: &str) -> String {
+    let escaped =
+        name.bytes().map(
+            |byte| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+                true => char::from(byte).to_string(),
+                false => format!("%{byte:02X}"),
+            },
+        );
+    escaped.collect()
+}
+
+/// The targets that get a connection, with a warning if that is not all of them.
+pub fn connected(targets: &[Target], connections: usize) -> &[Target] {
+    if connections < targets.len() {
+        eprintln!("felix-bench: warning: --connections {connections} reaches only that many of {} brokers", targets.len());
+    }
+    &targets[..connections.min(targets.len())]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_that_no_broker_advertises_is_not_guessed_at() {
+        let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let layout = Layout {
+            brokers: [("a".into(), Some(addr(1))), ("b".into(), Some(addr(2)))].into(),
+            owners: vec![Some("a".into())],
+        };
+        for (port, mode, role) in [
+            (1, "direct", "idle"),
+            (2, "forward", "ingress"),
+            (3, "unknown", "unknown"),
+        ] {
+            let targets = [Target {
+                addr: addr(port),
+                shards: vec![0],
+            }];
+            assert_eq!(
+                (layout.mode(&targets), layout.role("b", &targets)),
+                (mode, role)
+            );
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! A report together with what the brokers say about themselves.
+
+use std::fmt::Write;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use felix_uring::admin;
+use felix_uring::cluster::Cluster;
+use serde::Serialize;
+use serde_json::Value;
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct BrokerFacts {
+    pub node_id: String,
+    pub cores: u64,
+    queue_depth: Option<u64>,
+    version: Value,
+    commit: Value,
+    /// Every setting in force, without secrets.
+    config: Value,
+}
+
+impl BrokerFacts {
+    pub fn fetch(addr: SocketAddr) -> Result<Self> {
+        let answer = admin::get(addr, "/status", Duration::from_secs(10))?;
+        let status: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+        let node_id = status["node_id"]
+            .as_str()
+            .with_context(|| format!("{addr} is not a broker's admin port"))?;
+        Ok(Self {
+            node_id: node_id.into(),
+            cores: status["cores"].as_array().map_or(0, Vec::len) as u64,
+            queue_depth: status["cores"][0]["storage"]["queue_depth"].as_u64(),
+            version: status["version"].clone(),
+            commit: status["commit"].clone(),
+            config: status["config"].clone(),
+        })
+    }
+
+    pub fn of_all(cluster: &Cluster) -> Result<Vec<Self>> {
+        cluster
+            .nodes()
+            .iter()
+            .map(|node| Self::fetch(node.admin_addr()))
+            .collect()
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Described<R> {
+    #[serde(flatten)]
+    pub report: R,
+    pub cluster: Vec<BrokerFacts>,
+    /// Fields that could not be found out. Numbers among them are 0.
+    pub unknown: Vec<&'static str>,
+}
+
+impl<R> Described<R> {
+    pub fn new(report: R, cluster: Vec<BrokerFacts>) -> Self {
+        Self {
+            report,
+            cluster,
+            unknown: Vec::new(),
+        }
+    }
+
+    /// The report's own text, followed by the brokers and what is unknown.
+    pub fn render(&self, own: impl Fn(&R) -> String) -> String {
+        let mut out = own(&self.report) + "\n";
+        for broker in &self.cluster {
+            let depth = broker
+                .queue_depth
+                .map_or("unknown".into(), |depth| depth.to_string());
+            let _ = writeln!(
+                out,
+                "{:<13} cores {}, queue depth {depth}",
+                broker.node_id, broker.cores
+            );
+        }
+        if !self.unknown.is_empty() {
+            let _ = writeln!(out, "unknown       {}", self.unknown.join(", "));
+        }
+        if self.cluster.is_empty() {
+            out.push_str("              with --admin the brokers are asked for their settings\n");
+        }
+        out
+    }
+}

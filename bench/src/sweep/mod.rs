@@ -1,0 +1,233 @@
+//! `sweep`: verified runs of one broker over cores, queue depths and offered rates.
+
+mod report;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{value_parser, Args};
+use felix_uring::cli::{CommandError, Exit};
+
+use crate::chart;
+use crate::cpu::usable_cpus;
+use crate::forward::{measure, ForwardArgs, Launch, Placement};
+use crate::report::{count, describe_host};
+use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::units::{parse_bytes, parse_duration, parse_rate};
+use report::{best, Config, Curve, Point};
+pub(crate) use report::{SweepReport, SCHEMA};
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "Examples:\n  \
+    # On the disk that the broker will use\n  \
+    felix-bench sweep --data-dir /mnt/nvme --plot sweep.svg\n\n  \
+    # A large host and large batches\n  \
+    felix-bench sweep --cores 4,8,16 --load-cores 8 --payload-bytes 1KiB --batch 64 --in-flight 4\n\n\
+    It saturates a fresh broker with each number of cores and each queue depth, then offers fixed\n\
+    rates at the best depth. The knee is the highest rate that is served with a p99 of at most three\n\
+    times the lowest. It recommends the fewest cores within 5 % of the highest throughput, and the\n\
+    depth nearest the default. If --cores has 1 and more, it also shows what crossing cores costs.")]
+pub(crate) struct SweepArgs {
+    /// Numbers of data cores [default: powers of two, up to two thirds of the CPUs]
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = value_parser!(u16).range(1..=64))]
+    cores: Vec<u16>,
+    /// Queue depths
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "32,128,512", value_parser = value_parser!(u32).range(32..=32_768))]
+    queue_depths: Vec<u32>,
+    /// Offered rates, in percent of the saturated throughput
+    #[arg(long, value_name = "PERCENT", value_delimiter = ',', default_value = "10,30,50,70,85,100,115", value_parser = value_parser!(u16).range(1..=1000))]
+    loads: Vec<u16>,
+    /// Offered rates in records a second, in place of --loads
+    #[arg(long, value_name = "R/s", value_delimiter = ',', value_parser = parse_rate)]
+    rates: Vec<f64>,
+    /// Size of a record
+    #[arg(long, default_value = "100", value_name = "BYTES", value_parser = parse_bytes)]
+    payload_bytes: u64,
+    /// Records of a batch
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(1..=65_536))]
+    batch: u32,
+    /// Client connections [default: 8 a core of the largest broker]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4096))]
+    connections: Option<u16>,
+    /// Shards of the stream [default: as many as connections]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=4096))]
+    shards: Option<u32>,
+    /// Unanswered batches of each connection at most
+    #[arg(long, default_value_t = 64, value_name = "N", value_parser = value_parser!(u32).range(1..=65_536))]
+    in_flight: u32,
+    /// Cores of the load generator [default: as many as the largest broker has, if they are free]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=256))]
+    load_cores: Option<u16>,
+    /// Runs of each point, in turns; the median is reported
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Measured length of a run
+    #[arg(long, default_value = "2s", value_parser = parse_duration)]
+    duration: Duration,
+    /// Time before it that is not measured
+    #[arg(long, default_value = "1s", value_parser = parse_duration)]
+    warmup: Duration,
+    /// Draw latency against throughput as SVG
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+struct Sweep {
+    /// Ascending.
+    cores: Vec<u16>,
+    load: ForwardArgs,
+    launch: Launch,
+    rounds: u32,
+}
+
+impl Sweep {
+    fn new(args: &SweepArgs) -> Result<Self, CommandError> {
+        let cpus = usable_cpus().len().clamp(1, 4096) as u16;
+        let mut cores = args.cores.clone();
+        if cores.is_empty() {
+            cores.extend(
+                (0..=6)
+                    .map(|n| 1 << n)
+                    .filter(|n| *n <= (2 * cpus).div_ceil(3)),
+            );
+        }
+        cores.sort_unstable();
+        cores.dedup();
+        let most = cores[cores.len() - 1];
+        if most > cpus {
+            return Err(CommandError::usage(format!(
+                "--cores {most}: this process may use {cpus} CPUs"
+            )));
+        }
+        let connections = args.connections.unwrap_or(8 * most);
+        let load = ForwardArgs {
+            cores_per_broker: most,
+            payload_bytes: args.payload_bytes,
+            batch: args.batch,
+            connections,
+            shards: args.shards.unwrap_or(connections.into()),
+            in_flight: args.in_flight,
+            duration: args.duration,
+            warmup: args.warmup,
+            output: args.output.clone(),
+            serve: args.serve.clone(),
+            ..ForwardArgs::of(&["--direct", "--brokers=1", "--rounds=1", "--no-probe"])
+                .map_err(CommandError::failed)?
+        };
+        load.check()?;
+        let load_cores = args.load_cores.or(Some((cpus - most).clamp(1, most)));
+        Ok(Self {
+            cores,
+            load,
+            launch: Launch {
+                load_cores,
+                ..Launch::default()
+            },
+            rounds: args.rounds,
+        })
+    }
+
+    /// Measures the configurations in turns, so that a drift of the host meets all alike.
+    fn measure(&self, configs: impl Iterator<Item = Config>) -> Result<Vec<Point>, CommandError> {
+        let mut runs: Vec<_> = configs.map(|config| (config, Vec::new())).collect();
+        for round in 1..=self.rounds {
+            for (config, runs) in &mut runs {
+                let load = ForwardArgs {
+                    cores_per_broker: config.cores,
+                    queue_depth: config.queue_depth,
+                    rate: config.offered_per_s,
+                    ..self.load.clone()
+                };
+                load.output.work_dir(1)?.sync().map_err(failed)?;
+                let run = measure(&load, &self.launch)?;
+                eprintln!(
+                    "round {round}, {}: {} records/s",
+                    config.flags(),
+                    count(run.result.records_per_s)
+                );
+                runs.push(run);
+            }
+        }
+        Ok(runs
+            .iter()
+            .map(|(config, runs)| Point::new(*config, runs))
+            .collect())
+    }
+}
+
+pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let mut sweep = Sweep::new(args)?;
+    let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
+    let host = describe_host(args.output.work_dir(1)?.path(), &plan);
+    let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
+        args.queue_depths.iter().map(move |&queue_depth| Config {
+            cores,
+            queue_depth,
+            offered_per_s: None,
+        })
+    }))?;
+    let peaks: Vec<&Point> = saturated
+        .chunks(args.queue_depths.len())
+        .filter_map(best)
+        .collect();
+    let mut curves = Vec::new();
+    for peak in &peaks {
+        let mut rates = args.rates.clone();
+        if rates.is_empty() {
+            rates.extend(
+                args.loads
+                    .iter()
+                    .map(|load| peak.records_per_s.median * f64::from(*load) / 100.0),
+            );
+        }
+        rates.sort_by(f64::total_cmp);
+        let configs = rates.into_iter().map(|rate| Config {
+            offered_per_s: Some(rate),
+            ..peak.config
+        });
+        curves.push(Curve::new(peak.config, sweep.measure(configs)?));
+    }
+    let mut crossing = Vec::new();
+    if let [1, _, ..] = sweep.cores[..] {
+        // Spinning would count as work.
+        let flags = &mut sweep.load.serve.serve_flags;
+        if !flags.iter().any(|flag| flag.starts_with("--spin-us")) {
+            flags.push("--spin-us=0".into());
+        }
+        let offered_per_s = peaks
+            .iter()
+            .map(|peak| peak.records_per_s.median * 0.7)
+            .reduce(f64::min);
+        crossing = sweep.measure(sweep.cores.iter().map(|&cores| Config {
+            cores,
+            offered_per_s,
+            ..peaks[0].config
+        }))?;
+    }
+    let load = &sweep.load;
+    let report = SweepReport {
+        schema: SCHEMA.into(),
+        shape: format!(
+            "{} B x batch {}, {} x {} in flight, {} shards",
+            load.payload_bytes, load.batch, load.connections, load.in_flight, load.shards
+        ),
+        recommended: best(&saturated)
+            .map(|point| point.config.flags())
+            .unwrap_or_default(),
+        saturated,
+        curves,
+        crossing,
+        host,
+    };
+    report.print(out).map_err(CommandError::failed)?;
+    args.output.save(&report).map_err(failed)?;
+    if let Some(path) = &args.plot {
+        chart::save(path, report.draw())?;
+    }
+    Ok(Exit::Done)
+}

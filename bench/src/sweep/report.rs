@@ -1,0 +1,291 @@
+//! What a sweep found: knees, the recommendation and the cost of crossing cores, as JSON, table and plot.
+
+use std::io::Write;
+
+use serde::{Deserialize, Serialize};
+
+use crate::chart::{self, Line, Lines};
+use crate::meter::Spread;
+use crate::report::{count, micros, Host, RunReport};
+
+pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
+const DEFAULT_DEPTH: u32 = 128;
+/// A rate this close to another counts as reaching it.
+const NEARLY: f64 = 0.95;
+/// The p99 at the knee, in multiples of the lowest.
+const KNEE_FACTOR: f64 = 3.0;
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Config {
+    pub cores: u16,
+    pub queue_depth: u32,
+    /// Null for a closed loop.
+    pub offered_per_s: Option<f64>,
+}
+
+impl Config {
+    pub fn flags(&self) -> String {
+        format!("--cores {} --queue-depth {}", self.cores, self.queue_depth)
+    }
+}
+
+/// The medians of one configuration's runs.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Point {
+    #[serde(flatten)]
+    pub config: Config,
+    pub records_per_s: Spread,
+    p50_us: f64,
+    p99_us: f64,
+    cpu_us_per_record: Spread,
+    /// How busy the load generator's cores were, from 0 to 1.
+    load_busy: f64,
+    load_shares_cpu: bool,
+}
+
+impl Point {
+    pub fn new(config: Config, runs: &[RunReport]) -> Self {
+        let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(of));
+        let (broker, load) = (&runs[0].host.placement[0], &runs[0].host.placement[1]);
+        Self {
+            config,
+            records_per_s: spread(|run| run.result.records_per_s),
+            p50_us: spread(|run| run.result.latency_us.p50).median,
+            p99_us: spread(|run| run.result.latency_us.p99).median,
+            cpu_us_per_record: spread(|run| run.brokers[0].cpu_s_per_million_records),
+            load_busy: spread(|run| run.result.client_cpu_s / run.workload.duration_s).median
+                / load.len() as f64,
+            load_shares_cpu: load.iter().any(|cpu| broker.contains(cpu)),
+        }
+    }
+
+    /// A hopelessly overloaded run never gets to the batches of the measured time.
+    fn has_latency(&self) -> bool {
+        self.p99_us > 0.0
+    }
+
+    fn is_served(&self) -> bool {
+        self.has_latency() && Some(self.records_per_s.median / NEARLY) >= self.config.offered_per_s
+    }
+
+    fn print(&self, note: &str, out: &mut dyn Write) -> std::io::Result<()> {
+        let [p50, p99] = [self.p50_us, self.p99_us].map(|us| {
+            if self.has_latency() {
+                micros(us)
+            } else {
+                "-".into()
+            }
+        });
+        writeln!(
+            out,
+            "{:>5} {:>6} {:>11} {:>11} {p50:>10} {p99:>10} {:>14.2}  {note}",
+            self.config.cores,
+            self.config.queue_depth,
+            self.config.offered_per_s.map_or("-".into(), count),
+            count(self.records_per_s.median),
+            self.cpu_us_per_record.median,
+        )
+    }
+}
+
+/// Of the points near the highest throughput: the fewest cores, then the depth nearest the default.
+pub fn best(points: &[Point]) -> Option<&Point> {
+    let top = points
+        .iter()
+        .map(|point| point.records_per_s.median)
+        .fold(0.0, f64::max);
+    points
+        .iter()
+        .filter(|point| point.records_per_s.median >= NEARLY * top)
+        .min_by_key(|point| {
+            (
+                point.config.cores,
+                point.config.queue_depth.abs_diff(DEFAULT_DEPTH),
+            )
+        })
+}
+
+/// One configuration at rising rates.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Curve {
+    config: Config,
+    points: Vec<Point>,
+    /// Index of the knee; null if no rate was served.
+    knee: Option<usize>,
+}
+
+impl Curve {
+    pub fn new(config: Config, points: Vec<Point>) -> Self {
+        let lowest = points
+            .iter()
+            .filter(|point| point.is_served())
+            .map(|point| point.p99_us)
+            .fold(f64::INFINITY, f64::min);
+        let knee = points
+            .iter()
+            .rposition(|point| point.is_served() && point.p99_us <= KNEE_FACTOR * lowest);
+        Self {
+            config,
+            points,
+            knee,
+        }
+    }
+
+    fn line(&self, latency: fn(&Point) -> f64) -> Line {
+        let place = |point: &Point| (point.records_per_s.median, latency(point));
+        Line {
+            name: format!(
+                "cores {}, queue depth {}",
+                self.config.cores, self.config.queue_depth
+            ),
+            points: self
+                .points
+                .iter()
+                .filter(|point| point.has_latency())
+                .map(place)
+                .collect(),
+            marked: self.knee.and_then(|knee| self.points.get(knee)).map(place),
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SweepReport {
+    pub schema: String,
+    pub shape: String,
+    pub recommended: String,
+    pub saturated: Vec<Point>,
+    pub curves: Vec<Curve>,
+    /// One core first, then more, at one rate.
+    pub crossing: Vec<Point>,
+    pub host: Host,
+}
+
+/// The extra CPU of a record that crosses cores. Every connection publishes to every shard, so of n cores' records
+/// (n - 1) / n do. It includes the smaller commits and packets that more cores bring.
+fn crossing_us(one: &Point, more: &Point) -> f64 {
+    (more.cpu_us_per_record.median - one.cpu_us_per_record.median)
+        / (1.0 - 1.0 / f64::from(more.config.cores))
+}
+
+impl SweepReport {
+    pub fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
+        writeln!(out, "{}\n", self.shape)?;
+        writeln!(
+            out,
+            "cores  depth     offered   records/s        p50        p99  CPU us/record\nsaturated"
+        )?;
+        for point in &self.saturated {
+            let note = match (point.load_shares_cpu, point.load_busy > 0.9) {
+                (true, _) => "understated: the load shares a CPU with the broker",
+                (false, true) => "understated: raise --load-cores",
+                (false, false) => "",
+            };
+            point.print(note, out)?;
+        }
+        for curve in &self.curves {
+            writeln!(out, "at fixed rates")?;
+            for (index, point) in curve.points.iter().enumerate() {
+                let note = match (curve.knee == Some(index), point.is_served()) {
+                    (true, _) if index + 1 == curve.points.len() => "knee, or higher",
+                    (true, _) => "knee",
+                    (false, true) => "",
+                    (false, false) => "overloaded",
+                };
+                point.print(note, out)?;
+            }
+        }
+        if let Some((one, more)) = self.crossing.split_first() {
+            writeln!(out, "crossing cores")?;
+            one.print("", out)?;
+            for point in more {
+                point.print(
+                    &format!(
+                        "{:+.2} us for a record that crosses",
+                        crossing_us(one, point)
+                    ),
+                    out,
+                )?;
+            }
+        }
+        writeln!(out, "\nrecommended: felix-uring serve {}", self.recommended)
+    }
+
+    pub fn draw(&self) -> anyhow::Result<String> {
+        let panel = |caption, latency: fn(&Point) -> f64| Lines {
+            caption,
+            x_label: count,
+            x_ticks: 8,
+            lines: self
+                .curves
+                .iter()
+                .map(|curve| curve.line(latency))
+                .collect(),
+        };
+        chart::figure(&self.shape, (2, 1), 280, |panels| {
+            panel("p99 against records/s; the knee is circled", |point| {
+                point.p99_us
+            })
+            .draw_latencies(&panels[0])?;
+            panel("p50 against records/s", |point| point.p50_us).draw_latencies(&panels[1])
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn point(cores: u16, queue_depth: u32, rate: f64) -> Point {
+        Point {
+            config: Config {
+                cores,
+                queue_depth,
+                offered_per_s: None,
+            },
+            records_per_s: Spread::of([rate]),
+            cpu_us_per_record: Spread::of([f64::from(cores)]),
+            ..Point::default()
+        }
+    }
+
+    #[test]
+    fn cores_and_depth_are_recommended_only_where_they_pay() {
+        let points = [
+            point(1, 128, 60.0),
+            point(2, 32, 98.0),
+            point(2, 128, 96.0),
+            point(4, 128, 100.0),
+        ];
+        assert_eq!(
+            best(&points).unwrap().config.flags(),
+            "--cores 2 --queue-depth 128"
+        );
+        assert_eq!(crossing_us(&points[0], &points[3]), 4.0);
+    }
+
+    #[test]
+    fn the_knee_is_the_last_rate_served_quickly() {
+        let knee = |rows: &[(f64, f64, f64)]| {
+            let points = rows.iter().map(|&(offered, rate, p99_us)| {
+                let mut point = Point {
+                    p99_us,
+                    ..point(1, 128, rate)
+                };
+                point.config.offered_per_s = Some(offered);
+                point
+            });
+            Curve::new(Config::default(), points.collect()).knee
+        };
+        assert_eq!(
+            knee(&[
+                (1.0, 1.0, 10.0),
+                (2.0, 2.0, 25.0),
+                (3.0, 3.0, 90.0),
+                (9.0, 3.0, 0.0)
+            ]),
+            Some(1)
+        );
+        assert_eq!(knee(&[(2.0, 1.0, 10.0)]), None);
+    }
+}
