@@ -3,17 +3,20 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use crate::config::{SegmentZeros, StorageConfig};
 use crate::error::StorageError;
 use crate::format::segment::MIN_SEGMENT_BYTES;
 use crate::machine::{Action, CommitMachine, ReadySegment};
 use crate::recovery::RecoveredSet;
+use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{PoolEvent, SegmentPool};
 
 pub(crate) struct BlockingCore {
     pub machine: CommitMachine,
     pool: SegmentPool,
+    scrubber: Option<Scrubber>,
     files: HashMap<u64, File>,
     /// Requests that the segment thread has not answered.
     pending: usize,
@@ -22,6 +25,15 @@ pub(crate) struct BlockingCore {
 impl BlockingCore {
     /// Continues the log of `core` in the smallest segments.
     pub fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
+        Self::open_with(recovered, core, None)
+    }
+
+    /// With `scrub`, the directory is indexed and scrubbed too.
+    pub fn open_with(
+        recovered: &RecoveredSet,
+        core: u16,
+        scrub: Option<Arc<ScrubGauges>>,
+    ) -> Result<Self, StorageError> {
         // No cores: where a log is written now says nothing about where a broker places it.
         let config = StorageConfig {
             segment_bytes: MIN_SEGMENT_BYTES,
@@ -38,6 +50,9 @@ impl BlockingCore {
         Ok(Self {
             machine,
             pool,
+            scrubber: scrub
+                .map(|it| recovered.start_scrub(&config, it))
+                .transpose()?,
             files: HashMap::new(),
             pending: 0,
         })
@@ -90,7 +105,12 @@ impl BlockingCore {
     }
 
     fn wait(&mut self) -> Result<(), StorageError> {
-        match self.pool.wait_event() {
+        let event = self.pool.wait_event();
+        if let Some(scrubber) = &self.scrubber {
+            scrubber.take_sealed(&mut self.machine);
+            scrubber.on_pool_event(&event);
+        }
+        match event {
             PoolEvent::Segment { seq, file, .. } => {
                 self.files.insert(seq, file);
                 self.machine.on_segment_ready(ReadySegment { seq });

@@ -6,6 +6,7 @@
 //! Invariants: entries ascend by offset; the first entry's offset is at or below the log's base.
 
 use crate::format::Place;
+use crate::segment_index::Span;
 
 /// Record bytes between two index entries of a log.
 pub const INDEX_EVERY_BYTES: u64 = 32 * 1024;
@@ -72,6 +73,13 @@ impl LogIndex {
         }
         self.bytes_since_entry += record_bytes;
         self.last = Some(place);
+    }
+
+    /// Notes the extents of a span, whose first is at `first`.
+    pub(crate) fn on_span(&mut self, span: &Span, first: Place) {
+        self.on_extent(span.first_offset, first, span.prev, u64::from(span.bytes));
+        let position = span.last_position;
+        self.last = Some(Place { position, ..first });
     }
 
     /// Adds the index of records that follow the ones held.

@@ -28,6 +28,7 @@ pub mod name;
 pub mod offline;
 pub mod recovery;
 pub mod rewrite;
+mod segment_index;
 pub mod segment_pool;
 pub mod sim;
 pub mod slab;
@@ -50,4 +51,4 @@ pub use recovery::{
 };
 #[cfg(feature = "runtime")]
 pub use shard_executor::Signal;
-pub use stats::StorageStats;
+pub use stats::{ScrubStatus, StorageStats};

@@ -76,3 +76,21 @@ impl StorageStats {
         }
     }
 }
+
+/// What the background scrub of one core has done and found since the start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// Bytes read and verified.
+    pub bytes: u64,
+    /// Sealed segments without an index yet, which a start would have to read.
+    pub unindexed_segments: u64,
+    /// What is wrong with each damaged segment that is still kept.
+    pub damaged_segments: Vec<String>,
+}
+
+impl ScrubStatus {
+    /// What an operator does about a damaged segment.
+    pub const REMEDY: &str = "`felix-uring log verify DIR` names the logs concerned. A restart closes them: then a \
+        follower is rebuilt by its leader; without a replica, restore a backup or run `felix-uring log accept-loss`";
+}

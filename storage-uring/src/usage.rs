@@ -14,6 +14,7 @@ use crate::format::freed::FreedRun;
 use crate::format::rewritten::{Rewritten, PIECE_HEADER_BYTES};
 use crate::name::LogId;
 use crate::rewrite::RewriteTotals;
+use crate::segment_index::Span;
 
 /// What one segment holds of one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -289,6 +290,20 @@ impl SegmentTable {
         entry.end = end;
         entry.bytes += bytes;
         entry.extents = entry.extents.saturating_add(1);
+    }
+
+    /// As [`Self::on_records`] for each extent of a span.
+    pub(crate) fn on_span(&mut self, span: &Span) {
+        self.held_bytes += u64::from(span.bytes);
+        let entry = self.entry(span.log, &mut UseSlot::default());
+        entry.end = span.end_offset();
+        entry.bytes += u64::from(span.bytes);
+        entry.extents = entry.extents.saturating_add(span.extents);
+    }
+
+    /// Whether the segment is here and nothing is known to be wrong with it.
+    pub(crate) fn is_intact(&self, seq: u64) -> bool {
+        self.segments.get(&seq).is_some_and(|it| !it.is_damaged)
     }
 
     /// An event of a log, an extent of `bytes`, is in the current segment.

@@ -20,6 +20,7 @@ use crate::faults::{FaultEffect, FaultOp, FaultState};
 use crate::machine::{Action, CommitMachine, LogRef, ReadySegment};
 use crate::name::LogName;
 use crate::recovery::RecoveredSet;
+use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{PoolEvent, SegmentPool};
 use crate::slab::Draft;
 use crate::stats::StorageStats;
@@ -55,6 +56,8 @@ pub(super) struct Core {
     pub(super) config: StorageConfig,
     pub(super) ring: Ring,
     pub(super) pool: SegmentPool,
+    pub(super) scrubber: Scrubber,
+    pub(super) scrub: Arc<ScrubGauges>,
     recovered: Arc<RecoveredSet>,
     faults: Option<FaultState>,
     /// Segments that may still be written to.
@@ -91,8 +94,11 @@ impl Core {
         let (machine, pool) = recovered.resume_core(&config, move || ring_bell(&bell))?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
         let opener = Opener::start(&recovered, config.faults.clone(), move || ring_bell(&bell))?;
+        let scrub = Arc::default();
         Ok(Self {
-            retired: RetiredCores::start(&recovered, &config)?,
+            retired: RetiredCores::start(&recovered, &config, &scrub)?,
+            scrubber: recovered.start_scrub(&config, Arc::clone(&scrub))?,
+            scrub,
             read_damage: HashMap::new(),
             machine,
             ring,
@@ -198,6 +204,7 @@ impl Core {
     /// One round: results, segments, actions.
     pub fn turn(&mut self) {
         self.take_results();
+        self.scrubber.take_sealed(&mut self.machine);
         self.take_pool_events();
         self.reading.take_opened();
         self.start_actions();
@@ -380,6 +387,7 @@ impl Core {
     fn take_pool_events(&mut self) {
         while let Some(event) = self.pool.poll_event() {
             self.heard_of_segments = true;
+            self.scrubber.on_pool_event(&event);
             match event {
                 PoolEvent::Segment {
                     seq,

@@ -19,6 +19,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 use std::rc::{Rc, Weak};
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use crate::error::{AppendError, LogError, ReadError, StorageError};
 use crate::machine::{Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention};
 use crate::name::LogName;
 use crate::recovery::{RecoveredSet, RecoveryReport};
-use crate::stats::StorageStats;
+use crate::stats::{ScrubStatus, StorageStats};
 use core::Core;
 
 /// How often retention is looked at.
@@ -102,6 +103,17 @@ impl Storage {
     /// Open logs that recovery refused or in which a reader met damage, with what is wrong.
     pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
         self.shared.core.borrow().damaged_logs()
+    }
+
+    /// What the scrub has done and found; on core 0, also in the directories of former cores.
+    pub fn scrub_status(&self) -> ScrubStatus {
+        let scrub = &self.shared.core.borrow().scrub;
+        let damaged_segments = scrub.damaged().values().cloned().collect();
+        ScrubStatus {
+            bytes: scrub.bytes.load(Ordering::Relaxed),
+            unindexed_segments: scrub.unindexed.load(Ordering::Relaxed),
+            damaged_segments,
+        }
     }
 
     /// Why this core refuses logs of which recovery found nothing, if it does.
@@ -281,6 +293,11 @@ impl Storage {
         max_bytes: usize,
     ) -> Result<ReadBatch, ReadError> {
         read::read(&self.shared, log, from, max_bytes).await
+    }
+
+    /// Has `observer` called with the microseconds that each commit took. It must not use the storage.
+    pub fn observe_commits(&self, observer: Box<dyn Fn(u64) + Send + Sync>) {
+        self.shared.core.borrow_mut().machine.commit_observer = Some(observer);
     }
 
     /// Counters and gauges.

@@ -18,6 +18,7 @@ use crate::format::ALIGN;
 use crate::index::INDEX_EVERY_BYTES;
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
+use crate::segment_index::scrub::Notice;
 use crate::slab::Draft;
 use crate::walk::{ReadWalk, WalkStep, WantedRead, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
@@ -114,7 +115,8 @@ async fn from_disk(
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
             }
-            Err(error @ ReadError::Damaged { .. }) => {
+            Err(error @ ReadError::Damaged { core, segment, .. }) => {
+                suspect(shared, core, segment);
                 let met = ReadDamage {
                     offset: from,
                     cuts: cuts_before,
@@ -126,6 +128,15 @@ async fn from_disk(
             result => return result.map(Some),
         }
     }
+}
+
+/// Has the scrub read a segment now, and no start rely on its index until it has passed.
+fn suspect(shared: &Shared, core: u16, segment: u64) {
+    shared
+        .core
+        .borrow()
+        .scrubber
+        .tell(Notice::Suspect(core, segment));
 }
 
 /// What memory has of a log; no record when it has none or there is none.
@@ -361,12 +372,17 @@ async fn fetch(shared: &Rc<Shared>, wanted: WantedRead) -> Result<Bytes, ReadErr
             poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
         }
     };
+    let on_error = |_: &ReadError| suspect(shared, wanted.core, wanted.segment);
     let Some(map) = &segment.map else {
-        return transfer(shared, &segment.file, wanted.position, wanted.len).await;
+        return transfer(shared, &segment.file, wanted.position, wanted.len)
+            .await
+            .inspect_err(on_error);
     };
     let range = map.file_range(wanted.position, wanted.len);
     let len = range.end - range.start;
-    let bytes = transfer(shared, &segment.file, range.start, len).await?;
+    let bytes = transfer(shared, &segment.file, range.start, len)
+        .await
+        .inspect_err(on_error)?;
     Ok(Bytes::from(map.gather(&bytes, wanted.position, wanted.len)))
 }
 

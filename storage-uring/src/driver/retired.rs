@@ -9,10 +9,12 @@ use crate::blocking::BlockingCore;
 use crate::config::StorageConfig;
 use crate::error::StorageError;
 use crate::recovery::RecoveredSet;
+use crate::segment_index::scrub::ScrubGauges;
 
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
+    scrub: Arc<ScrubGauges>,
     totals: [AtomicU64; 3],
 }
 
@@ -26,12 +28,16 @@ impl RetiredCores {
     pub fn start(
         recovered: &Arc<RecoveredSet>,
         config: &StorageConfig,
+        scrub: &Arc<ScrubGauges>,
     ) -> Result<Option<Self>, StorageError> {
         let cores = recovered.retired_cores(config.core_count);
         if config.core_index != 0 || cores.is_empty() {
             return Ok(None);
         }
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::new(Shared {
+            scrub: Arc::clone(scrub),
+            ..Shared::default()
+        });
         let (recovered, of_thread) = (Arc::clone(recovered), Arc::clone(&shared));
         let thread = std::thread::Builder::new().name("felix-retired".to_owned()).spawn(move || {
             shard_executor::topology::leave_data_cpus();
@@ -58,7 +64,7 @@ impl RetiredCores {
 fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &Shared) -> Result<(), StorageError> {
     let opened = cores
         .iter()
-        .map(|core| BlockingCore::open(recovered, *core));
+        .map(|core| BlockingCore::open_with(recovered, *core, Some(Arc::clone(&shared.scrub))));
     let mut cores = opened.collect::<Result<Vec<_>, _>>()?;
     let goes_on = || !shared.stop.load(Ordering::Relaxed);
     while goes_on() {

@@ -273,9 +273,8 @@ impl CommitMachine {
             position: closed.position,
             prev_end: self.sealed_end,
             region: closed.draft.freeze(),
-            records: closed.records,
+            header,
             payload_bytes: closed.payload_bytes,
-            flags: closed.flags,
             parts_left: 0,
             zero_writes: 0,
             started_us: now_us,
@@ -349,12 +348,18 @@ impl CommitMachine {
         );
         self.durable_group = flight.group;
         if self.durable_segment != flight.segment {
+            if self.index.groups > 0 {
+                // Each flight can seal one; a driver that takes none must not make them pile up.
+                self.sealed.truncate(self.config.commits_in_flight);
+                self.sealed
+                    .push_back((self.durable_segment, self.index.take()));
+            }
             self.durable_segment = flight.segment;
             // One more segment is finished.
             self.reclaim.note_news();
         }
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());
-        self.closed |= flight.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
+        self.closed |= flight.header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
         self.count(&flight, now_us);
         // Events do not make the records of a segment younger.
         let newest = flight
@@ -371,6 +376,8 @@ impl CommitMachine {
             file_bytes: self.config.segment_bytes,
         };
         self.segments.on_group(flight.segment, &group);
+        let bytes = flight.region.as_ref();
+        self.index.add_group(flight.position, &flight.header, bytes);
         let GroupLists {
             mut extents,
             mut waiters,
@@ -379,7 +386,7 @@ impl CommitMachine {
         let keeps = self.recent.keeps(flight.region.len());
         if keeps {
             self.recent.make_room(flight.region.len(), &mut self.logs);
-            self.recent.begin(flight.region);
+            self.recent.begin(flight.region.clone());
         }
         let mut pending = changes.drain(..);
         for (at, extent) in extents.iter().enumerate() {
@@ -389,8 +396,11 @@ impl CommitMachine {
             if let Some(later) = extents.get(at + PREFETCH_AHEAD).filter(|_| keeps) {
                 self.logs.prefetch_recent(later.log);
             }
+            let state = self.logs.get_mut(extent.log);
+            let (header, bytes) = (extent.header(state), &bytes[extent.at as usize..]);
+            self.index
+                .add_extent(&mut state.open_span, &header, extent.place, bytes);
             if extent.kind == ExtentKind::Records {
-                let state = self.logs.get_mut(extent.log);
                 state.on_records(extent);
                 let (tail, bytes) = (state.durable_tail, u64::from(extent.records_len));
                 self.segments
@@ -426,9 +436,12 @@ impl CommitMachine {
 
     fn count(&mut self, flight: &Flight, now_us: u64) {
         let spent_us = now_us.saturating_sub(flight.started_us);
+        if let Some(observer) = &self.commit_observer {
+            observer(spent_us);
+        }
         self.stats.commits += 1;
         self.stats.committed_bytes += flight.region.len() as u64;
-        self.stats.records += u64::from(flight.records);
+        self.stats.records += u64::from(flight.header.records);
         self.stats.payload_bytes += flight.payload_bytes;
         self.stats.commit_us_sum += spent_us;
         self.stats.commit_us_max = self.stats.commit_us_max.max(spent_us);

@@ -8,12 +8,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::control::{number_after, Change};
-use super::logs::{prefetch, LogRef, LogTable};
+use super::logs::{prefetch, LogRef, LogState, LogTable};
 use super::recent::PREFETCH_AHEAD;
 use crate::error::CommitError;
 use crate::format::body;
 use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
-use crate::format::group::GROUP_HEADER_BYTES;
+use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::record;
 use crate::format::{align_up, Place};
 use crate::slab::{Draft, Region, SlabWriter};
@@ -46,6 +46,23 @@ pub(crate) struct ExtentMeta {
 }
 
 impl ExtentMeta {
+    #[inline]
+    pub fn header(&self, state: &LogState) -> ExtentHeader {
+        ExtentHeader {
+            kind: self.kind,
+            log_kind: state.kind,
+            log: state.id,
+            first_offset: self.first_offset,
+            generation: self.generation,
+            time_us: self.time_us,
+            prev: self.prev,
+            record_count: self.record_count,
+            records_len: self.records_len,
+            changes: self.changes,
+            name_len: self.name_len,
+        }
+    }
+
     /// Bytes of header, name and records or body.
     pub fn total_len(&self) -> usize {
         EXTENT_HEADER_BYTES + usize::from(self.name_len) + self.records_len as usize
@@ -367,19 +384,7 @@ impl ClosedGroup {
                 | ExtentKind::Begin
                 | ExtentKind::State => {}
             }
-            let header = ExtentHeader {
-                kind: extent.kind,
-                log_kind: state.kind,
-                log: state.id,
-                first_offset: extent.first_offset,
-                generation: extent.generation,
-                time_us: extent.time_us,
-                prev: extent.prev,
-                record_count: extent.record_count,
-                records_len: extent.records_len,
-                changes: extent.changes,
-                name_len: extent.name_len,
-            };
+            let header = extent.header(state);
             header.encode(&mut bytes[extent.at as usize..]);
         }
     }
@@ -397,9 +402,8 @@ pub(crate) struct Flight {
     /// End of the log before this group.
     pub prev_end: (u64, u64),
     pub region: Region,
-    pub records: u32,
+    pub header: GroupHeader,
     pub payload_bytes: u64,
-    pub flags: u16,
     pub parts_left: u32,
     pub zero_writes: u32,
     pub started_us: u64,

@@ -14,6 +14,7 @@ use crate::error::LogError;
 use crate::format::Place;
 use crate::index::LogIndex;
 use crate::name::{LogId, LogKind, LogName};
+use crate::segment_index::OpenSpan;
 use crate::usage::UseSlot;
 
 /// A log opened on this core. Valid only for the storage that gave it out.
@@ -116,6 +117,7 @@ pub(crate) struct LogState {
     pub restated_in: u64,
     /// Where the log is in the list of the newest segment.
     pub use_slot: UseSlot,
+    pub open_span: OpenSpan,
     /// A restatement is on its way.
     pub restating: bool,
     /// The commit offset is above the stored one.
@@ -164,6 +166,7 @@ impl LogState {
             control: seed.control,
             restated_in: seed.restated_in,
             use_slot: UseSlot::default(),
+            open_span: OpenSpan::default(),
             restating: false,
             commit_is_unsaved: false,
             held_bytes: seed.held_bytes,

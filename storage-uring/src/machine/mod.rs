@@ -39,6 +39,7 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::DataUuid;
 use crate::name::LogName;
 use crate::rewrite::RewritePlan;
+use crate::segment_index::SegmentIndex;
 use crate::slab::{Region, SlabPool, SlabWriter};
 use crate::usage::SegmentTable;
 use group::{ClosedGroup, Flight, GroupLists, OpenGroup};
@@ -248,6 +249,10 @@ pub struct CommitMachine {
     spare_lists: Vec<GroupLists>,
     recent: RecentRing,
     segments: SegmentTable,
+    /// Of the durable groups in the newest segment.
+    index: SegmentIndex,
+    /// Indexes of the segments sealed last, until they are taken.
+    sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
     moved: moved::MovedLogs,
     /// Next entry of the newest segment whose age is looked at.
@@ -257,6 +262,8 @@ pub struct CommitMachine {
     /// Entries (log and segment) the sweep looks at in one step.
     pub(crate) step_entries: usize,
     stats: MachineStats,
+    /// Hears how many microseconds each commit took.
+    pub(crate) commit_observer: Option<Box<dyn Fn(u64) + Send + Sync>>,
 }
 
 impl CommitMachine {
@@ -299,6 +306,8 @@ impl CommitMachine {
             spare_lists: Vec::new(),
             recent: RecentRing::new(config.recent_bytes),
             segments: SegmentTable::default(),
+            index: SegmentIndex::default(),
+            sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
             moved: moved::MovedLogs::default(),
             #[cfg(feature = "runtime")]
@@ -306,6 +315,7 @@ impl CommitMachine {
             commit_offsets: commit_offsets::CommitOffsets::default(),
             step_entries: reclaim::STEP_ENTRIES,
             stats: MachineStats::default(),
+            commit_observer: None,
             config,
         }
     }
@@ -488,6 +498,11 @@ impl CommitMachine {
         let log = self.raised.pop_front()?;
         self.logs.get_mut(log).base_is_news = false;
         Some(log)
+    }
+
+    /// The next segment that takes no more groups, with its index.
+    pub(crate) fn poll_sealed(&mut self) -> Option<(u64, SegmentIndex)> {
+        self.sealed.pop_front()
     }
 
     /// Whether outcomes are waiting.

@@ -26,9 +26,9 @@ struct Whole {
 /// What every log holds after a group.
 type States = BTreeMap<u32, (u64, Vec<Vec<u8>>)>;
 
-struct Original {
+pub(super) struct Original {
     /// What is damaged; some segments may be rewritten.
-    images: Images,
+    pub images: Images,
     /// The same before segments were rewritten.
     as_written: Images,
     groups: Vec<Whole>,
@@ -65,7 +65,7 @@ fn states(recovered: &Recovered) -> States {
 }
 
 /// Logs that roll over several segments, with every event; one log falls silent early, one late.
-fn written(rng: &mut Rng, rewrites: bool) -> Original {
+pub(super) fn written(rng: &mut Rng, rewrites: bool) -> Original {
     let mut rig = Rig::new(SimOptions::default());
     let first = payload(rng, 50);
     rig.append(3, std::slice::from_ref(&first));
@@ -133,7 +133,7 @@ fn written(rng: &mut Rng, rewrites: bool) -> Original {
     }
 }
 
-fn damage(images: &mut Images, rng: &mut Rng) -> String {
+pub(super) fn damage(images: &mut Images, rng: &mut Rng) -> String {
     let pick = rng.below(images.len() as u64) as usize;
     let segment = *images.keys().nth(pick).expect("some");
     let used = images[&segment]

@@ -82,6 +82,7 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
             images = next.durable.clone();
         }
         let since = Since {
+            indexes: None,
             marker: None,
             accepted: None,
             epoch,

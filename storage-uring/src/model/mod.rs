@@ -9,6 +9,7 @@ mod damaged_copies;
 mod faults;
 mod forged;
 mod histories;
+mod indexes;
 mod log_state;
 mod lost_ends;
 mod power_cut;

@@ -32,7 +32,9 @@ pub(crate) struct Segment {
     /// Epoch and number of cores of the start that created it, and so wrote every group in it.
     pub born: Option<(u64, u16)>,
     /// Link of the first group, if that is readable.
-    first: Option<GroupHeader>,
+    pub first: Option<GroupHeader>,
+    /// The bytes where the header of the first group or frame belongs.
+    pub first_header: Vec<u8>,
     /// The header of its first group is there and damaged, which no unfinished write explains.
     pub has_damaged_link: bool,
     /// Set when it was rewritten without what nobody needs.
@@ -354,6 +356,7 @@ fn open_segment(
     let born = born.or(rewritten.map(|(born, _)| born));
     let bytes = window.get(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
     let first = live_header(uuid, core, seq, &file, bytes)?;
+    let first_header = bytes.to_vec();
     let has_damaged_link =
         first.is_none() && rewritten.is_none() && resembles_header(bytes, seq, 0);
     // The group stays damaged, but without its link groups that were undone before it would pass for the log's.
@@ -370,6 +373,7 @@ fn open_segment(
         window,
         born,
         first,
+        first_header,
         has_damaged_link,
         rewritten: rewritten.map(|(_, whole)| whole),
         len,

@@ -13,6 +13,7 @@ use crate::index::LogIndex;
 use crate::machine::control::{number_after, Change, Restated};
 use crate::machine::{Intact, LogSeed};
 use crate::name::{LogId, LogName};
+use crate::segment_index::Span;
 
 /// A contiguous run of records.
 #[derive(Debug, Clone, Default)]
@@ -98,7 +99,7 @@ impl Chapters {
     ) -> bool {
         let events = self.events(header.log, epoch);
         if header.kind == ExtentKind::Records {
-            on_records(events, header, place);
+            on_records(events, &Span::of(header, place.position), place);
         } else if let Some(restated) = Restated::decode(header, bytes) {
             events.push(ScanEvent::Restated(Box::new(restated)));
         } else if let Some(change) = Change::decode(header, bytes) {
@@ -110,6 +111,11 @@ impl Chapters {
             return false;
         }
         true
+    }
+
+    /// Notes records from an index; the first extent is at `place`.
+    pub fn on_span(&mut self, epoch: u64, span: &Span, place: Place) {
+        on_records(self.events(span.log, epoch), span, place);
     }
 
     /// Notes lost records of a known log.
@@ -141,26 +147,23 @@ impl Chapters {
     }
 }
 
-fn on_records(events: &mut Vec<ScanEvent>, header: &ExtentHeader, place: Place) {
-    let bytes = u64::from(header.records_len);
+fn on_records(events: &mut Vec<ScanEvent>, span: &Span, place: Place) {
     if let Some(ScanEvent::Run(run)) = events.last_mut() {
-        if run.end == header.first_offset && run.changes == header.changes {
-            run.index
-                .on_extent(header.first_offset, place, header.prev, bytes);
-            run.end = header.end_offset();
-            run.generation = run.generation.max(header.generation);
+        if run.end == span.first_offset && run.changes == span.changes {
+            run.index.on_span(span, place);
+            run.end = span.end_offset();
+            run.generation = run.generation.max(span.generation);
             return;
         }
     }
     let mut run = Run {
-        first: header.first_offset,
-        end: header.end_offset(),
-        generation: header.generation,
-        changes: header.changes,
+        first: span.first_offset,
+        end: span.end_offset(),
+        generation: span.generation,
+        changes: span.changes,
         index: LogIndex::default(),
     };
-    run.index
-        .on_extent(header.first_offset, place, header.prev, bytes);
+    run.index.on_span(span, place);
     events.push(ScanEvent::Run(run));
 }
 

@@ -11,6 +11,7 @@ mod chain;
 pub(crate) mod events;
 mod generations;
 pub mod images;
+mod indexed;
 mod lost;
 mod moved;
 mod progress;
@@ -36,6 +37,7 @@ pub use progress::{ProgressView, RecoveryProgress};
 pub use scan::{Cut, Damage, ScanCounts, SURVIVORS_MAX};
 pub use settle::{CoreVerdict, SettleStep};
 
+pub(crate) use repair::records_are_good;
 pub(crate) use source::Window;
 pub use source::{FileSource, ImageSource, SegmentSource};
 
@@ -47,9 +49,10 @@ use crate::format::{DataUuid, HeaderFault, FORMAT_VERSION};
 use crate::machine::LogSeed;
 use crate::name::{LogId, LogName};
 use crate::rewrite::RewrittenMap;
+use crate::segment_index::{self, scrub::SealedSegment};
 use crate::usage::SegmentTable;
 use moved::{Directory, Held, Moved};
-use scan::{CoreScan, ScanOptions, Since};
+use scan::{CoreScan, Indexes, ScanOptions, Since};
 
 /// What recovery did and found; for the start-up log and the status output.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -137,6 +140,7 @@ pub(crate) struct CoreSegments {
     freed: FreedRuns,
     /// Segment of the newest restatement of each log.
     restated: HashMap<LogId, u64>,
+    sealed: Vec<SealedSegment>,
 }
 
 /// Locks `dir`, raises its boot epoch and recovers all logs in it, on up to `threads` threads.
@@ -152,7 +156,9 @@ pub fn recover_with(
 ) -> Result<Arc<RecoveredSet>, StorageError> {
     let data_dir = DataDir::lock(dir)?;
     check_not_emptied(&data_dir)?;
-    recover_locked(Arc::new(data_dir), threads, progress)
+    let layout = data_dir.layout.clone();
+    let load = |core, seq| segment_index::file::load(&layout, core, seq);
+    recover_from(Arc::new(data_dir), threads, progress, Some(&load))
 }
 
 pub(crate) fn check_not_emptied(data_dir: &DataDir) -> Result<(), StorageError> {
@@ -178,17 +184,29 @@ fn read_marker(layout: &Layout, core: u16) -> Result<Option<EndMarker>, StorageE
     EndMarker::read(&dir).map_err(|error| StorageError::io("listing", dir, error))
 }
 
-/// As [`recover_with`]; an emptied core directory counts as damage.
+/// As [`recover_with`], but reads every segment; an emptied core directory counts as damage.
 pub(crate) fn recover_locked(
     data_dir: Arc<DataDir>,
     threads: usize,
     progress: &RecoveryProgress,
 ) -> Result<Arc<RecoveredSet>, StorageError> {
+    recover_from(data_dir, threads, progress, None)
+}
+
+fn recover_from(
+    data_dir: Arc<DataDir>,
+    threads: usize,
+    progress: &RecoveryProgress,
+    indexes: Option<Indexes<'_>>,
+) -> Result<Arc<RecoveredSet>, StorageError> {
     let started = Instant::now();
     let layout = &data_dir.layout;
     let options = ScanOptions {
         in_use: false,
-        since: Since::epoch(data_dir.meta.boot_epoch - 1),
+        since: Since {
+            indexes,
+            ..Since::epoch(data_dir.meta.boot_epoch - 1)
+        },
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
@@ -213,6 +231,9 @@ pub(crate) fn recover_locked(
     data_dir.raise()?;
     for scan in &scans {
         data_dir.note_core(scan.core);
+        segment_index::file::retain(layout, scan.core, |seq| scan.uses.is_intact(seq)).map_err(
+            |error| StorageError::io("removing indexes in", layout.core(scan.core), error),
+        )?;
         settle::carry_out(layout, scan, data_dir.meta.boot_epoch)?;
     }
     let maps = maps_of(&scans);
@@ -413,7 +434,7 @@ fn scan_one(
 
 /// The record of freed segments. A damaged one counts as none: then stretches that were freed look like lost
 /// ones, and logs that cannot be proven whole are refused.
-fn read_freed(
+pub(crate) fn read_freed(
     layout: &Layout,
     uuid: &DataUuid,
     core: u16,
@@ -508,7 +529,14 @@ fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
     let mut epochs = HashMap::new();
     for scan in scans {
         report.cores.push(settle::verdict(&scan));
+        let intact = scan.uses.iter().filter(|(_, it)| !it.is_damaged);
+        let sealed = intact.map(|(seq, it)| SealedSegment {
+            seq,
+            end: it.end,
+            is_indexed: scan.indexed.contains(&seq),
+        });
         let of_core = CoreSegments {
+            sealed: sealed.collect(),
             table: SegmentTable::new(scan.uses.into_segments()),
             freed: scan.freed,
             restated: scan.restated,

@@ -286,7 +286,7 @@ fn readable_extents(group: &[u8], count: u32) -> Vec<(usize, ExtentHeader, bool)
     found
 }
 
-pub(super) fn records_are_good(bytes: &[u8], extent: &ExtentHeader) -> bool {
+pub(crate) fn records_are_good(bytes: &[u8], extent: &ExtentHeader) -> bool {
     let Some(body) = bytes.get(..extent.total_len()) else {
         return false;
     };

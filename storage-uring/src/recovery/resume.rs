@@ -1,14 +1,26 @@
 //! From a recovered core directory to the machine and the segment thread that continue it.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use super::RecoveredSet;
 use crate::config::{StorageConfig, SyncMethod};
 use crate::error::StorageError;
 use crate::machine::{CommitMachine, MachineConfig};
+use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{SegmentPool, SegmentPoolConfig};
 
 impl RecoveredSet {
+    /// Once per core directory.
+    pub(crate) fn start_scrub(
+        &self,
+        config: &StorageConfig,
+        gauges: Arc<ScrubGauges>,
+    ) -> Result<Scrubber, StorageError> {
+        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let sealed = std::mem::take(&mut segments.entry(config.core_index).or_default().sealed);
+        Scrubber::start(Arc::clone(&self.data_dir), config, sealed, gauges)
+    }
+
     /// Once per core directory. `wake` is called after each event of the segment thread.
     pub(crate) fn resume_core(
         &self,

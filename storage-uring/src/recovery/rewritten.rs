@@ -61,6 +61,12 @@ impl Scanner<'_> {
             end: whole.end,
             last_position: 0,
         };
+        let is_own = self
+            .frame_of(&pass, whole, &self.segments[at].first_header)
+            .is_some();
+        if is_own && self.take_indexed_frames(at, epoch).is_some() {
+            return true;
+        }
         let mut table = FrameTable::default();
         let (mut position, mut index) = (SEGMENT_HEADER_BYTES, 0);
         loop {
@@ -108,9 +114,13 @@ impl Scanner<'_> {
 
     /// The frame at this position, if it is one of this segment.
     fn frame_at(&mut self, pass: &Pass, whole: &Rewritten, position: u64) -> Option<FrameHeader> {
-        let core = self.out.core;
         let window = &mut self.segments[pass.at].window;
-        let bytes = window.get(position, FRAME_HEADER_BYTES);
+        let bytes = window.get(position, FRAME_HEADER_BYTES).to_vec();
+        self.frame_of(pass, whole, &bytes)
+    }
+
+    fn frame_of(&self, pass: &Pass, whole: &Rewritten, bytes: &[u8]) -> Option<FrameHeader> {
+        let core = self.out.core;
         let header = FrameHeader::decode(&self.uuid, bytes).ok()?;
         let is_here = (header.seq, header.core) == (pass.seq, core)
             && header.boot_epoch == pass.epoch

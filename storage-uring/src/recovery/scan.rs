@@ -31,6 +31,7 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{DataUuid, Place};
 use crate::name::{LogId, LogName};
 use crate::rewrite::RewrittenMap;
+use crate::segment_index::SegmentIndex;
 use crate::usage::{GroupUse, SegmentTable, UseSlot};
 
 /// Groups that can lie behind an unfinished one: the largest number of commits in flight, less one.
@@ -132,6 +133,8 @@ pub(crate) struct CoreScan {
     pub freed: FreedRuns,
     /// Where the frames of the rewritten ones are.
     pub maps: HashMap<u64, Arc<RewrittenMap>>,
+    /// Segments that were taken from their indexes.
+    pub indexed: BTreeSet<u64>,
 }
 
 /// How a scan is done.
@@ -156,7 +159,12 @@ pub(crate) struct Since<'a> {
     pub marker: Option<EndMarker>,
     /// Damage that an operator has accepted.
     pub accepted: Option<&'a Places>,
+    /// Without them every segment is read.
+    pub indexes: Option<Indexes<'a>>,
 }
+
+/// Finds the index of a segment by core directory and sequence.
+pub(crate) type Indexes<'a> = &'a (dyn Fn(u16, u64) -> Option<SegmentIndex> + Sync);
 
 impl Since<'_> {
     /// Since that start, and nothing found by an earlier one.
@@ -166,6 +174,7 @@ impl Since<'_> {
             shortened: None,
             marker: None,
             accepted: None,
+            indexes: None,
         }
     }
 
@@ -246,6 +255,7 @@ pub(crate) fn scan_core(
         restated: HashMap::new(),
         freed,
         maps: HashMap::new(),
+        indexed: BTreeSet::new(),
     };
     let marks = live.iter().filter_map(|segment| segment.rewritten);
     let vouched = marks
@@ -319,6 +329,9 @@ impl Scanner<'_> {
     /// Walks one segment; false when the log ends in it for good.
     fn scan_segment(&mut self, at: usize) -> Result<bool, StorageError> {
         self.enter(at);
+        if self.take_indexed(at).is_some() {
+            return Ok(true);
+        }
         let mut position = SEGMENT_HEADER_BYTES;
         let mut looked_again_at = 0;
         let mut is_end_reported = false;

@@ -152,6 +152,7 @@ const READ_AHEAD: usize = 1 << 20;
 /// A moving view of one segment.
 pub(crate) struct Window {
     source: Box<dyn SegmentSource>,
+    pub read_ahead: usize,
     start: u64,
     bytes: Option<Region>,
     /// The file could not be opened: no descriptors left, or removed since it was listed.
@@ -162,6 +163,7 @@ impl Window {
     pub fn new(source: Box<dyn SegmentSource>) -> Self {
         Self {
             source,
+            read_ahead: READ_AHEAD,
             start: 0,
             bytes: None,
             fault: None,
@@ -206,8 +208,14 @@ impl Window {
 
     fn fill(&mut self, position: u64, len: usize) {
         let start = position / ALIGN as u64 * ALIGN as u64;
+        // Of most segments a start needs only the headers in the first two blocks.
+        let ahead = if start == 0 {
+            2 * ALIGN
+        } else {
+            self.read_ahead
+        };
         let wanted = (len + (position - start) as usize)
-            .max(READ_AHEAD)
+            .max(ahead)
             .min(usize::try_from(self.source.len().saturating_sub(start)).unwrap_or(usize::MAX))
             .next_multiple_of(ALIGN);
         // Give the former buffer back before taking another.

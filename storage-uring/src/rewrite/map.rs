@@ -13,7 +13,7 @@ use crate::format::{DataUuid, ALIGN};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FrameTable {
     /// Position of a frame's first extent, and the block of the file the frame begins at; ascending.
-    frames: Vec<(u32, u32)>,
+    pub frames: Vec<(u32, u32)>,
 }
 
 impl FrameTable {

@@ -571,7 +571,7 @@ impl Worker {
                 path
             }
             None => {
-                let free = free_bytes(self.config.data_dir.layout.dir())?;
+                let free = self.free_bytes()?;
                 let wanted = self.config.segment_bytes;
                 let is_tight = free < wanted.saturating_add(self.config.reserve_bytes);
                 // A start on a full disk needs room for the events that give space back.
@@ -630,8 +630,13 @@ impl Worker {
         Ok(file)
     }
 
+    /// Core directories may be on different file systems.
+    fn free_bytes(&self) -> io::Result<u64> {
+        free_bytes(&self.config.data_dir.layout.core(self.config.core))
+    }
+
     fn look_at_space(&self) {
-        let Ok(free) = free_bytes(self.config.data_dir.layout.dir()) else {
+        let Ok(free) = self.free_bytes() else {
             return;
         };
         self.gauges.free_bytes.store(free, Ordering::Relaxed);

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{free_bytes, NameFault, PoolEvent, RewrittenSegment, Worker, TICK};
+use super::{NameFault, PoolEvent, RewrittenSegment, Worker, TICK};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
@@ -211,7 +211,7 @@ impl Worker {
     }
 
     fn check_room(&self, bytes: u64) -> Result<(), Fault> {
-        let free = free_bytes(self.config.data_dir.layout.dir())?;
+        let free = self.free_bytes()?;
         match free < bytes.saturating_add(FREE_BYTES_LEFT) {
             true => Err(Fault::Segment(RewriteFault::NoRoom)),
             false => Ok(()),

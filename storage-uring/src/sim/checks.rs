@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::losses::since;
 use super::plain::{Op, PlainLog, Tracked};
-use super::recovered::{interrupted, recover_since, Images, Recovered};
+use super::recovered::{interrupted, recover_indexed, recover_since, Images, Recovered};
 use super::rig::{found, Rig};
 use super::synced::Synced;
 use super::violation::holds;
@@ -198,7 +198,12 @@ impl Rig {
     /// Checks one state a power cut left behind, that a second start changes nothing, and that a recovery
     /// which is itself cut short comes to the same end.
     pub fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
-        let first = recover_since(images.clone(), since(self.epoch, self.sim.newest_marker()));
+        let indexes = &self.sim.indexes;
+        let first = recover_indexed(
+            images.clone(),
+            since(self.epoch, self.sim.newest_marker()),
+            indexes,
+        );
         holds!(
             6,
             first.damages == 0,
@@ -220,7 +225,7 @@ impl Rig {
                 );
             }
         }
-        // What a later start finds was touched by the one before.
+        // What a later start finds was touched by the one before. It reads every segment.
         let second = recover_since(first.images.clone(), since(self.epoch + 1, first.marker));
         let detail = || format!("{}, then {}", first.notes, second.notes);
         let nothing = (second.cuts, second.damages) == (0, 0);
@@ -234,7 +239,7 @@ impl Rig {
         holds!(7, unchanged, "a second start changes bytes: {}", detail());
         self.check_same_recovery(&first, &second, &detail);
         let interrupted = interrupted(images, &first.steps, rng);
-        let after = recover_since(interrupted, since(self.epoch + 1, first.marker));
+        let after = recover_indexed(interrupted, since(self.epoch + 1, first.marker), indexes);
         let detail = || format!("{}, interrupted, then {}", first.notes, after.notes);
         holds!(
             7,

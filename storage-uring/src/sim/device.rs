@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::losses::since;
+use super::recovered::indexes_of;
 use super::recovered::{read_images, recover_since, Images, Recovered, FREED};
 use super::violation::{broken, holds};
 use super::{name, SEGMENT_BYTES, UUID};
@@ -20,6 +21,7 @@ use crate::machine::{
 };
 use crate::recovery::images::rewrite_image;
 use crate::rewrite::{RewriteFault, RewritePlan};
+use crate::segment_index::file::Stamp;
 
 /// A write or flush the device has.
 #[derive(Debug)]
@@ -65,6 +67,8 @@ pub struct Sim {
     pub rewriting: VecDeque<Box<RewritePlan>>,
     /// The end marker, advanced with each segment as the segment thread does.
     pub(crate) marker: EndMarker,
+    /// Index files. None is ever removed, so those of rewritten segments are stale until the next start.
+    pub(crate) indexes: Images,
     epoch: u64,
     options: SimOptions,
     /// Time; it goes on by a little with each operation that finishes.
@@ -117,6 +121,7 @@ impl Sim {
             log_end: recovered.end,
         });
         let mut sim = Self {
+            indexes: indexes_of(&recovered.images, &recovered.segments),
             machine,
             durable: recovered.images,
             pending: Vec::new(),
@@ -344,6 +349,9 @@ impl Sim {
 
     /// Takes the outcomes there are.
     pub fn collect(&mut self) {
+        while let Some((seq, index)) = self.machine.poll_sealed() {
+            self.indexes.insert(seq, index.encode(Stamp::default()));
+        }
         while let Some(done) = self.machine.poll_completion() {
             let shard = done.token as u32;
             if self.keeps_shadows && done.result.is_ok() && !done.range.is_empty() {

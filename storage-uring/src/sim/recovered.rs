@@ -19,8 +19,9 @@ use crate::recovery::events::assemble;
 use crate::recovery::images::read_image;
 use crate::recovery::scan::{scan_core, CoreScan, ScanOptions, Since};
 use crate::recovery::settle::{self, SettleStep};
-use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput};
+use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, Window};
 use crate::rewrite::{FrameTable, RewrittenMap};
+use crate::segment_index::{file::Stamp, verify::verify, SegmentIndex};
 use crate::usage::SegmentTable;
 use crate::walk::{ReadWalk, WalkStep};
 
@@ -143,6 +144,33 @@ pub(crate) fn interrupted(mut images: Images, steps: &[SettleStep], rng: &mut Rn
 /// Runs the real scan over images, and carries out on them what it decided.
 pub fn recover(images: Images) -> Recovered {
     recover_since(images, Since::epoch(UNKNOWN_EPOCH))
+}
+
+/// The index files that the scrub would store; a damaged segment gets none.
+pub(crate) fn indexes_of(images: &Images, segments: &SegmentTable) -> Images {
+    let intact = segments.iter().filter(|(_, it)| !it.is_damaged);
+    let indexes = intact.filter_map(|(seq, segment)| {
+        let mut window = Window::new(Box::new(ImageSource(images.get(&seq)?.clone())));
+        let index = verify(&UUID, (0, seq), segment.end, &mut window, |_| true).ok()?;
+        Some((seq, index.encode(Stamp::default())))
+    });
+    indexes.collect()
+}
+
+/// Loads index files. Images have no stamps, so only the other checks keep a wrong one from being used.
+pub(crate) fn loader(indexes: &Images) -> impl Fn(u16, u64) -> Option<SegmentIndex> + '_ {
+    |_, seq| SegmentIndex::decode(indexes.get(&seq)?, Stamp::default())
+}
+
+/// As [`recover_since`], with these index files.
+pub(crate) fn recover_indexed(images: Images, since: Since<'_>, indexes: &Images) -> Recovered {
+    recover_since(
+        images,
+        Since {
+            indexes: Some(&loader(indexes)),
+            ..since
+        },
+    )
 }
 
 /// As [`recover`], of images of which it is known who shortened them.

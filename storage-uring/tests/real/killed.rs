@@ -402,6 +402,12 @@ fn power_cuts(kind: Kind, bytes: u64, sector: u32, rounds: u64) {
         // A start over what is left decides the same, and a second one finds nothing to do.
         let first = recovered(&left.at.join("data"), 1);
         assert!(first.report().damages.is_empty(), "{:?}", first.report());
+        let read = Reader::open(&left.at.join("data"), 1).expect("opens");
+        assert_eq!(
+            first.report().counts,
+            read.report().counts,
+            "with indexes and without"
+        );
         drop(first);
         let second = recovered(&left.at.join("data"), 1);
         assert!(second.report().cuts.is_empty(), "{:?}", second.report());

@@ -5,6 +5,7 @@ mod core_counts;
 mod cut_damage;
 mod device;
 mod faults;
+mod indexes;
 mod killed;
 mod loop_fs;
 mod offline;

@@ -1,0 +1,219 @@
+//! Index files: their bytes, and what ties one to a segment file.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use bytes::{Buf, BufMut};
+
+use super::{split, SegmentIndex, Span};
+use crate::datadir::{sync_dir, Layout};
+use crate::format::extent::{ExtentHeader, ExtentKind};
+use crate::format::group::GROUP_HEADER_BYTES;
+use crate::format::{get_u16, get_u32, get_u64, Place};
+use crate::name::LogId;
+use crate::recovery::records_are_good;
+use crate::rewrite::FrameTable;
+
+const MAGIC: &[u8; 8] = b"FXINDEX1";
+const SPAN_BYTES: usize = 62;
+
+/// Inode, length and modification time of a segment file. One that was copied, restored or written to has another
+/// stamp, and is read again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Stamp([u64; 4]);
+
+impl Stamp {
+    pub fn of(layout: &Layout, core: u16, seq: u64) -> io::Result<Self> {
+        let it = std::fs::metadata(layout.segment(core, seq))?;
+        Ok(Self([
+            it.ino(),
+            it.len(),
+            it.mtime() as u64,
+            it.mtime_nsec() as u64,
+        ]))
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.0[1]
+    }
+}
+
+impl SegmentIndex {
+    pub fn encode(&self, stamp: Stamp) -> Vec<u8> {
+        let mut out = Vec::with_capacity(256 + self.spans.len() * SPAN_BYTES + self.pieces.len());
+        out.put_slice(MAGIC);
+        let totals = [
+            self.end,
+            self.newest_time_us,
+            self.groups,
+            self.records,
+            self.bytes,
+        ];
+        for word in stamp.0.into_iter().chain(totals) {
+            out.put_u64_le(word);
+        }
+        out.put_u16_le(self.flags);
+        out.put_slice(&self.first_header);
+        out.put_u32_le(self.frames.frames.len() as u32);
+        for (position, block) in &self.frames.frames {
+            out.put_u32_le(*position);
+            out.put_u32_le(*block);
+        }
+        out.put_u32_le(self.spans.len() as u32);
+        for it in &self.spans {
+            for word in [it.log.0, it.first_offset, it.generation, it.prev.segment] {
+                out.put_u64_le(word);
+            }
+            let positions = [it.prev.position, it.first_position, it.last_position];
+            for word in positions
+                .into_iter()
+                .chain([it.records, it.bytes, it.extents, it.changes])
+            {
+                out.put_u32_le(word);
+            }
+            out.put_u16_le(it.prev.core);
+        }
+        out.put_slice(&self.pieces);
+        out.put_u32_le(crc32c::crc32c(&out));
+        out
+    }
+
+    /// None unless it is whole, consistent in itself, and of the file with this stamp.
+    pub fn decode(bytes: &[u8], stamp: Stamp) -> Option<Self> {
+        let (body, crc) = bytes.split_last_chunk()?;
+        let mut rest = body.strip_prefix(MAGIC)?;
+        let mut word = || rest.try_get_u64_le().ok();
+        if [word()?, word()?, word()?, word()?] != stamp.0
+            || crc32c::crc32c(body) != u32::from_le_bytes(*crc)
+        {
+            return None;
+        }
+        let index = Self {
+            end: word()?,
+            newest_time_us: word()?,
+            groups: word()?,
+            records: word()?,
+            bytes: word()?,
+            flags: rest.try_get_u16_le().ok()?,
+            first_header: split(&mut rest, GROUP_HEADER_BYTES)?.to_vec(),
+            frames: FrameTable {
+                frames: list(&mut rest, 8, |it| (get_u32(it, 0), get_u32(it, 4)))?,
+            },
+            spans: list(&mut rest, SPAN_BYTES, decode_span)?,
+            pieces: rest.to_vec(),
+        };
+        index.is_consistent().then_some(index)
+    }
+
+    fn is_consistent(&self) -> bool {
+        let is_event = |bytes| {
+            ExtentHeader::decode(bytes)
+                .is_ok_and(|it| it.kind != ExtentKind::Records && records_are_good(bytes, &it))
+        };
+        let is_inside = |it: &Span| {
+            it.first_position <= it.last_position && u64::from(it.last_position) < self.end
+        };
+        (1..=self.bytes).contains(&self.groups)
+            && self.bytes <= u64::from(u32::MAX)
+            && self.spans.iter().all(is_inside)
+            && self.spans.is_sorted_by_key(|it| it.first_position)
+            && self
+                .spans
+                .iter()
+                .map(|it| u64::from(it.records))
+                .sum::<u64>()
+                == self.records
+            && self
+                .pieces()
+                .all(|(position, bytes)| position == 0 || is_event(bytes))
+    }
+}
+
+fn list<T>(rest: &mut &[u8], size: usize, decode: fn(&[u8]) -> T) -> Option<Vec<T>> {
+    let count = rest.try_get_u32_le().ok()? as usize;
+    Some(
+        split(rest, count.checked_mul(size)?)?
+            .chunks(size)
+            .map(decode)
+            .collect(),
+    )
+}
+
+fn decode_span(bytes: &[u8]) -> Span {
+    Span {
+        log: LogId(get_u64(bytes, 0)),
+        first_offset: get_u64(bytes, 8),
+        generation: get_u64(bytes, 16),
+        prev: Place {
+            segment: get_u64(bytes, 24),
+            position: get_u32(bytes, 32),
+            core: get_u16(bytes, 60),
+        },
+        first_position: get_u32(bytes, 36),
+        last_position: get_u32(bytes, 40),
+        records: get_u32(bytes, 44),
+        bytes: get_u32(bytes, 48),
+        extents: get_u32(bytes, 52),
+        changes: get_u32(bytes, 56),
+    }
+}
+
+pub(super) fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
+    layout.core(core).join(format!("index-{seq:016x}.fxi"))
+}
+
+/// The stored index of a segment file as it is now.
+pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex> {
+    let (path, stamp) = (path(layout, core, seq), Stamp::of(layout, core, seq).ok()?);
+    let found = std::fs::metadata(&path).ok()?;
+    // Reading a pipe would block, and no index is that long.
+    if !found.is_file() || found.len() / 2 > stamp.file_bytes() {
+        return None;
+    }
+    SegmentIndex::decode(&std::fs::read(path).ok()?, stamp)
+}
+
+/// Written under its final name: what a crash leaves of it fails its checksum.
+pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::Result<()> {
+    remove(layout, core, seq)?;
+    let mut file = File::create_new(path(layout, core, seq))?;
+    file.write_all(bytes)?;
+    file.sync_data()
+}
+
+/// Says whether there was one.
+pub(super) fn remove(layout: &Layout, core: u16, seq: u64) -> io::Result<bool> {
+    match std::fs::remove_file(path(layout, core, seq)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        removed => removed.map(|()| true),
+    }
+}
+
+/// Makes every later start read the segment.
+pub(super) fn revoke(layout: &Layout, core: u16, seq: u64) {
+    let revoked = remove(layout, core, seq).and_then(|was_there| match was_there {
+        true => sync_dir(&layout.core(core)),
+        false => Ok(()),
+    });
+    if let Err(error) = revoked {
+        let file = path(layout, core, seq);
+        tracing::error!(file = %file.display(), %error, "an index cannot be removed; remove it before the next start");
+    }
+}
+
+/// Removes the indexes of all other segments. Durable with the next sync of the directory.
+pub(crate) fn retain(layout: &Layout, core: u16, keeps: impl Fn(u64) -> bool) -> io::Result<()> {
+    let parse = |name: &str| {
+        u64::from_str_radix(name.strip_prefix("index-")?.strip_suffix(".fxi")?, 16).ok()
+    };
+    for entry in std::fs::read_dir(layout.core(core))? {
+        let entry = entry?;
+        let seq = entry.file_name().to_str().and_then(parse);
+        if seq.is_some_and(|seq| !keeps(seq)) && !entry.file_type()?.is_dir() {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,386 @@
+//! The thread that keeps the index files of a core directory, and reads its sealed segments for damage.
+//!
+//! It takes the index away from a damaged segment, so that the next start reads it and refuses the logs concerned.
+//! Nothing waits for this thread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+
+use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+
+use super::file::{self, Stamp};
+use super::verify::{verify, Unverified};
+use super::SegmentIndex;
+use crate::config::StorageConfig;
+use crate::datadir::DataDir;
+use crate::error::StorageError;
+use crate::machine::CommitMachine;
+use crate::recovery::{read_freed, FileSource, Window};
+use crate::rewrite::RewriteFault;
+use crate::segment_pool::{free_bytes, PoolEvent};
+use crate::stats::ScrubStatus;
+
+/// Pace of the scrub over all cores, and the least that one core gets.
+const BYTES_PER_S: u64 = 8 << 20;
+const CORE_BYTES_PER_S_MIN: u64 = 1 << 20;
+/// What a commit may have to wait for.
+const READ_BYTES: usize = 256 << 10;
+/// Time until a segment is read that was just sealed, or could not be opened.
+const SOON: Duration = Duration::from_secs(60);
+/// Time until a segment is read again.
+const PERIOD: Duration = Duration::from_secs(24 * 3600);
+/// Segments without an index are read a quarter of the time.
+const PAUSES_PER_READ: u32 = 3;
+/// Indexes leave this much of a full file system to what frees space.
+const FREE_BYTES_LEFT: u64 = 4 << 20;
+const QUEUE: usize = 256;
+
+pub(crate) enum Notice {
+    Sealed(u64, Box<SegmentIndex>),
+    Rewritten(u64),
+    Freed(u64),
+    /// A read failed in this segment of this core directory.
+    Suspect(u16, u64),
+    Stop,
+}
+
+/// A sealed segment in which the start found no damage.
+pub(crate) struct SealedSegment {
+    pub seq: u64,
+    pub end: u64,
+    pub is_indexed: bool,
+}
+
+/// Totals of one or more scrub threads.
+#[derive(Default)]
+pub(crate) struct ScrubGauges {
+    pub bytes: AtomicU64,
+    pub unindexed: AtomicU64,
+    damaged: Mutex<BTreeMap<(u16, u64), String>>,
+}
+
+impl ScrubGauges {
+    pub fn damaged(&self) -> MutexGuard<'_, BTreeMap<(u16, u64), String>> {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct Scrubber {
+    core: u16,
+    notices: Sender<Notice>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Scrubber {
+    pub fn start(
+        data_dir: Arc<DataDir>,
+        config: &StorageConfig,
+        sealed: Vec<SealedSegment>,
+        gauges: Arc<ScrubGauges>,
+    ) -> Result<Self, StorageError> {
+        let (notices, inbox) = bounded(QUEUE);
+        let share = BYTES_PER_S.checked_div(u64::from(config.core_count));
+        let worker = Worker {
+            data_dir,
+            core: config.core_index,
+            bytes_per_s: share.unwrap_or(0).max(CORE_BYTES_PER_S_MIN),
+            inbox,
+            gauges,
+            segments: BTreeMap::new(),
+            urgent: BTreeSet::new(),
+            unsealed_suspect: None,
+            stopped: false,
+        };
+        let thread = std::thread::Builder::new()
+            .name("felix-scrub".to_owned())
+            .spawn(move || worker.run(sealed))
+            .map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        Ok(Self {
+            core: config.core_index,
+            notices,
+            thread: Some(thread),
+        })
+    }
+
+    /// Passes on the indexes of the segments that the machine has sealed.
+    #[inline]
+    pub fn take_sealed(&self, machine: &mut CommitMachine) {
+        while let Some((seq, index)) = machine.poll_sealed() {
+            self.tell(Notice::Sealed(seq, Box::new(index)));
+        }
+    }
+
+    pub fn on_pool_event(&self, event: &PoolEvent) {
+        self.tell(match event {
+            PoolEvent::Freed { seq } => Notice::Freed(*seq),
+            PoolEvent::Rewritten(it) => Notice::Rewritten(it.seq),
+            PoolEvent::NotRewritten {
+                seq,
+                fault: Some(RewriteFault::Source(_)),
+            } => Notice::Suspect(self.core, *seq),
+            _ => return,
+        });
+    }
+
+    /// A notice that finds the queue full is dropped: the next start, or the scrub, reads that segment.
+    pub fn tell(&self, notice: Notice) {
+        drop(self.notices.try_send(notice));
+    }
+}
+
+impl Drop for Scrubber {
+    fn drop(&mut self) {
+        drop(self.notices.send(Notice::Stop));
+        if self.thread.take().is_some_and(|it| it.join().is_err()) {
+            tracing::error!("the scrub thread panicked");
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Entry {
+    end: u64,
+    due: Instant,
+    is_indexed: bool,
+}
+
+struct Worker {
+    data_dir: Arc<DataDir>,
+    core: u16,
+    bytes_per_s: u64,
+    inbox: Receiver<Notice>,
+    gauges: Arc<ScrubGauges>,
+    /// Sealed segments that are not known to be damaged.
+    segments: BTreeMap<u64, Entry>,
+    /// Those among them that are read first, and faster.
+    urgent: BTreeSet<u64>,
+    unsealed_suspect: Option<u64>,
+    stopped: bool,
+}
+
+impl Worker {
+    fn run(mut self, mut sealed: Vec<SealedSegment>) {
+        #[cfg(feature = "runtime")]
+        shard_executor::topology::leave_data_cpus();
+        // The time of an index file is when its segment was last verified, so restarts starve no segment.
+        sealed.sort_by_cached_key(|it| {
+            let index = file::path(&self.data_dir.layout, self.core, it.seq);
+            index.metadata().and_then(|it| it.modified()).ok()
+        });
+        let mut due = Instant::now();
+        for SealedSegment {
+            seq,
+            end,
+            is_indexed,
+        } in sealed
+        {
+            due += Duration::from_nanos(1);
+            self.set(
+                seq,
+                Some(Entry {
+                    end,
+                    due,
+                    is_indexed,
+                }),
+            );
+            self.urgent.extend((!is_indexed).then_some(seq));
+        }
+        while !self.stopped {
+            if let Some(seq) = self.urgent.pop_first() {
+                self.check(seq, true);
+                continue;
+            }
+            let now = Instant::now();
+            match self.segments.iter().map(|(seq, it)| (it.due, *seq)).min() {
+                Some((due, seq)) if due <= now => self.check(seq, false),
+                next => _ = self.take_notice(next.map_or(now + PERIOD, |(due, _)| due)),
+            }
+        }
+    }
+
+    fn set(&mut self, seq: u64, entry: Option<Entry>) {
+        let count = |entry: Option<Entry>| u64::from(entry.is_some_and(|it| !it.is_indexed));
+        let old = self.segments.remove(&seq);
+        self.segments.extend(entry.map(|it| (seq, it)));
+        let change = count(entry).wrapping_sub(count(old));
+        self.gauges.unindexed.fetch_add(change, Ordering::Relaxed);
+    }
+
+    fn schedule(&mut self, seq: u64, end: u64, after: Duration, is_indexed: bool) {
+        let due = Instant::now() + after;
+        self.set(
+            seq,
+            Some(Entry {
+                end,
+                due,
+                is_indexed,
+            }),
+        );
+    }
+
+    /// False when none came in time, or the thread has to end.
+    fn take_notice(&mut self, until: Instant) -> bool {
+        match self.inbox.recv_deadline(until) {
+            Ok(Notice::Sealed(seq, index)) if self.unsealed_suspect == Some(seq) => {
+                self.schedule(seq, index.end, SOON, false);
+                self.urgent.insert(seq);
+            }
+            Ok(Notice::Sealed(seq, index)) => {
+                let stamp = Stamp::of(&self.data_dir.layout, self.core, seq);
+                let is_stored = stamp.is_ok_and(|stamp| self.store(seq, &index, stamp));
+                self.schedule(seq, index.end, SOON, is_stored);
+            }
+            Ok(Notice::Rewritten(seq)) => self.index_again(seq),
+            Ok(Notice::Freed(seq)) => self.forget(seq),
+            Ok(Notice::Suspect(core, seq)) => {
+                file::revoke(&self.data_dir.layout, core, seq);
+                match self.segments.get(&seq) {
+                    _ if core != self.core => {}
+                    Some(entry) if entry.is_indexed => self.index_again(seq),
+                    // It may be being read; a reader that retries must not restart that.
+                    Some(_) => _ = self.urgent.insert(seq),
+                    None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
+                }
+            }
+            Ok(Notice::Stop) | Err(RecvTimeoutError::Disconnected) => self.stopped = true,
+            Err(RecvTimeoutError::Timeout) => return false,
+        }
+        !self.stopped
+    }
+
+    fn index_again(&mut self, seq: u64) {
+        if let Some(entry) = self.segments.get(&seq) {
+            self.schedule(seq, entry.end, SOON, false);
+            self.urgent.insert(seq);
+        }
+    }
+
+    fn forget(&mut self, seq: u64) {
+        self.set(seq, None);
+        self.gauges.damaged().remove(&(self.core, seq));
+        // Else the next start removes it.
+        drop(file::remove(&self.data_dir.layout, self.core, seq));
+    }
+
+    fn store(&self, seq: u64, index: &SegmentIndex, stamp: Stamp) -> bool {
+        let (layout, core, bytes) = (&self.data_dir.layout, self.core, index.encode(stamp));
+        let needed = bytes.len() as u64 + FREE_BYTES_LEFT;
+        free_bytes(&layout.core(core)).is_ok_and(|free| free >= needed)
+            && file::store(layout, core, seq, &bytes)
+                .inspect_err(|error| tracing::warn!(core, segment = seq, %error, "an index cannot be stored"))
+                .is_ok()
+    }
+
+    fn check(&mut self, seq: u64, is_urgent: bool) {
+        let Some(entry) = self.segments.get(&seq).copied() else {
+            return;
+        };
+        let checked = self.try_check(seq, entry, is_urgent);
+        if checked.is_err() && self.segments.get(&seq) == Some(&entry) {
+            self.schedule(seq, entry.end, SOON, entry.is_indexed);
+        }
+    }
+
+    /// An error says nothing about the segment.
+    fn try_check(&mut self, seq: u64, entry: Entry, is_urgent: bool) -> io::Result<()> {
+        let data_dir = Arc::clone(&self.data_dir);
+        let (layout, core) = (&data_dir.layout, self.core);
+        let stamp = match Stamp::of(layout, core, seq) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.on_missing(seq),
+            stamp => stamp?,
+        };
+        let found = self.read(seq, entry, is_urgent)?;
+        let stored = file::load(layout, core, seq);
+        if Stamp::of(layout, core, seq)? != stamp {
+            // Rewritten meanwhile, or freed and zeroed.
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        match (found, stored) {
+            (Err(Unverified::Interrupted), _) => {}
+            (Err(Unverified::DamagedAt(position)), _) => {
+                self.report(seq, &format!("is damaged at {position}"))
+            }
+            (Ok(index), Some(stored)) if index == stored => {
+                self.schedule(seq, entry.end, PERIOD, true);
+                File::open(file::path(layout, core, seq))?.set_modified(SystemTime::now())?;
+            }
+            (Ok(index), Some(stored))
+                if entry.is_indexed && index.first_header == stored.first_header =>
+            {
+                self.report(seq, "contradicts its index");
+            }
+            (Ok(index), _) => {
+                // What a killed broker wrote last can be readable and not durable yet.
+                File::open(layout.segment(core, seq))?.sync_all()?;
+                let is_stored = self.store(seq, &index, stamp);
+                self.schedule(seq, entry.end, PERIOD, is_stored);
+            }
+        }
+        Ok(())
+    }
+
+    /// A segment is recorded as freed before its file goes.
+    fn on_missing(&mut self, seq: u64) -> io::Result<()> {
+        let DataDir { layout, meta, .. } = &*self.data_dir;
+        let (freed, _) = read_freed(layout, &meta.uuid, self.core).map_err(io::Error::other)?;
+        match freed.run_of(seq) {
+            Some(_) => self.forget(seq),
+            None => self.report(seq, "is missing"),
+        }
+        Ok(())
+    }
+
+    /// Reads a segment at its pace, and takes notices in the pauses.
+    fn read(
+        &mut self,
+        seq: u64,
+        entry: Entry,
+        is_urgent: bool,
+    ) -> io::Result<Result<SegmentIndex, Unverified>> {
+        let (uuid, path) = (
+            self.data_dir.meta.uuid,
+            self.data_dir.layout.segment(self.core, seq),
+        );
+        let mut window = Window::new(Box::new(FileSource::new(&path)?));
+        window.read_ahead = READ_BYTES;
+        let (mut since, mut counted, mut paced) = (Instant::now(), 0, 0);
+        let found = verify(&uuid, (self.core, seq), entry.end, &mut window, |bytes| {
+            self.gauges
+                .bytes
+                .fetch_add(bytes - counted, Ordering::Relaxed);
+            // A pause follows the first group too: rewritten segments can be tiny.
+            if std::mem::replace(&mut counted, bytes) > 0 && bytes - paced < READ_BYTES as u64 {
+                return true;
+            }
+            let step = (bytes - paced).max(READ_BYTES as u64);
+            let until = match is_urgent || !self.urgent.is_empty() {
+                true => Instant::now() + since.elapsed() * PAUSES_PER_READ,
+                false => since + Duration::from_micros(step * 1_000_000 / self.bytes_per_s),
+            };
+            while self.take_notice(until) {}
+            (since, paced) = (Instant::now(), bytes);
+            !self.stopped && self.segments.get(&seq) == Some(&entry)
+        });
+        window.check(&path).map_err(io::Error::other)?;
+        Ok(found)
+    }
+
+    fn report(&mut self, seq: u64, what: &str) {
+        let (layout, core) = (&self.data_dir.layout, self.core);
+        file::revoke(layout, core, seq);
+        let detail = format!("{} {what}", layout.segment(core, seq).display());
+        tracing::error!(
+            core,
+            detail,
+            remedy = ScrubStatus::REMEDY,
+            "the scrub found damage"
+        );
+        self.gauges.damaged().insert((core, seq), detail);
+        self.set(seq, None);
+    }
+}

@@ -1,0 +1,137 @@
+//! Reads a sealed segment, a group or frame at a time, and builds its index. All of it was durable, so anything
+//! that does not fit is damage; what that means for the logs is for recovery to say.
+
+use std::collections::HashMap;
+
+use super::{OpenSpan, SegmentIndex};
+use crate::format::extent::{ExtentHeader, ExtentKind};
+use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
+use crate::format::segment::SEGMENT_HEADER_BYTES;
+use crate::format::{DataUuid, Place};
+use crate::name::LogId;
+use crate::recovery::{records_are_good, Window};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Unverified {
+    DamagedAt(u64),
+    Interrupted,
+}
+
+/// Verifies a segment whose groups end at `end`. `goes_on` hears of the bytes read so far.
+pub(crate) fn verify(
+    uuid: &DataUuid,
+    (core, seq): (u16, u64),
+    end: u64,
+    window: &mut Window,
+    mut goes_on: impl FnMut(u64) -> bool,
+) -> Result<SegmentIndex, Unverified> {
+    let mut pass = Pass {
+        uuid,
+        last: Place {
+            core,
+            segment: seq,
+            position: 0,
+        },
+        index: SegmentIndex::default(),
+        open: HashMap::new(),
+    };
+    let first = window.get(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
+    let (group, frame) = (
+        GroupHeader::decode(uuid, first),
+        FrameHeader::decode(uuid, first),
+    );
+    while pass.index.end != end {
+        let position = SEGMENT_HEADER_BYTES + pass.index.bytes;
+        let taken = match (&group, &frame) {
+            (Ok(first), _) if position < end => pass.take_group(first, window, position),
+            (_, Ok(first)) if first.whole.end == end => pass.take_frame(first, window, position),
+            _ => None,
+        };
+        taken.ok_or(Unverified::DamagedAt(position))?;
+        if !goes_on(pass.index.bytes) {
+            return Err(Unverified::Interrupted);
+        }
+    }
+    Ok(pass.index)
+}
+
+struct Pass<'a> {
+    uuid: &'a DataUuid,
+    /// Place of the extent taken last.
+    last: Place,
+    index: SegmentIndex,
+    open: HashMap<LogId, OpenSpan>,
+}
+
+impl Pass<'_> {
+    fn take_group(
+        &mut self,
+        first: &GroupHeader,
+        window: &mut Window,
+        position: u64,
+    ) -> Option<()> {
+        let header =
+            GroupHeader::decode(self.uuid, window.get(position, GROUP_HEADER_BYTES)).ok()?;
+        let bytes = window.get(position, header.used_len as usize);
+        let fits = (header.core, header.segment) == (self.last.core, self.last.segment)
+            && header.boot_epoch == first.boot_epoch
+            && header.group.checked_sub(first.group) == Some(self.index.groups);
+        if !fits || !header.body_matches(bytes) {
+            return None;
+        }
+        self.index.add_group(position, &header, bytes);
+        let mut at = GROUP_HEADER_BYTES;
+        for _ in 0..header.extents {
+            at += self.take_extent((position + at as u64) as u32, &bytes[at..])?;
+        }
+        Some(())
+    }
+
+    fn take_frame(
+        &mut self,
+        first: &FrameHeader,
+        window: &mut Window,
+        position: u64,
+    ) -> Option<()> {
+        let header =
+            FrameHeader::decode(self.uuid, window.get(position, FRAME_HEADER_BYTES)).ok()?;
+        let bytes = window.get(position, header.used_len as usize);
+        let fits = (header.core, header.seq) == (self.last.core, self.last.segment)
+            && (header.boot_epoch, header.whole) == (first.boot_epoch, first.whole)
+            && u64::from(header.index) == self.index.groups;
+        if !fits || !header.body_matches(bytes) {
+            return None;
+        }
+        self.index.count(bytes, header.records, header.total_len());
+        self.index.frames.add(&header, position);
+        if header.is_last {
+            self.index.end = header.whole.end;
+        }
+        let mut at = FRAME_HEADER_BYTES;
+        for _ in 0..header.pieces {
+            let piece;
+            (piece, at) = piece_at(self.uuid, header.seq, bytes, at)?;
+            if piece.position == 0 {
+                self.index.add_piece(0, piece.bytes);
+            } else if self.take_extent(piece.position, piece.bytes)? != piece.bytes.len() {
+                return None;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns its length.
+    fn take_extent(&mut self, position: u32, bytes: &[u8]) -> Option<usize> {
+        let extent = ExtentHeader::decode(bytes).ok()?;
+        let bytes = bytes.get(..extent.total_len())?;
+        let is_readable = extent.kind == ExtentKind::Records || records_are_good(bytes, &extent);
+        if !is_readable || position <= self.last.position {
+            return None;
+        }
+        self.last.position = position;
+        let open = self.open.entry(extent.log).or_default();
+        self.index.add_extent(open, &extent, self.last, bytes);
+        Some(bytes.len())
+    }
+}
