@@ -15,10 +15,11 @@ use crate::index::{Interval, Stretch};
 use crate::machine::ReadBatch;
 use crate::name::LogId;
 
-/// Bytes read around an extent header: two blocks before its own, so that small neighbours come along. Where the
-/// extent passed last lay further away than that, only the blocks of an extent of its size are read.
+/// Bytes read around the first header of a walk: two blocks before its own, so that small neighbours come along.
 const BEHIND: u64 = 2 * ALIGN as u64;
 const WINDOW: u64 = 4 * ALIGN as u64;
+/// Most that is read before an extent.
+const NEAR_BYTES_MAX: u64 = 48 << 10;
 /// Extents one walk may pass; a longer chain means the index and the log contradict each other.
 const HOPS_MAX: u32 = 1 << 20;
 
@@ -66,8 +67,10 @@ pub struct ReadWalk {
     hops: u32,
     found: Vec<Found>,
     window: Option<(WantedRead, Bytes)>,
-    /// The extent passed last, and its length.
-    passed: Option<(Place, u64)>,
+    /// Length of the extent passed last, and bytes worth reading before the next one.
+    guess: Option<(u64, u64)>,
+    /// Bytes walked back since the last long hop.
+    near_bytes: u64,
     /// A read that probably has everything; the walk fetches what it lacks.
     at_once: Option<WantedRead>,
     forward: bool,
@@ -87,7 +90,8 @@ impl ReadWalk {
             hops: 0,
             found: Vec::new(),
             window: None,
-            passed: None,
+            guess: None,
+            near_bytes: 0,
             at_once: None,
             forward: false,
             batch: ReadBatch {
@@ -187,7 +191,7 @@ impl ReadWalk {
             return Err(damaged(place, "the chain of extents does not end"));
         }
         self.cursor = header.prev;
-        self.passed = Some((place, header.total_len() as u64));
+        self.guess_next(place, &header);
         if header.first_offset < self.cap {
             let total = header.total_len();
             // Small extents are copied out, so that a chain of them does not hold a window each.
@@ -210,6 +214,20 @@ impl ReadWalk {
         Ok(None)
     }
 
+    fn guess_next(&mut self, place: Place, header: &ExtentHeader) {
+        let prev = header.prev;
+        let hop = u64::from(place.position.saturating_sub(prev.position));
+        let is_near = (prev.core, prev.segment) == (place.core, place.segment) && hop <= BEHIND;
+        self.near_bytes = if is_near { self.near_bytes + hop } else { 0 };
+        let records_left = header.first_offset.saturating_sub(self.from);
+        let hops_left = records_left.saturating_sub(1) / u64::from(header.record_count.max(1));
+        let before = hops_left
+            .saturating_mul(hop)
+            .min(self.near_bytes)
+            .min(NEAR_BYTES_MAX);
+        self.guess = Some((header.total_len() as u64, before));
+    }
+
     /// The read of an extent's header; none when it was made and did not help.
     fn next_window(&self, place: Place) -> Option<WantedRead> {
         let last = self.window.as_ref().map(|(last, _)| *last);
@@ -221,17 +239,12 @@ impl ReadWalk {
         }
     }
 
-    /// The blocks of an extent as long as the one passed last, when that one lay far from it: then nothing else
-    /// of the log is likely to be near. Few bytes all the same: a long extent has an index entry of its own or
-    /// the one behind it has, so that at most one is passed on a walk.
+    /// The blocks of an extent as long as the one passed last. While extents have been lying close together, also
+    /// the blocks before it that the rest of the walk is likely to need.
     fn narrow_window(&self, place: Place) -> Option<WantedRead> {
-        let (passed, len) = self.passed?;
-        let is_here = (passed.core, passed.segment) == (place.core, place.segment);
-        let distance = u64::from(passed.position.saturating_sub(place.position));
-        if is_here && distance <= BEHIND {
-            return None;
-        }
-        let position = u64::from(place.position) / ALIGN as u64 * ALIGN as u64;
+        let (len, before) = self.guess?;
+        let position =
+            u64::from(place.position).saturating_sub(before) / ALIGN as u64 * ALIGN as u64;
         let end = align_up(u64::from(place.position) + len.min(WINDOW));
         Some(WantedRead {
             core: place.core,

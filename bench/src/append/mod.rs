@@ -109,6 +109,7 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
         }
     }
     if args.matrix || args.cold_reads {
+        reads::print_replay(&bench, out)?;
         table::read_head(out)?;
         for shape in args.read_shapes() {
             let cell = reads::measure_cold(&bench, &shape)?;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{bench_read, ReadBench, ReadReport};
+use storage_uring::bench::{bench_read, bench_replay, ReadBench, ReadReport, ReplayReport};
 
 use super::cell::{Bench, FileState};
 use super::AppendBench;
@@ -100,4 +100,21 @@ pub(super) fn measure_cold(bench: &Bench, shape: &ReadBench) -> Result<ReadCell>
         recovery_s: spread(|run| run.recovery_s),
         recovery_s_per_gib: spread(ReadReport::recovery_s_per_gib),
     })
+}
+
+pub(super) fn print_replay(bench: &Bench, out: &mut dyn std::io::Write) -> Result<()> {
+    let runs = (0..bench.rounds)
+        .map(|_| bench_replay(&bench.dir, 5000))
+        .collect::<Result<Vec<_>, _>>()?;
+    for (at, state) in ["as written", "rewritten"].into_iter().enumerate() {
+        let mb = |of: fn(&ReplayReport) -> u64| {
+            Spread::of(runs.iter().map(|run| of(&run[at]) as f64 / 1e6)).median
+        };
+        writeln!(
+            out,
+            "replay of 5,000 lone 100 B records, {state}: {:.1} MB stored, {:.1} MB read, {:.1} MB in polls of 10",
+            mb(|it| it.stored), mb(|it| it.subscriber), mb(|it| it.group)
+        )?;
+    }
+    Ok(())
 }

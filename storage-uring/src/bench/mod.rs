@@ -9,6 +9,7 @@ mod load;
 mod probes;
 mod reads;
 mod recovery;
+mod replay;
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ pub use load::{bench_append, AppendBench, AppendReport};
 pub use probes::{per_shard_probe, RawFiles, RawReport};
 pub use reads::{bench_read, ReadBench, ReadReport};
 pub use recovery::{bench_recovery, RecoveryBench, RecoveryRun};
+pub use replay::{bench_replay, ReplayReport};
 
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::task::Waker;
 
 use crate::error::ReadError;
+use crate::format::record::RECORD_HEADER_BYTES;
 use crate::machine::{LogRef, ReadBatch};
 
 /// Stretches read ahead at once, those that were not fetched included.
@@ -22,6 +23,9 @@ const READS_AHEAD_MAX: usize = 32;
 const BYTES_AHEAD_MAX: u64 = 8 << 20;
 /// Ends of earlier reads that are remembered, to see who goes on.
 const ENDS_MAX: usize = 64;
+/// Answers kept for readers that take only a part, and the bytes of records in one: about an index interval.
+const ANSWERS_MAX: usize = 4;
+const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// After this long a result nobody fetched makes way for another.
 const STALE_AFTER_US: u64 = 500_000;
 
@@ -66,6 +70,8 @@ pub(super) struct ReadsAhead {
     ends: VecDeque<(LogRef, u64)>,
     /// Of those begun, how many have no answer yet.
     running: usize,
+    /// The last short answers, until the next tick.
+    answers: VecDeque<(Version, ReadBatch)>,
 }
 
 impl ReadsAhead {
@@ -94,6 +100,46 @@ impl ReadsAhead {
             self.ends.remove(at);
         }
         known.is_some()
+    }
+
+    /// A consumer group takes a few records of an answer and asks again, and a short answer can cost a block a record.
+    pub fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
+        let mut sizes = batch
+            .records
+            .iter()
+            .map(|it| it.len() + RECORD_HEADER_BYTES);
+        if batch.records.len() > 1
+            && sizes
+                .try_fold(ANSWER_BYTES_MAX, usize::checked_sub)
+                .is_some()
+        {
+            self.answers.truncate(ANSWERS_MAX - 1);
+            self.answers.push_front((version, batch.clone()));
+        }
+    }
+
+    /// What a kept answer holds from an offset inside it on.
+    pub fn rest_of_answer(
+        &self,
+        version: Version,
+        from: u64,
+        max_bytes: usize,
+    ) -> Option<ReadBatch> {
+        let (_, kept) = self
+            .answers
+            .iter()
+            .find(|(of, it)| *of == version && it.first_offset < from && from < it.next_offset)?;
+        let mut rest = ReadBatch {
+            first_offset: from,
+            records: kept.records[(from - kept.first_offset) as usize..].to_vec(),
+            next_offset: kept.next_offset,
+        };
+        split_off(&mut rest, max_bytes);
+        Some(rest)
+    }
+
+    pub fn on_tick(&mut self) {
+        self.answers.clear();
     }
 
     /// Notes that a read of `log` ended at `next`.

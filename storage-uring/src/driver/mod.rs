@@ -400,6 +400,7 @@ async fn reclaim(shared: Weak<Shared>) {
         }
         shared.core.borrow_mut().reclaim();
         shared.core.borrow_mut().reading.on_tick();
+        shared.core.borrow_mut().ahead.on_tick();
         turn(&shared);
         drop(shared);
         shard_executor::rt::sleep(RECLAIM_TICK).await;

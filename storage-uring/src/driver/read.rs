@@ -11,6 +11,7 @@ use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
 use super::core::ReadDamage;
+use super::reading::OpenSegment;
 use super::ring::{ReadOp, ReadSlot};
 use super::Shared;
 use crate::error::ReadError;
@@ -61,12 +62,21 @@ pub(super) async fn read(
     from: u64,
     max_bytes: usize,
 ) -> Result<ReadBatch, ReadError> {
+    let now = version(shared, log);
+    if let Some(batch) = shared
+        .core
+        .borrow()
+        .ahead
+        .rest_of_answer(now, from, max_bytes)
+    {
+        return Ok(batch);
+    }
+    let is_settled = !shared.core.borrow().machine.log_state(log).is_in_flux();
     // Before the wait, so that the disk has the next reads while this one is looked through.
     let goes_on = shared.core.borrow_mut().ahead.goes_on(log, from);
     if goes_on {
         read_ahead(shared, log, from, max_bytes);
     }
-    let now = version(shared, log);
     let made = shared.core.borrow_mut().ahead.take(now, from);
     let batch = match made {
         Some(made) => answer_of(shared, made, max_bytes).await,
@@ -83,6 +93,9 @@ pub(super) async fn read(
     };
     let mut core = shared.core.borrow_mut();
     core.ahead.ended(log, batch.next_offset);
+    if is_settled {
+        core.ahead.keep_answer(now, &batch);
+    }
     core.reads_ahead += u64::from(was_made);
     drop(core);
     Ok(batch)
@@ -300,7 +313,7 @@ async fn run(
     mut walk: ReadWalk,
     has_room: impl Fn(u64) -> bool,
 ) -> Result<ReadBatch, ReadError> {
-    let mut input = None;
+    let (mut input, mut frames) = (None, None);
     loop {
         match walk.step(input.take())? {
             WalkStep::Done(batch) => return Ok(batch),
@@ -308,7 +321,7 @@ async fn run(
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
-                let bytes = fetch(&permit.shared, wanted).await?;
+                let bytes = fetch(&permit.shared, wanted, &mut frames).await?;
                 input = Some((wanted, bytes));
             }
         }
@@ -361,8 +374,19 @@ fn start(
     Ok(interval.map(|interval| ReadWalk::new(state.id, from, max_bytes, interval)))
 }
 
+/// The part of a rewritten file that a walk has read last. One frame holds hundreds of small extents.
+struct Frames {
+    segment: Rc<OpenSegment>,
+    start: u64,
+    bytes: Bytes,
+}
+
 /// Reads a stretch of a segment, wherever its bytes are.
-async fn fetch(shared: &Rc<Shared>, wanted: WantedRead) -> Result<Bytes, ReadError> {
+async fn fetch(
+    shared: &Rc<Shared>,
+    wanted: WantedRead,
+    frames: &mut Option<Frames>,
+) -> Result<Bytes, ReadError> {
     let key = (wanted.core, wanted.segment);
     let open = shared.core.borrow_mut().reading.segment(key);
     let segment = match open {
@@ -379,11 +403,33 @@ async fn fetch(shared: &Rc<Shared>, wanted: WantedRead) -> Result<Bytes, ReadErr
             .inspect_err(on_error);
     };
     let range = map.file_range(wanted.position, wanted.len);
-    let len = range.end - range.start;
-    let bytes = transfer(shared, &segment.file, range.start, len)
-        .await
-        .inspect_err(on_error)?;
-    Ok(Bytes::from(map.gather(&bytes, wanted.position, wanted.len)))
+    // A walk goes backwards: the end of the range may be at hand, or all of it.
+    let held = frames.take().filter(|it| {
+        Rc::ptr_eq(&it.segment, &segment)
+            && it.start < range.end
+            && range.end <= it.start + it.bytes.len() as u64
+    });
+    let mut bytes = held.map_or_else(Bytes::new, |it| {
+        it.bytes
+            .slice(range.start.saturating_sub(it.start) as usize..(range.end - it.start) as usize)
+    });
+    let missing = range.end - range.start - bytes.len() as u64;
+    if missing > 0 {
+        let read = transfer(shared, &segment.file, range.start, missing)
+            .await
+            .inspect_err(on_error)?;
+        bytes = match bytes.is_empty() || read.len() as u64 != missing {
+            true => read,
+            false => [read, bytes].concat().into(),
+        };
+    }
+    let gathered = map.gather(&bytes, wanted.position, wanted.len);
+    *frames = Some(Frames {
+        segment,
+        start: range.start,
+        bytes,
+    });
+    Ok(gathered.into())
 }
 
 /// Reads a stretch of a file, in transfers the device takes.

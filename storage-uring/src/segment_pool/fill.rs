@@ -3,14 +3,15 @@
 //!
 //! A commit into zeros that were written costs one write. Into what is merely allocated it costs a commit of
 //! the file system's journal, too; but zeros that are written take the device from the commits of now. So
-//! zeros are written as far as the device has time for them, and not at all while commits are so large that
-//! the journal's is little beside them.
+//! zeros are written as far as the device has time for them, and not at all while the device is the limit or
+//! commits are so large that the journal's is little beside them.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
@@ -18,7 +19,7 @@ use crossbeam_channel::RecvTimeoutError;
 use super::Worker;
 use crate::config::SegmentZeros;
 use crate::faults::FaultOp;
-use crate::slab::SlabWriter;
+use crate::slab::{Region, SlabWriter};
 
 /// Zeros written at once while segments are wanted.
 const LONG_STEP_BYTES: usize = 1 << 20;
@@ -26,6 +27,16 @@ const LONG_STEP_BYTES: usize = 1 << 20;
 const SHORT_STEP_BYTES: usize = 128 << 10;
 /// From this size on commits lose less by an allocated file than by zeros written beside them.
 const LARGE_COMMIT_BYTES: u64 = 512 << 10;
+/// Below this size the journal writes about as much as the zeros would.
+const SMALL_COMMIT_BYTES: u64 = 32 << 10;
+/// The device is the limit when zeros would take this share of its time: the commits take as much again.
+const BUSY_SHARE: f64 = 0.3;
+/// Zeros over which their cost is averaged.
+const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
+/// What is left of that cost after an allocated segment, so that zeros are tried again now and then.
+const COST_DECAY: f64 = 0.99;
+/// A sync that takes longer has waited for other writes.
+const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);
 /// What is zeroed for each byte that is committed: more than is used up.
 const ZEROS_PER_BYTE: f64 = 1.5;
 /// How long commits are counted before their rate is believed.
@@ -37,6 +48,10 @@ const AT_HAND: u64 = 2;
 /// No pause is longer.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
+/// One huge page for the threads of all cores, which may share a single CPU: a write pins one page, not 256.
+static ZEROS: LazyLock<Region> =
+    LazyLock::new(|| SlabWriter::new(2 << 20).split(LONG_STEP_BYTES).freeze());
+
 /// What the core commits, lately.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Load {
@@ -45,10 +60,48 @@ pub(super) struct Load {
     pub commit_bytes: u64,
 }
 
+/// What the device has shown. Whatever else writes to it shows as slower zeros.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Device {
+    zero_bytes: f64,
+    zero_s: f64,
+    /// The quickest sync of the directory.
+    journal_commit: Option<Duration>,
+}
+
+impl Device {
+    fn on_zeros(&mut self, bytes: usize, taken: Duration) {
+        let kept = 1.0 - bytes as f64 / COST_WINDOW_BYTES;
+        self.zero_bytes = self.zero_bytes * kept + bytes as f64;
+        self.zero_s = self.zero_s * kept + taken.as_secs_f64();
+    }
+
+    fn on_allocated(&mut self) {
+        self.zero_s *= COST_DECAY;
+    }
+
+    pub fn on_journal_commit(&mut self, taken: Duration) {
+        self.journal_commit = Some(taken.min(self.journal_commit()));
+    }
+
+    fn journal_commit(&self) -> Duration {
+        self.journal_commit.unwrap_or(LONGEST_JOURNAL_COMMIT)
+    }
+
+    /// Whether it has no time to spare, and a commit's zeros take longer than the journal commit that they save.
+    fn is_better_without_zeros(&self, load: Load) -> bool {
+        let s_per_byte = self.zero_s / self.zero_bytes.max(1.0);
+        load.commit_bytes >= SMALL_COMMIT_BYTES
+            && load.bytes_per_s * s_per_byte >= BUSY_SHARE
+            && load.commit_bytes as f64 * s_per_byte >= self.journal_commit().as_secs_f64()
+    }
+}
+
 /// What decides how a file is made.
 #[derive(Debug, Clone, Copy)]
 struct Situation {
     pub load: Load,
+    pub device: Device,
     /// A commit waits for a segment.
     pub is_waited_for: bool,
     /// Segments the core asks for and has not; it keeps two beside the one it writes.
@@ -73,7 +126,8 @@ impl Situation {
     fn step(&self) -> Step {
         // Before the first segment nobody's records wait yet.
         let is_late = self.is_waited_for && self.made > 0;
-        let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES;
+        let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
+            || self.device.is_better_without_zeros(self.load);
         let has_to_allocate = match self.zeros {
             SegmentZeros::WhileTheyPay => is_late || is_bulk,
             SegmentZeros::Never => true,
@@ -161,8 +215,6 @@ fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool> {
 impl Worker {
     /// Makes a file read as zeros, all of its space taken, and syncs it. Ends early when the thread has to end.
     pub(super) fn fill(&mut self, file: &File) -> io::Result<()> {
-        let mut zeros = SlabWriter::new(LONG_STEP_BYTES);
-        let zeros = &*zeros.tail();
         let mut at = 0;
         while at < self.config.segment_bytes {
             let started = Instant::now();
@@ -173,6 +225,7 @@ impl Worker {
                     self.gauges
                         .segments_allocated
                         .fetch_add(1, Ordering::Relaxed);
+                    self.device.on_allocated();
                     break;
                 }
                 Step::Allocate => {
@@ -182,7 +235,8 @@ impl Worker {
                 Step::Zeros(bytes) => bytes,
             };
             let len = left.min(step_bytes as u64) as usize;
-            file.write_all_at(&zeros[..len], at)?;
+            file.write_all_at(&ZEROS.as_ref()[..len], at)?;
+            self.device.on_zeros(len, started.elapsed());
             at += len as u64;
             self.serve();
             self.pause(situation.pause(len, started.elapsed()));
@@ -192,7 +246,18 @@ impl Worker {
         }
         self.check_fault(FaultOp::SyncSpare)?;
         // The length is metadata: this has to be a full sync.
-        file.sync_all()
+        let started = Instant::now();
+        file.sync_all()?;
+        if at == self.config.segment_bytes {
+            // A device with a cache shows only now what the zeros cost.
+            self.device.on_zeros(
+                0,
+                started
+                    .elapsed()
+                    .mul_f64((COST_WINDOW_BYTES / at as f64).min(1.0)),
+            );
+        }
+        Ok(())
     }
 
     fn situation(&mut self, now: Instant) -> Situation {
@@ -202,6 +267,7 @@ impl Worker {
             load: self.meter.look(now, commits, bytes),
             is_waited_for: self.gauges.is_waited_for.load(Ordering::Relaxed),
             asked_for: self.pending,
+            device: self.device,
             made: self.gauges.segments_made.load(Ordering::Relaxed),
             zeros: self.config.zeros,
             can_allocate: self.can_allocate,
@@ -236,6 +302,7 @@ mod tests {
             },
             is_waited_for: false,
             asked_for: 0,
+            device: Device::default(),
             made: 2,
             zeros: SegmentZeros::WhileTheyPay,
             can_allocate: true,
@@ -262,6 +329,34 @@ mod tests {
             ..calm
         };
         assert_eq!(never.step(), Step::Allocate);
+    }
+
+    #[test]
+    fn zeros_end_where_the_device_is_the_limit_and_are_tried_again() {
+        let on = |device_mb_per_s: u64, bytes_per_s, commit_kib: u64| {
+            let mut it = situation(bytes_per_s, commit_kib << 10);
+            it.device.on_journal_commit(Duration::from_micros(300));
+            it.device.on_journal_commit(Duration::from_millis(80));
+            it.device.on_zeros(
+                1_000_000,
+                Duration::from_micros(1_000_000 / device_mb_per_s),
+            );
+            it
+        };
+        for it in [on(150, 75e6, 408), on(150, 150e6, 408), on(150, 75e6, 64)] {
+            assert_eq!(it.step(), Step::Allocate, "{it:?}");
+        }
+        for it in [
+            on(150, 20e6, 408),
+            on(2000, 75e6, 408),
+            on(1000, 400e6, 64),
+            on(10, 30e6, 4),
+        ] {
+            assert_ne!(it.step(), Step::Allocate, "{it:?}");
+        }
+        let mut stalled_once = on(150, 75e6, 408);
+        (0..60).for_each(|_| stalled_once.device.on_allocated());
+        assert_ne!(stalled_once.step(), Step::Allocate);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The control thread that makes segments: creates, zeroes, syncs, names.
+//! The thread, one for each core, that makes segments: creates, zeroes, syncs, names.
 //!
 //! Keeps everything that blocks or allocates on the file system off the shard cores. A file is zeroed (`fill`)
 //! and synced as a spare, then gets its header, is synced again, is renamed to its segment name, and the
@@ -39,7 +39,7 @@ use crate::slab::SlabWriter;
 
 pub use files::free_bytes;
 use files::rename_to_new;
-use fill::Meter;
+use fill::{Device, Meter};
 
 /// How often space is looked at, and a request that cannot be met is tried again.
 const TICK: Duration = Duration::from_millis(200);
@@ -288,6 +288,7 @@ struct Worker {
     pending: usize,
     refill: Refill,
     meter: Meter,
+    device: Device,
     /// The file system gives zeros for what is allocated.
     can_allocate: bool,
     inbox: Receiver<Request>,
@@ -322,6 +323,7 @@ impl Worker {
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
             meter: Meter::new(Instant::now()),
+            device: Device::default(),
             can_allocate: true,
             gauges: Arc::default(),
             faults: config.faults.clone().map(FaultState::new),
@@ -626,7 +628,9 @@ impl Worker {
             io::ErrorKind::AlreadyExists => NameFault::Taken(error),
             _ => NameFault::File(error),
         })?;
+        let started = Instant::now();
         self.sync_directory()?;
+        self.device.on_journal_commit(started.elapsed());
         Ok(file)
     }
 

@@ -160,3 +160,32 @@ fn a_read_over_a_cut_gives_nothing_that_was_cut() {
         storage.close().await.expect("closes");
     });
 }
+
+#[test]
+fn a_replay_of_lone_records_reads_little_more_than_their_blocks() {
+    let [written, rewritten] =
+        storage_uring::bench::bench_replay(disk_dir().path(), 900).expect("runs");
+    assert!(written.subscriber < written.stored * 11 / 10, "{written:?}");
+    assert!(rewritten.subscriber < rewritten.stored * 3, "{rewritten:?}");
+    assert!(written.group < written.stored * 4, "{written:?}");
+}
+
+#[test]
+fn the_rest_of_an_answer_does_not_outlive_a_cut() {
+    let dir = disk_dir();
+    on_core(cold(dir.path()), |storage| async move {
+        let log = storage.open_log(&name(0)).expect("opens");
+        append(&storage, log, 1, 20).await;
+        read_on(&storage, log, 0, 1, |_| 1).await;
+        let reads = storage.stats().reads;
+        assert_eq!(read_on(&storage, log, 5, 1, |_| 1).await, 20);
+        assert_eq!(storage.stats().reads, reads);
+        storage
+            .control(log, ControlEvent::Truncate(10), 1, 0)
+            .expect("is taken");
+        outcomes(&storage, 1).await;
+        append(&storage, log, 2, 10).await;
+        read_on(&storage, log, 5, 2, |offset| 1 + u8::from(offset >= 10)).await;
+        storage.close().await.expect("closes");
+    });
+}

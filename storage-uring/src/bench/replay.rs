@@ -1,0 +1,84 @@
+//! What a replay reads from the device when each record had a commit of its own.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use shard_executor::rt::sleep;
+
+use super::reads::{on_core, write};
+use super::{failed, ReadBench};
+use crate::datadir::Layout;
+use crate::driver::Storage;
+use crate::error::StorageError;
+use crate::machine::LogRef;
+
+const PAYLOAD_BYTES: usize = 100;
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Bytes of one replay.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct ReplayReport {
+    /// Of the blocks that hold the records.
+    pub stored: u64,
+    /// Read for a subscriber, who takes all that it is given.
+    pub subscriber: u64,
+    /// Read for a consumer group that takes ten records at a time.
+    pub group: u64,
+}
+
+/// Replays `records` (16,000 at most) of 100 bytes as they were written, and again once their segment is rewritten;
+/// blocks the caller.
+pub fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
+    let dir = dir.join(format!("bench-replay-{}", std::process::id()));
+    let reports = run(&dir, records);
+    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
+    reports
+}
+
+fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
+    let one = ReadBench {
+        shards: 2,
+        payload_bytes: PAYLOAD_BYTES,
+        batch: 1,
+        total_bytes: PAYLOAD_BYTES as u64,
+        read_bytes: 0,
+        cpu: None,
+    };
+    let written = on_core(dir, &one, async move |storage, logs, one| {
+        for _ in 0..records {
+            write(storage, logs, one).await?;
+        }
+        replay(storage, logs[0], storage.committed().1).await
+    })?;
+    let segment = Layout::new(dir).segment(0, 1);
+    let rewritten = on_core(dir, &one, async move |storage, logs, one| {
+        // Seals the first segment, which is mostly padding.
+        write(storage, &logs[1..], one).await?;
+        let started = Instant::now();
+        while storage.stats().machine.segments_rewritten == 0 {
+            if started.elapsed() > REWRITE_TIMEOUT {
+                return Err(failed("the segment was not rewritten"));
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+        replay(storage, logs[0], segment.metadata().map_err(failed)?.len()).await
+    })?;
+    Ok([written, rewritten])
+}
+
+async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayReport, StorageError> {
+    let bytes_read = async |at_a_time: usize| {
+        let (before, mut from) = (storage.stats().read_bytes, 0);
+        while from < storage.durable_tail(log) {
+            let batch = storage.read(log, from, 1 << 20).await.map_err(failed)?;
+            from += batch.records.len().min(at_a_time) as u64;
+        }
+        Ok::<_, StorageError>(storage.stats().read_bytes - before)
+    };
+    Ok(ReplayReport {
+        stored,
+        subscriber: bytes_read(usize::MAX).await?,
+        group: bytes_read(10).await?,
+    })
+}
