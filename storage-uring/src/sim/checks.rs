@@ -239,7 +239,7 @@ impl Rig {
         holds!(7, unchanged, "a second start changes bytes: {}", detail());
         self.check_same_recovery(&first, &second, &detail);
         let interrupted = interrupted(images, &first.steps, rng);
-        let after = recover_indexed(interrupted, since(self.epoch + 1, first.marker), indexes);
+        let after = recover_since(interrupted, since(self.epoch + 1, first.marker));
         let detail = || format!("{}, interrupted, then {}", first.notes, after.notes);
         holds!(
             7,
@@ -248,6 +248,16 @@ impl Rig {
             detail()
         );
         self.check_same_recovery(&first, &after, &detail);
+        // A start from index files may pick other extents for its entries.
+        for shard in self.logs.keys() {
+            let ((a, _), (b, _)) = (found(&second, *shard), found(&after, *shard));
+            holds!(
+                7,
+                a.index == b.index,
+                "shard {shard} has another index: {}",
+                detail()
+            );
+        }
         first
     }
 
@@ -262,12 +272,6 @@ impl Rig {
                 7,
                 a_records == b_records,
                 "shard {shard} reads otherwise: {}",
-                detail()
-            );
-            holds!(
-                7,
-                a.index == b.index,
-                "shard {shard} has another index: {}",
                 detail()
             );
         }
