@@ -114,6 +114,7 @@ fn shapes() -> Vec<(&'static str, AppendBench)> {
         ("100 B, 1000", fresh(AppendBench::new(1000, 100), 16)),
         ("100 B x 64, 1", fresh(batches(1, 100), 16)),
         ("1 KiB, 1", fresh(AppendBench::new(1, 1024), 28)),
+        ("1 KiB, 64", fresh(AppendBench::new(64, 1024), 28)),
         ("1 KiB, 1000", fresh(AppendBench::new(1000, 1024), 28)),
         ("1 KiB, 1, zeroing", AppendBench::new(1, 1024)),
         ("1 KiB x 64, 1", fresh(batches(1, 1024), 28)),

@@ -4,7 +4,9 @@
 //! often small, and there are millions a second: the general routine costs a small one more in set-up,
 //! alignment and calls than in arithmetic. Same value on every machine; only the way there differs.
 
-use super::put_u64;
+use super::record::RECORD_HEADER_BYTES;
+use super::{get_u32, put_u64};
+use crate::name::LogId;
 
 /// Bytes from which on the general routine, which works on three places at once, is faster.
 #[cfg(target_arch = "x86_64")]
@@ -28,6 +30,108 @@ pub(super) fn of_few(bytes: &[u8]) -> u32 {
         return !unsafe { more(u32::MAX, bytes) };
     }
     crc32c::crc32c(bytes)
+}
+
+/// CRC-32C of a group's body that does not read long records again: a CRC is linear, so what a payload adds to the
+/// body's follows from the record's own.
+pub(crate) struct BodyCrc {
+    crc: u32,
+    /// Position in the group up to which `crc` goes.
+    at: usize,
+}
+
+impl BodyCrc {
+    /// Shorter records are summed faster than they are skipped.
+    const SKIP_FROM_BYTES: usize = 256;
+
+    pub fn new(at: usize) -> Self {
+        Self { crc: 0, at }
+    }
+
+    /// Takes in the records of an extent, which start at `at` and end with `group`. All before them is final.
+    #[inline]
+    pub fn on_records(
+        &mut self,
+        group: &[u8],
+        mut at: usize,
+        log: LogId,
+        offsets: std::ops::Range<u64>,
+    ) {
+        if group.len() - at < (offsets.end - offsets.start) as usize * Self::SKIP_FROM_BYTES {
+            return;
+        }
+        for offset in offsets {
+            let (len, own) = (get_u32(group, at), get_u32(group, at + 4));
+            let payload_at = at + RECORD_HEADER_BYTES;
+            let own_before = of_record(log.0, offset, len, &group[at + 8..payload_at]);
+            let Some(shifted) = append_and_shift(
+                self.crc,
+                &group[self.at..payload_at],
+                own_before,
+                len as usize,
+            ) else {
+                return;
+            };
+            at = payload_at + len as usize;
+            (self.crc, self.at) = (shifted ^ own, at);
+        }
+    }
+
+    pub fn finish(self, group: &[u8]) -> u32 {
+        crc32c::crc32c_append(self.crc, &group[self.at..])
+    }
+}
+
+/// Continues `crc` over `bytes`, adds `other`, and multiplies by x^(8 len). None on a CPU that cannot do so quickly.
+#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
+fn append_and_shift(crc: u32, bytes: &[u8], other: u32, len: usize) -> Option<u32> {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
+        // SAFETY: the instructions are there, as was just asked.
+        return Some(unsafe {
+            let crc = match bytes.len() <= SHORT_MAX {
+                true => !more(!crc, bytes),
+                false => crc32c::crc32c_append(crc, bytes),
+            };
+            shift(crc ^ other, len)
+        });
+    }
+    None
+}
+
+/// The register after `len` zero bytes.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+#[allow(unused_unsafe, reason = "as below")]
+unsafe fn shift(register: u32, len: usize) -> u32 {
+    use std::arch::x86_64::{
+        _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi128_si64, _mm_cvtsi64_si128,
+    };
+    /// Entry n - 1 is x^(64n - 33) modulo the polynomial: the factor for n words.
+    static FACTORS: [u32; 512] = {
+        let (mut table, mut power, mut bit) = ([0; 512], 1u32, 0);
+        while bit < 64 * table.len() {
+            if bit % 64 == 0 {
+                table[bit / 64] = power;
+            }
+            power = (power >> 1) ^ ((power & 1) * 0x82f6_3b78);
+            bit += 1;
+        }
+        table
+    };
+    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
+    unsafe {
+        let mut crc = u64::from(more(register, &[0; 7][..len % 8]));
+        let mut words = len / 8;
+        while words > 0 {
+            let step = words.min(FACTORS.len());
+            let factor = _mm_cvtsi64_si128(i64::from(FACTORS[step - 1]));
+            let product = _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(crc as i64), factor);
+            crc = _mm_crc32_u64(0, _mm_cvtsi128_si64(product) as u64);
+            words -= step;
+        }
+        crc as u32
+    }
 }
 
 fn general(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
@@ -82,6 +186,26 @@ unsafe fn more(register: u32, bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_body_has_the_same_sum_when_its_payloads_are_skipped() {
+        let payload: Vec<u8> = (0..9000u32).map(|i| (i * 7 + i / 251) as u8).collect();
+        for len in (0..payload.len()).step_by(7) {
+            let (mut group, mut body) = (vec![3; 30_000], BodyCrc::new(128));
+            let (start, mut end) = (200 + len, 200 + len);
+            for (offset, len) in (5..).zip([len, 0, 300]) {
+                end += super::super::record::encode(
+                    &mut group[end..],
+                    LogId(9),
+                    offset,
+                    1,
+                    &payload[..len],
+                );
+            }
+            body.on_records(&group[..end], start, LogId(9), 5..8);
+            assert_eq!(body.finish(&group), crc32c::crc32c(&group[128..]), "{len}");
+        }
+    }
 
     #[test]
     fn every_way_gives_the_same_sum() {

@@ -61,8 +61,13 @@ impl GroupHeader {
 
     /// Fills in the body checksum and zero-sector count from `group` and writes the header over its start.
     pub fn seal(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
+        self.body_crc = crc32c::crc32c(&group[GROUP_HEADER_BYTES..self.used_len as usize]);
+        self.seal_summed(uuid, group)
+    }
+
+    /// As [`Self::seal`], with the body checksum filled in already.
+    pub(crate) fn seal_summed(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
         let used = self.used_len as usize;
-        self.body_crc = crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]);
         // The header's own sector starts with the magic and is never zero, whatever follows it.
         self.zero_sectors = if used > super::SECTOR {
             zero_sectors(&group[super::SECTOR..used])

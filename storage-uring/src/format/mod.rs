@@ -7,7 +7,7 @@
 //! a CRC that matched.
 
 pub(crate) mod body;
-mod crc;
+pub(crate) mod crc;
 pub mod extent;
 pub mod freed;
 pub mod group;

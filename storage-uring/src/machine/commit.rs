@@ -240,7 +240,7 @@ impl CommitMachine {
             ordinal, closed.ordinal,
             "INV-S3: a group goes where it was planned"
         );
-        closed.place_extents(&mut self.logs, self.config.core, segment);
+        let body_crc = closed.place_extents(&mut self.logs, self.config.core, segment);
         let total_len = closed.total_len();
         let header = GroupHeader {
             total_len,
@@ -262,9 +262,10 @@ impl CommitMachine {
                 .map_or(0, |extent| extent.time_us),
             core: self.config.core,
             flags: closed.flags,
+            body_crc,
             ..GroupHeader::default()
         };
-        header.seal(&self.config.uuid, closed.draft.bytes_mut());
+        header.seal_summed(&self.config.uuid, closed.draft.bytes_mut());
         let flight = Flight {
             serial: self.next_serial,
             group: self.next_group,

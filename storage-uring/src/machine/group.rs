@@ -12,6 +12,7 @@ use super::logs::{prefetch, LogRef, LogState, LogTable};
 use super::recent::PREFETCH_AHEAD;
 use crate::error::CommitError;
 use crate::format::body;
+use crate::format::crc::BodyCrc;
 use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::record;
@@ -355,8 +356,9 @@ impl ClosedGroup {
         self.draft.len() as u64
     }
 
-    /// Gives every extent its place and back pointer and writes the extent headers.
-    pub fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) {
+    /// Gives every extent its place and back pointer and writes the extent headers. Returns the body checksum.
+    pub fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) -> u32 {
+        let mut crc = BodyCrc::new(GROUP_HEADER_BYTES);
         let position = self.position;
         let bytes = self.draft.bytes_mut();
         let extents = &mut self.lists.extents;
@@ -385,8 +387,19 @@ impl ClosedGroup {
                 | ExtentKind::State => {}
             }
             let header = extent.header(state);
-            header.encode(&mut bytes[extent.at as usize..]);
+            let at = extent.at as usize;
+            header.encode(&mut bytes[at..]);
+            if extent.kind == ExtentKind::Records {
+                let offsets = header.first_offset..header.end_offset();
+                crc.on_records(
+                    &bytes[..at + header.total_len()],
+                    at + header.records_at(),
+                    header.log,
+                    offsets,
+                );
+            }
         }
+        crc.finish(&bytes[..self.used])
     }
 }
 
