@@ -184,8 +184,8 @@ fn each_mistake_has_its_line_and_a_remedy() {
         ("\"7d\"", "7", 30, "is integer"),
         ("\"7d\"", "\"7\"", 30, "with its unit"),
         ("\"7d\"", "\"d\"", 30, "with its unit"),
-        ("\"7d\"", "\"+7d\"", 30, "with its unit"),
-        ("\"7d\"", "\"7 days\"", 30, "with its unit"),
+        ("\"7d\"", "\"-7d\"", 30, "with its unit"),
+        ("\"7d\"", "\"7 moons\"", 30, "with its unit"),
         ("\"7d\"", "\"4000d\"", 30, "up to 3660d"),
         ("\"7d\"", "\"99999999999999999999d\"", 30, "with its unit"),
         (
@@ -318,6 +318,56 @@ fn key_sets_are_read_as_other_tools_write_them() {
         assert_eq!(
             catalog.expect(&json).tenants()[0].keys.len(),
             1 + keys.len()
+        );
+    }
+}
+
+#[test]
+fn sizes_have_units_and_keys_take_dashes() {
+    let typed = good()
+        .replace("retention_bytes = 1073741824", "retention-bytes = \"1 GB\"")
+        .replace("_age = \"7d", "-age = \"1 week")
+        .replace("jwks_file", "jwks-file");
+    let retention = |text: &str| parse(text).unwrap().sharded()[0].retention;
+    assert_eq!(retention(&typed), retention(&good()));
+    for (wrong, told) in [
+        ("1GB", "write it in quotes"),
+        ("\"1,5 GB\"", "a size such as"),
+        ("1\nretention_bytes = 2", "has both"),
+    ] {
+        let errors = parse(&typed.replace("\"1 GB\"", wrong))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            errors.starts_with("cat.toml:29") && errors.contains(told),
+            "{errors}"
+        );
+    }
+}
+
+#[test]
+fn a_catalog_of_several_pieces_keeps_its_order_and_its_lines() {
+    let stream = |n| {
+        format!(
+            "[[stream]]\ntenant = 't1'\nnamespace = 'n'\nname = 's{n}' #{:999}\n",
+            ""
+        )
+    };
+    let mut text = good() + &(1..3000).map(stream).collect::<String>();
+    text += &format!("[[tenant.key]]\nkid = 'late'\nx = '{X}'\n{}", stream(3000));
+    let catalog = parse(&text).unwrap();
+    assert!(catalog
+        .streams()
+        .skip(1)
+        .map(|it| it.name.to_string())
+        .eq((1..=3000).map(|n| format!("s{n}"))));
+    assert_eq!(catalog.tenants()[0].keys.len(), 3);
+    for slip in ["shards = 0", "shards = ", "[other]"] {
+        let errors = parse(&(text.clone() + slip)).unwrap_err();
+        assert_eq!(
+            errors.0[0].line,
+            Some(text.lines().count() as u32 + 1),
+            "{errors}"
         );
     }
 }

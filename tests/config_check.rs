@@ -196,8 +196,8 @@ fn misspelt_keys_and_variables_are_named_with_the_nearest() {
             "did you mean segment-bytes?",
         ],
     );
-    site.write_config("segment_bytes = 67108864\n");
-    assert_has(&site.only_fault(), &["did you mean segment-bytes?"]);
+    site.write_config("segment_bytes = 67108864\nsegment-bytes = 67108864");
+    assert_has(&site.only_fault(), &["is also set as", "keep one"]);
     site.write_config("colour = \"red\"\n");
     assert_has(&site.only_fault(), &["colour = red", "--help"]);
     site.write_config("queue-depth = 256\n");
@@ -591,5 +591,64 @@ fn flags_and_help_come_from_the_same_table() {
     assert_has(
         &flat,
         &["[default: 128] [from 32 to 32768] [env: FELIX_QUEUE_DEPTH]"],
+    );
+}
+
+#[test]
+fn sizes_and_times_have_units_wherever_they_are_given() {
+    let mut site = Site::new();
+    site.write_config("retention_bytes = '1GiB'\nrecent-bytes = '1 GB'\nretention-age_s = '7d'");
+    site.env("FELIX_SPIN_US", "2ms");
+    site.set("stall-ms", "1.5s");
+    let printed = site.load().expect("good").config.print();
+    assert_has(
+        &printed,
+        &[
+            "retention-bytes = 1073741824 ",
+            "recent-bytes = 1073741824 ",
+            "age-s = 604800 ",
+            "spin-us = 2000 ",
+            "stall-ms = 1500 ",
+        ],
+    );
+    // Rounded down, it would mean "for ever".
+    site.set("retention-age-s", "500ms");
+    assert_has(&site.only_fault(), &["500ms", "whole number"]);
+}
+
+#[test]
+fn one_slip_in_the_file_is_one_error() {
+    let mut site = Site::new();
+    site.args.given.remove("node-id");
+    for (text, told) in [
+        ("node-id = 3", "text in quotes"),
+        ("node-id = 'broker-1'\nlog = 'a=loud'", "not a filter"),
+        ("node-id = 'broker-1'\nlog_format = 'xml'", "text, json"),
+    ] {
+        site.write_config(text);
+        assert_has(&site.only_fault(), &[told]);
+    }
+    site.args.given.clear();
+    site.write_config("node-id = 'broker-1'\nrecent-bytes = 1 GB\n");
+    assert_has(
+        &site.only_fault(),
+        &["broker.toml:2", "in quotes: \"1 GB\""],
+    );
+}
+
+#[test]
+fn padded_names_and_contradicting_listeners_draw_warnings() {
+    let mut site = Site::new();
+    let text = std::fs::read_to_string(site.file("catalog.toml")).expect("readable");
+    std::fs::write(site.file("catalog.toml"), text.replace("\"s\"", "\"s \"")).expect("written");
+    site.set("client-listen", "0.0.0.0:5100");
+    site.set("internal-listen", "127.0.0.2:5001");
+    assert_has(
+        &site.load().expect("works").warnings.join("\n"),
+        &[
+            "\"s \" begins or ends with a space",
+            "0.0.0.0:5100 has another port",
+            "127.0.0.2:5001 has another host",
+        ],
     );
 }

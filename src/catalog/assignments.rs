@@ -8,6 +8,7 @@ use crate::ids::{Generation, Namespace, NodeId, ShardKind, StreamName, TenantId}
 use super::declared::{
     choice, title, Declared, FullName, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS,
 };
+use super::document::Document;
 use super::fault::Faults;
 use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
@@ -28,6 +29,7 @@ pub(super) struct ByHand {
 pub(super) type ByHandMap = HashMap<(usize, u32), ByHand>;
 
 pub(super) fn read_assignments(
+    document: &Document,
     root: &mut Section,
     faults: &mut Faults,
     declared: &[Declared],
@@ -35,7 +37,7 @@ pub(super) fn read_assignments(
     nodes: &HashMap<NodeId, NodeIdx>,
 ) -> ByHandMap {
     let mut by_hand = ByHandMap::new();
-    for mut section in root.tables(faults, "assignment", "[[assignment]]") {
+    document.visit(root, faults, "[[assignment]]", |mut section, faults| {
         let line = section.line;
         let text = section.required_text(faults, "kind", "\"stream\"");
         let kinds = [("stream", ShardKind::Stream), ("cache", ShardKind::Cache)];
@@ -55,13 +57,13 @@ pub(super) fn read_assignments(
         let (Some(kind), Some(tenant), Some(namespace), Some(name)) =
             (kind, tenant, namespace, name)
         else {
-            continue;
+            return;
         };
         let full_name = (kind, tenant, namespace, name);
         let Some(&at) = names.get(&full_name) else {
             let cause = format!("[[assignment]] names {}", title(&full_name));
             faults.at(line, cause, "declare it, or correct the names");
-            continue;
+            return;
         };
         let spec = &declared[at];
         let shard = shard.map_or(0, |found| found.value as u32);
@@ -73,7 +75,7 @@ pub(super) fn read_assignments(
             holders.as_deref(),
             replicas.as_ref().is_some_and(Vec::is_empty),
         );
-        let Some(nodes) = holders else { continue };
+        let Some(nodes) = holders else { return };
         let entry = ByHand {
             nodes,
             names_replicas: replicas.is_some(),
@@ -85,7 +87,7 @@ pub(super) fn read_assignments(
             let remedy = format!("remove it or the one on line {}", first.line);
             faults.at(line, cause, remedy);
         }
-    }
+    });
     by_hand
 }
 

@@ -127,17 +127,18 @@ pub(super) fn read_sharded(
 }
 
 fn read_retention(section: &mut Section, faults: &mut Faults) -> StreamRetention {
-    let bytes = section.number(faults, "retention_bytes", 0..=MAX_RETENTION_BYTES);
+    let bytes = section.size(faults, "retention_bytes", MAX_RETENTION_BYTES);
     let text = section.text(faults, "retention_age");
     StreamRetention {
-        bytes: bytes.map(|found| found.value),
+        bytes,
         age: text.and_then(|text| read_age(text, faults)),
     }
 }
 
 /// A length of time with its unit: `90s`, `30m`, `12h`, `7d`.
 fn read_age(text: Located<&str>, faults: &mut Faults) -> Option<Duration> {
-    let age = age_s(text.value).filter(|age_s| *age_s <= MAX_RETENTION_AGE_S);
+    let age =
+        crate::units::seconds_with_unit(text.value).filter(|age_s| *age_s <= MAX_RETENTION_AGE_S);
     if age.is_none() {
         let days = MAX_RETENTION_AGE_S / 86_400;
         faults.at(
@@ -147,19 +148,4 @@ fn read_age(text: Located<&str>, faults: &mut Faults) -> Option<Duration> {
         );
     }
     age.map(Duration::from_secs)
-}
-
-pub(crate) fn age_s(text: &str) -> Option<u64> {
-    let unit = text.chars().last()?;
-    let unit_s = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3600,
-        'd' => 86_400,
-        _ => return None,
-    };
-    let digits = text.strip_suffix(unit)?;
-    let is_plain = !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
-    let number: u64 = is_plain.then(|| digits.parse().ok())??;
-    number.checked_mul(unit_s)
 }

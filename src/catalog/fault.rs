@@ -3,6 +3,12 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use crate::units::{parse_duration, parse_size};
+
+/// Errors shown at once.
+pub(crate) const MAX_ERRORS: usize = 50;
+pub(crate) const MORE_ERRORS: &str = "only the first 50 errors are shown";
+
 /// One mistake in one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogError {
@@ -61,6 +67,7 @@ pub struct Faults {
     file: PathBuf,
     /// Byte offset of each line's start.
     line_starts: Vec<usize>,
+    lines_before: u32,
     list: Vec<CatalogError>,
 }
 
@@ -73,12 +80,52 @@ impl Faults {
             file: file.to_path_buf(),
             line_starts,
             list: Vec::new(),
+            lines_before: 0,
         }
     }
 
     /// The line, counted from 1, that holds the byte at `offset`.
     pub fn line_of(&self, offset: usize) -> u32 {
-        self.line_starts.partition_point(|start| *start <= offset) as u32
+        self.line_starts.partition_point(|start| *start <= offset) as u32 + self.lines_before
+    }
+
+    /// Runs `read` on a part of the file that is parsed by itself.
+    pub(super) fn within(&mut self, text: &str, lines_before: u32, read: impl FnOnce(&mut Self)) {
+        let mut part = Self {
+            lines_before,
+            ..Self::new(&self.file, text)
+        };
+        read(&mut part);
+        self.list.append(&mut part.list);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.list.len() > MAX_ERRORS
+    }
+
+    /// Line, cause and remedy of a syntax error in `text`.
+    pub(crate) fn syntax(&self, text: &str, error: &toml::de::Error) -> (u32, String, String) {
+        let line = self.line_of(error.span().map_or(0, |span| span.start));
+        let start = self.line_starts[(line - self.lines_before) as usize - 1];
+        let shown = text[start..].lines().next().unwrap_or_default();
+        let value = shown
+            .split_once('=')
+            .and_then(|(_, rest)| rest.split('#').next())
+            .unwrap_or_default()
+            .trim();
+        let has_unit = value.ends_with(char::is_alphabetic)
+            && (parse_size(value).is_ok() || parse_duration(value).is_ok());
+        let remedy = match shown.chars().find(|c| c.is_whitespace() && !c.is_ascii()) {
+            Some(space) => format!(
+                "replace the character U+{:04X} with a plain space",
+                u32::from(space)
+            ),
+            None if has_unit => format!("write it in quotes: {value:?}"),
+            None if value.starts_with(['“', '„', '‘']) => "use straight quotes".to_owned(),
+            None => "correct the syntax".to_owned(),
+        };
+        let first = error.message().lines().next().unwrap_or("bad syntax");
+        (line, format!("not TOML: {first}"), remedy)
     }
 
     /// Adds a mistake at a line of this file.
@@ -106,9 +153,13 @@ impl Faults {
         self.list.is_empty()
     }
 
-    /// The mistakes in the order of the file.
+    /// The first 50 mistakes in the order of the file.
     pub fn into_errors(mut self) -> CatalogErrors {
         self.list.sort_by_key(|error| error.line);
+        if self.is_full() {
+            self.list.truncate(MAX_ERRORS);
+            self.whole(MORE_ERRORS, "correct them and check again");
+        }
         CatalogErrors(self.list)
     }
 }
@@ -118,29 +169,10 @@ pub fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
     let allowed = 1 + wrong.chars().count() / 3;
     known
         .into_iter()
-        .map(|name| (edit_distance(wrong, name), name))
+        .map(|name| (strsim::osa_distance(wrong, name), name))
         .filter(|(distance, _)| *distance <= allowed)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, name)| name)
-}
-
-/// Edits (insert, delete, replace, swap of neighbours) between two names.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before: Vec<usize> = Vec::new();
-    let mut above: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i; b.len() + 1];
-        for j in 1..=b.len() {
-            let replace = above[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = replace.min(above[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(before[j - 2] + 1);
-            }
-        }
-        before = std::mem::replace(&mut above, row);
-    }
-    above[b.len()]
 }
 
 #[cfg(test)]
@@ -153,9 +185,6 @@ mod tests {
         assert_eq!(nearest("segmnet-bytes", known), Some("segment-bytes"));
         assert_eq!(nearest("datadir", known), Some("data-dir"));
         assert_eq!(nearest("colour", known), None);
-        assert_eq!(edit_distance("ab", "ba"), 1);
-        assert_eq!(edit_distance("", "abc"), 3);
-        assert_eq!(edit_distance("kitten", "sitting"), 3);
     }
 
     #[test]

@@ -17,6 +17,7 @@
 
 mod assignments;
 mod declared;
+mod document;
 mod draft;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub(crate) mod engine;
@@ -41,6 +42,7 @@ mod watch;
 
 pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
 pub use fault::{nearest, CatalogError, CatalogErrors, Faults};
+pub(crate) use fault::{MAX_ERRORS, MORE_ERRORS};
 pub use floor::check_accepted;
 pub use jwks::{parse_jwks, JwksError};
 pub use model::{
@@ -56,7 +58,7 @@ pub use transition::check_transition;
 pub use watch::{CatalogFile, CatalogWatch};
 #[cfg(feature = "runtime")]
 pub(crate) use {
-    declared::{age_s, MAX_REPLICAS, MAX_SHARDS},
-    names::is_plain,
+    declared::{MAX_REPLICAS, MAX_SHARDS},
+    names::{is_plain, padding_warning},
     parse::MAX_KEYS_PER_TENANT,
 };

@@ -2,7 +2,8 @@
 
 use crate::ids::NameError;
 
-use super::fault::Faults;
+use super::fault::{Faults, MAX_ERRORS};
+use super::model::Catalog;
 use super::section::Located;
 
 pub(super) fn named<T>(
@@ -49,4 +50,26 @@ pub(super) fn plain<T>(
         }
     }
     named(faults, text, make)
+}
+
+/// Such a name is valid, and hardly ever meant.
+pub(crate) fn padding_warning(name: &str) -> Option<String> {
+    (name != name.trim()).then(|| {
+        format!("the name {name:?} begins or ends with a space, which clients must then send too")
+    })
+}
+
+impl Catalog {
+    pub(crate) fn name_warnings(&self) -> impl Iterator<Item = String> + '_ {
+        let tenants = self.tenants().iter().map(|tenant| tenant.id.as_str());
+        let others = self
+            .sharded()
+            .iter()
+            .flat_map(|spec| [spec.namespace.as_str(), spec.name.as_str()]);
+        let warnings = tenants
+            .chain(others)
+            .filter_map(padding_warning)
+            .take(MAX_ERRORS);
+        warnings.map(|warning| format!("{}: {warning}", self.source().display()))
+    }
 }

@@ -4,12 +4,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use toml::de::DeTable;
-
 use crate::ids::{Generation, NameError, NodeId, ShardKind, TenantId};
 
 use super::assignments::{place, read_assignments};
 use super::declared::{read_sharded, Declared, MAX_GENERATION};
+use super::document::{parse, Document};
 use super::fault::{CatalogErrors, Faults};
 use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
@@ -17,11 +16,11 @@ use super::names::{named, plain};
 use super::section::{Located, Section};
 
 /// Most nodes of one cluster.
-const MAX_NODES: usize = 1024;
+pub(super) const MAX_NODES: usize = 1024;
 /// Most keys of one tenant: each may cost one signature check when a token names none of them.
 pub(crate) const MAX_KEYS_PER_TENANT: usize = 16;
 /// Most shards of the whole catalog.
-const MAX_SHARDS_IN_ALL: u64 = 1_000_000;
+pub(super) const MAX_SHARDS_IN_ALL: u64 = 1_000_000;
 
 /// Reads the text of the catalog file `path`. Key-set files it names are looked up beside it
 /// and read through `read`, so that a caller decides what touches the disk.
@@ -30,37 +29,25 @@ pub fn parse_catalog(
     text: &str,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
 ) -> Result<Catalog, CatalogErrors> {
-    let mut faults = Faults::new(path, text);
-    let (document, syntax) = DeTable::parse_recoverable(text);
-    let lines: Vec<&str> = text.lines().collect();
-    for error in &syntax {
-        let line = faults.line_of(error.span().map_or(0, |span| span.start));
-        let first = error.message().lines().next().unwrap_or("bad syntax");
-        let shown = lines.get(line as usize - 1).copied().unwrap_or_default();
-        let remedy = match shown.chars().find(|c| c.is_whitespace() && !c.is_ascii()) {
-            Some(space) => format!(
-                "replace the character U+{:04X} with a plain space",
-                u32::from(space)
-            ),
-            None => "correct the syntax".to_owned(),
-        };
-        faults.at(line, format!("not TOML: {first}"), remedy);
-    }
-    if !syntax.is_empty() {
-        // What a broken file seems to lack is not worth reporting.
-        return Err(faults.into_errors());
-    }
-    let mut root = Section::new("the catalog", 1, document.get_ref());
-    let catalog = read_root(&mut root, path, &mut faults, read);
-    root.finish(&mut faults);
+    let mut faults = Faults::new(path, "");
+    let document = Document::split(text, &mut faults);
+    let mut catalog = None;
     if faults.is_empty() {
-        Ok(catalog)
-    } else {
-        Err(faults.into_errors())
+        faults.within(&document.rest, 0, |faults| {
+            if let Some(table) = parse(&document.rest, faults) {
+                let mut root = Section::new("the catalog", 1, &table);
+                catalog = Some(read_root(&document, &mut root, path, faults, read));
+                root.finish(faults);
+            }
+        });
     }
+    catalog
+        .filter(|_| faults.is_empty())
+        .ok_or_else(|| faults.into_errors())
 }
 
 fn read_root(
+    document: &Document,
     root: &mut Section,
     path: &Path,
     faults: &mut Faults,
@@ -81,13 +68,13 @@ fn read_root(
     let (tenants, tenant_index) = read_tenants(root, path, faults, read);
     let mut declared = Vec::new();
     let mut names = HashMap::new();
-    for (kind, key, title) in [
-        (ShardKind::Stream, "stream", "[[stream]]"),
-        (ShardKind::Cache, "cache", "[[cache]]"),
+    for (kind, title) in [
+        (ShardKind::Stream, "[[stream]]"),
+        (ShardKind::Cache, "[[cache]]"),
     ] {
-        for section in root.tables(faults, key, title) {
+        document.visit(root, faults, title, |section, faults| {
             let Some(spec) = read_sharded(section, kind, faults) else {
-                continue;
+                return;
             };
             if !tenant_index.contains_key(&spec.tenant) {
                 let cause = format!("{} names tenant {:?}", spec.title(), spec.tenant.as_str());
@@ -108,10 +95,10 @@ fn read_root(
                 );
             }
             declared.push(spec);
-        }
+        });
     }
     let total: u64 = declared.iter().map(|spec| u64::from(spec.shards)).sum();
-    let by_hand = read_assignments(root, faults, &declared, &names, &node_index);
+    let by_hand = read_assignments(document, root, faults, &declared, &names, &node_index);
     let sharded = if total > MAX_SHARDS_IN_ALL {
         faults.whole(
             format!("the catalog has {total} shards"),

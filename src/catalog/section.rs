@@ -3,7 +3,6 @@
 //! Serde stops at the first mistake; an operator wants all of them at once. So the parsed table
 //! is taken apart here, and what was not taken at the end is an unknown key.
 
-use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use toml::de::{DeTable, DeValue};
@@ -44,7 +43,11 @@ impl<'t, 'i> Section<'t, 'i> {
 
     fn get(&mut self, key: &'static str) -> Option<&'t Spanned<DeValue<'i>>> {
         self.known.push(key);
-        self.table.get(key)
+        let dashed = || {
+            key.contains('_')
+                .then(|| self.table.get(key.replace('_', "-").as_str()))?
+        };
+        self.table.get(key).or_else(dashed)
     }
 
     fn wrong_type(&self, faults: &mut Faults, line: u32, key: &str, value: &DeValue, want: &str) {
@@ -121,6 +124,25 @@ impl<'t, 'i> Section<'t, 'i> {
         }
     }
 
+    /// Bytes as a number or with a unit, when the key is there.
+    pub(super) fn size(&mut self, faults: &mut Faults, key: &'static str, max: u64) -> Option<u64> {
+        let found = self.get(key)?;
+        let Some(text) = found.get_ref().as_str() else {
+            return Some(self.number(faults, key, 0..=max)?.value);
+        };
+        let bytes = crate::units::parse_size(text)
+            .ok()
+            .filter(|bytes| *bytes <= max);
+        if bytes.is_none() {
+            faults.at(
+                faults.line_of(found.span().start),
+                format!("{} {key} is {text:?}", self.title),
+                format!("use a size such as \"10GiB\", from 0 to {max} bytes"),
+            );
+        }
+        bytes
+    }
+
     /// `true` or `false`, when the key is there.
     pub fn flag(&mut self, faults: &mut Faults, key: &'static str) -> Option<Located<bool>> {
         let found = self.get(key)?;
@@ -185,11 +207,19 @@ impl<'t, 'i> Section<'t, 'i> {
     }
 
     /// Ends the reading: every key nobody asked for is a mistake.
-    pub fn finish(self, faults: &mut Faults) {
-        let known: HashSet<&str> = self.known.iter().copied().collect();
+    pub fn finish(mut self, faults: &mut Faults) {
+        self.known.dedup();
         for key in self.table.keys() {
             let name: &str = key.get_ref();
-            if known.contains(name) {
+            let usual = name.replace('-', "_");
+            if self.known.contains(&name) || self.known.contains(&usual.as_str()) {
+                if usual != name && self.table.contains_key(usual.as_str()) {
+                    faults.at(
+                        faults.line_of(key.span().start),
+                        format!("{} has both {name} and {usual}", self.title),
+                        "keep one of them",
+                    );
+                }
                 continue;
             }
             let remedy = match nearest(name, self.known.iter().copied()) {

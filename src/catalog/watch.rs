@@ -40,7 +40,7 @@ struct Content {
 fn read_text(path: &Path) -> io::Result<String> {
     let size = std::fs::metadata(path)?.len();
     if size > MAX_FILE_BYTES {
-        let why = format!("{size} bytes are more than {MAX_FILE_BYTES}");
+        let why = format!("{size} bytes are more than {MAX_FILE_BYTES}, the limit");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     std::fs::read_to_string(path)

@@ -94,7 +94,11 @@ pub fn run(args: &CatalogArgs, out: &mut dyn Write) -> Result<Exit, CommandError
 }
 
 fn load(path: &Path) -> Result<CatalogFile, CommandError> {
-    CatalogFile::load(path).map_err(CommandError::usage)
+    let file = CatalogFile::load(path).map_err(CommandError::usage)?;
+    for warning in file.catalog.name_warnings() {
+        tracing::warn!("{warning}");
+    }
+    Ok(file)
 }
 
 fn unwritable(path: &Path) -> impl Fn(std::io::Error) -> CommandError + '_ {

@@ -34,7 +34,7 @@ pub struct CertsArgs {
     #[arg(long, value_name = "KID")]
     signing_key: Option<String>,
     /// Days the broker certificates are valid
-    #[arg(long, default_value_t = 365, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
+    #[arg(long, default_value_t = 365, value_name = "DAYS", value_parser = |text: &str| crate::units::time_flag(86_400_000, 3650)(text).map(|days| days as u32))]
     days: u32,
     /// Print one JSON object with the paths
     #[arg(long)]

@@ -15,6 +15,7 @@ use crate::cluster::{
     BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit, PkiError, ShardedSpec,
     CACHE, NAMESPACE, STREAM, TENANT,
 };
+use crate::units::time_flag;
 
 /// How often signals and brokers are looked at.
 const WATCH_STEP: Duration = Duration::from_millis(50);
@@ -76,13 +77,13 @@ struct UpArgs {
     #[arg(long, value_name = "N")]
     queue_depth: Option<u32>,
     /// How long the printed token is valid, in hours
-    #[arg(long, default_value_t = 24, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(1..=8760))]
+    #[arg(long, default_value_t = 24, value_name = "HOURS", value_parser = time_flag(3_600_000, 8760))]
     token_hours: u64,
     /// Seconds a broker may take to become ready
-    #[arg(long, default_value_t = 60, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, default_value_t = 60, value_name = "S", value_parser = time_flag(1000, 3600))]
     ready_timeout_s: u64,
     /// Seconds a broker may take to stop before it is killed
-    #[arg(long, default_value_t = 30, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, default_value_t = 30, value_name = "S", value_parser = time_flag(1000, 3600))]
     stop_timeout_s: u64,
     /// Print one JSON object when every broker is ready, and nothing else on standard output
     #[arg(long)]
@@ -288,7 +289,7 @@ fn page(report: &Value) -> String {
     let first = fill(&report["nodes"][0], "<client>");
     let form = format!(
         "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\n\n\
-         A first publish (pip install felix-client):\n\n\
+         A first publish (pip install felix-client==0.6.2):\n\n\
          import felix\n\
          token = \"<token>\"\n\
          with felix.Client(\"{first}\", tenant_id=\"<tenant>\", token=token,\n\
@@ -315,6 +316,7 @@ mod tests {
         });
         let page = page(&report);
         for part in [
+            "pip install felix-client==0.6.2",
             "felix.Client(\"127.0.0.1:5000\", tenant_id=\"t1\", token=token,\n    server_name",
             "ca_file=\"/c/ca.pem\") as client:\n    print(",
             "publish(\"t1\", \"default\", \"events\", b\"hello\")",

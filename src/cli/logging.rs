@@ -1,9 +1,11 @@
 //! Where the program's own messages go: standard error, as text or JSON, filtered.
 
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
 
 use super::exit::CommandError;
+use crate::config::{Config, ServeArgs};
 
 /// The form of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -38,7 +40,31 @@ pub struct LogArgs {
     pub log_format: LogFormat,
 }
 
+/// Makes the logging flags and variables that were given override the broker's file.
+pub(super) fn pass_given(matches: &ArgMatches, args: &mut ServeArgs) {
+    for (id, key) in [("filter", "log"), ("log_format", "log-format")] {
+        let raw = matches
+            .get_raw(id)
+            .and_then(Iterator::last)
+            .unwrap_or_default();
+        if matches.value_source(id) != Some(ValueSource::DefaultValue) && !raw.is_empty() {
+            args.set(key, raw.to_string_lossy());
+        }
+    }
+}
+
 impl LogArgs {
+    /// With what a broker's configuration says in their place.
+    pub(super) fn or_of(&self, config: &Config) -> Self {
+        let format = config
+            .text("log-format")
+            .and_then(|word| LogFormat::from_str(word, false).ok());
+        Self {
+            filter: config.text("log").unwrap_or(&self.filter).to_owned(),
+            log_format: format.unwrap_or(self.log_format),
+        }
+    }
+
     /// Installs the subscriber; a second call in one process changes nothing.
     pub fn install(&self) -> Result<(), CommandError> {
         let filter = EnvFilter::builder().parse(&self.filter).map_err(|error| {

@@ -22,7 +22,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use exit::{CommandError, Exit, EXIT_HELP};
 pub use generate::GenerateArgs;
@@ -41,7 +41,7 @@ pub use logging::{LogArgs, LogFormat};
         # One broker\n  \
         felix-uring serve --config /etc/felix-uring/broker.toml\n\n  \
         # Is it taking work?\n  \
-        felix-uring status 127.0.0.1:9600",
+        felix-uring status 127.0.0.1:5002",
     after_long_help = EXIT_HELP
 )]
 pub struct Cli {
@@ -91,7 +91,16 @@ where
     I: IntoIterator<Item = T>,
     T: Into<OsString> + Clone,
 {
-    let cli = match Cli::try_parse_from(args) {
+    let parsed = Cli::command()
+        .try_get_matches_from(args)
+        .and_then(|matches| {
+            let mut cli = Cli::from_arg_matches(&matches)?;
+            if let Command::Serve(args) = &mut cli.command {
+                logging::pass_given(&matches, args);
+            }
+            Ok(cli)
+        });
+    let cli = match parsed {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version are errors to clap, with status 0; a closed pipe is nothing to
@@ -114,10 +123,13 @@ where
 }
 
 fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
-    cli.log.install()?;
+    // A broker reads its file first.
+    if !matches!(cli.command, Command::Serve(_)) {
+        cli.log.install()?;
+    }
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let exit = match &cli.command {
-        Command::Serve(args) => serve::run(args, &mut out),
+        Command::Serve(args) => serve::run(args, &cli.log, &mut out),
         Command::Cluster(args) => cluster::run(args, &mut out),
         Command::Catalog(args) => catalog::run(args, &mut out),
         Command::Token(args) => token::run(args, &mut out),

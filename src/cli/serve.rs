@@ -8,7 +8,11 @@ use crate::driver::{self, ServeError};
 use super::exit::{output_error, CommandError, Exit};
 
 /// Runs a broker until a signal stops it, unless only a check or a print was asked for.
-pub fn run(args: &ServeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub fn run(
+    args: &ServeArgs,
+    log: &super::LogArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
     let environment = Config::process_environment();
     if args.print_config {
         let config = Config::resolve(args, &environment).map_err(CommandError::usage)?;
@@ -20,6 +24,7 @@ pub fn run(args: &ServeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> 
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
     let loaded = config::load(args, &environment, now_s).map_err(CommandError::usage)?;
+    log.or_of(&loaded.config).install()?;
     if args.check_config {
         let of_data = driver::identity::check(&loaded.config, &loaded.catalog.catalog)
             .map_err(command_error)?;

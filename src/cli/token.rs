@@ -104,18 +104,7 @@ fn not_empty(text: &str) -> Result<String, String> {
 }
 
 fn parse_ttl_s(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit_s = match &text[digits.len()..] {
-        "" | "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        other => return Err(format!("unknown unit {other:?}; use s, m, h or d")),
-    };
-    digits
-        .parse::<u64>()
-        .ok()
-        .and_then(|n| n.checked_mul(unit_s))
+    crate::units::count_of(std::time::Duration::from_secs(1), text)
         .filter(|s| (1..=10 * 365 * 86_400).contains(s))
         .ok_or_else(|| "between 1s and 3650d, for example 15m".to_string())
 }
@@ -140,7 +129,7 @@ mod tests {
         assert_eq!(parse_ttl_s("90"), Ok(90));
         assert_eq!(parse_ttl_s("15m"), Ok(900));
         assert_eq!(parse_ttl_s("2d"), Ok(172_800));
-        for bad in ["", "m", "0s", "-1s", "1w", "99999999d", "1.5h", "1é"] {
+        for bad in ["", "m", "0s", "-1s", "1x", "99999999d", "1.5s", "1é"] {
             assert!(parse_ttl_s(bad).is_err(), "{bad}");
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{value_parser, Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 
-use super::settings::{Absent, Kind, Setting, SETTINGS};
+use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
 /// What was given on the command line. Values are kept as text and judged together with those
 /// from the environment and the file.
@@ -49,12 +49,16 @@ fn notes(setting: &Setting) -> String {
     format!("[{}]", notes.join("] ["))
 }
 
-fn value_name(kind: Kind) -> &'static str {
-    match kind {
+fn value_name(setting: &Setting) -> &'static str {
+    match setting.kind {
         Kind::Text => "NAME",
         Kind::Path => "PATH",
         Kind::Address => "ADDR:PORT",
-        Kind::Whole(..) => "N",
+        Kind::Whole(..) => match setting.unit() {
+            Unit::Count => "N",
+            Unit::Bytes => "SIZE",
+            Unit::Time(_) => "TIME",
+        },
         Kind::Switch => "BOOL",
         Kind::Choice(_) => "WORD",
         Kind::Cores => "LIST|N",
@@ -64,7 +68,7 @@ fn value_name(kind: Kind) -> &'static str {
 fn flag(setting: &'static Setting) -> Arg {
     let arg = Arg::new(setting.name)
         .long(setting.name)
-        .value_name(value_name(setting.kind))
+        .value_name(value_name(setting))
         .help(format!("{} {}", setting.help, notes(setting)))
         .help_heading(setting.heading)
         .action(ArgAction::Set)

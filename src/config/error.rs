@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::catalog::CatalogErrors;
+use crate::catalog::{CatalogErrors, MAX_ERRORS, MORE_ERRORS};
 use crate::tls::TlsFault;
 
 /// One mistake.
@@ -39,7 +39,13 @@ pub struct ConfigErrors(pub Vec<ConfigError>);
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lines: Vec<String> = self.0.iter().map(ToString::to_string).collect();
+        let mut lines: Vec<String> = self
+            .0
+            .iter()
+            .take(MAX_ERRORS)
+            .map(ToString::to_string)
+            .collect();
+        lines.extend((self.0.len() > MAX_ERRORS).then(|| MORE_ERRORS.to_owned()));
         f.write_str(&lines.join("\n"))
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::error::{from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather, Values};
+use super::gather::{about, gather, is_file_unread, Values};
 use super::read::ValueReader;
 use super::{Config, ServeArgs};
 use crate::catalog::etcd::{Settings, Url};
@@ -156,6 +156,9 @@ impl EtcdArgs {
         };
         let mut errors = Vec::new();
         let values = gather(&args, &Config::process_environment(), &mut errors);
+        if is_file_unread(&errors) {
+            return Err(ConfigErrors(errors));
+        }
         let reader = ValueReader::new(&values);
         let settings = read_etcd(&reader, &values);
         if url(&values).is_none() {

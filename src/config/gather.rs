@@ -10,7 +10,7 @@ use crate::catalog::{nearest, Faults};
 
 use super::args::ServeArgs;
 use super::error::{shown, ConfigError};
-use super::settings::{Absent, Kind, Setting, SETTINGS};
+use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 use super::variables::misspelling_of;
 
 /// Where a value comes from.
@@ -131,6 +131,13 @@ fn read_environment(
     }
 }
 
+/// Whether the file was not read. What it would have set is then unknown, and nothing else can be judged.
+pub(super) fn is_file_unread(errors: &[ConfigError]) -> bool {
+    errors
+        .iter()
+        .any(|error| error.key == "config" && error.origin.is_empty())
+}
+
 fn file_error(file: &Path, rule: String, remedy: &str) -> ConfigError {
     ConfigError {
         key: "config".to_string(),
@@ -153,11 +160,13 @@ fn read_file(file: &Path, values: &mut Values, errors: &mut Vec<ConfigError>) {
     let lines = Faults::new(file, &text);
     let (document, syntax) = DeTable::parse_recoverable(&text);
     for error in &syntax {
-        let line = lines.line_of(error.span().map_or(0, |span| span.start));
-        let first = error.message().lines().next().unwrap_or("bad syntax");
-        let mut error = file_error(file, format!("is not TOML: {first}"), "correct the syntax");
+        let (line, cause, remedy) = lines.syntax(&text, error);
+        let mut error = file_error(file, format!("is {cause}"), &remedy);
         error.value = format!("{}:{line}", file.display());
-        errors.push(error);
+        // One slip can break its line in several ways.
+        if errors.last().is_none_or(|last| last.value != error.value) {
+            errors.push(error);
+        }
     }
     if !syntax.is_empty() {
         return;
@@ -166,11 +175,22 @@ fn read_file(file: &Path, values: &mut Values, errors: &mut Vec<ConfigError>) {
         let name: &str = key.get_ref();
         let line = lines.line_of(key.span().start);
         let origin = Origin::File(file.to_path_buf(), line);
-        let Some(setting) = Setting::find(name) else {
+        let Some(setting) = Setting::find(&name.replace('_', "-")) else {
             errors.push(unknown_key(name, value.get_ref(), &origin));
             continue;
         };
-        match value_text(setting.kind, value.get_ref()) {
+        if values
+            .get(setting.name)
+            .is_some_and(|found| found.origin != Origin::Default)
+        {
+            errors.push(about(
+                values,
+                setting.name,
+                &format!("is also set as {name} on line {line}"),
+                "keep one of them",
+            ));
+        }
+        match value_text(setting, value.get_ref()) {
             Ok(text) => {
                 values.insert(setting.name, Found { text, origin });
             }
@@ -178,10 +198,7 @@ fn read_file(file: &Path, values: &mut Values, errors: &mut Vec<ConfigError>) {
                 key: name.to_string(),
                 value: shown_value(value.get_ref()),
                 origin: origin.to_string(),
-                rule: format!(
-                    "a value of this kind is expected, not {}",
-                    value.get_ref().type_str()
-                ),
+                rule: format!("cannot be of type {}", value.get_ref().type_str()),
                 remedy: remedy.to_string(),
             }),
         }
@@ -190,7 +207,7 @@ fn read_file(file: &Path, values: &mut Values, errors: &mut Vec<ConfigError>) {
 
 fn unknown_key(name: &str, value: &DeValue, origin: &Origin) -> ConfigError {
     let dashed = name.replace('_', "-").to_ascii_lowercase();
-    let known = SETTINGS.iter().map(|setting| setting.name);
+    let known = Setting::all().map(|setting| setting.name);
     ConfigError {
         key: name.to_string(),
         value: shown_value(value),
@@ -215,8 +232,9 @@ fn shown_value(value: &DeValue) -> String {
 }
 
 /// The value as the command line would spell it, or how to write it instead.
-fn value_text(kind: Kind, value: &DeValue) -> Result<String, &'static str> {
-    match (kind, value) {
+fn value_text(setting: &Setting, value: &DeValue) -> Result<String, &'static str> {
+    let has_unit = setting.unit() != Unit::Count;
+    match (setting.kind, value) {
         (Kind::Whole(..) | Kind::Cores, DeValue::Integer(number)) => {
             let parsed = i128::from_str_radix(number.as_str(), number.radix());
             Ok(parsed.map_or_else(|_| number.to_string(), |number| number.to_string()))
@@ -226,6 +244,10 @@ fn value_text(kind: Kind, value: &DeValue) -> Result<String, &'static str> {
             Kind::Text | Kind::Path | Kind::Address | Kind::Choice(_) | Kind::Cores,
             DeValue::String(text),
         ) => Ok(text.to_string()),
+        (Kind::Whole(..), DeValue::String(text)) if has_unit => Ok(text.to_string()),
+        (Kind::Whole(..), _) if has_unit => {
+            Err("write a whole number, or a number and its unit in quotes")
+        }
         (Kind::Whole(..), _) => Err("write a whole number without quotes"),
         (Kind::Switch, _) => Err("write true or false without quotes"),
         (Kind::Cores, _) => Err("write a number, or a list of CPUs in quotes"),

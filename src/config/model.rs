@@ -188,5 +188,7 @@ pub struct Config {
     pub(crate) etcd: Option<crate::catalog::etcd::Settings>,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) member: super::etcd::MemberSettings,
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) groups: crate::proto::group::GroupLimits,
     pub(super) values: Values,
 }

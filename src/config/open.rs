@@ -1,13 +1,15 @@
 //! The whole check: values, their relations, and the files they name. Opens files for reading
 //! and nothing else.
 
-use crate::catalog::{Catalog, CatalogFile};
+use std::net::SocketAddr;
+
+use crate::catalog::{Catalog, CatalogFile, HostPort};
 use crate::tls::{ClientCertSource, ClientTls, PeerTls};
 
 use super::args::ServeArgs;
 use super::cross;
 use super::error::{from_catalog, from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather};
+use super::gather::{about, gather, is_file_unread};
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
@@ -35,12 +37,18 @@ impl Config {
         environment: &[(String, String)],
     ) -> Result<Self, ConfigErrors> {
         let mut errors = Vec::new();
-        let draft = resolve(args, environment, &mut errors);
+        let draft = resolve(args, environment, &mut errors)?;
         if errors.is_empty() {
             Ok(draft.config)
         } else {
             Err(ConfigErrors(errors))
         }
+    }
+
+    /// The text of a setting that has one.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        Some(self.values.get(name)?.text.trim())
     }
 
     /// The `FELIX_` variables of this process.
@@ -58,13 +66,24 @@ fn resolve(
     args: &ServeArgs,
     environment: &[(String, String)],
     errors: &mut Vec<ConfigError>,
-) -> Draft {
+) -> Result<Draft, ConfigErrors> {
     let values = gather(args, environment, errors);
+    if is_file_unread(errors) {
+        return Err(ConfigErrors(std::mem::take(errors)));
+    }
     let reader = ValueReader::new(&values);
     let draft = read_config(&reader, &values);
-    errors.extend(reader.errors.into_inner());
+    // A value of the wrong type is not also missing.
+    let mut of_values = reader.errors.into_inner();
+    of_values.retain(|new| {
+        values.contains_key(new.key.as_str())
+            || errors
+                .iter()
+                .all(|old| old.key.replace('_', "-") != new.key)
+    });
+    errors.extend(of_values);
     errors.extend(cross::check(&draft.config));
-    draft
+    Ok(draft)
 }
 
 /// The full check, the same for `--check-config` and for a start. `now_s` is the wall clock in
@@ -76,7 +95,7 @@ pub fn load(
 ) -> Result<Loaded, ConfigErrors> {
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
-    let draft = resolve(args, environment, &mut errors);
+    let draft = resolve(args, environment, &mut errors)?;
     warnings.extend(ignored_warning(environment));
     warnings.extend(cross::warnings(&draft.config));
     warnings.extend(super::home::relative_data_dir(&draft.config.data_dir));
@@ -140,17 +159,29 @@ fn check_against_catalog(
             errors.push(about(&config.values, "node-id", &rule, remedy));
         }
         Some(index) => {
-            let declared = catalog.node(index).internal_addr.as_socket_addr();
-            let listen = config.internal_listen;
-            if declared.is_some_and(|addr| listen.port() != 0 && addr.port() != listen.port()) {
-                warnings.push(format!(
-                    "internal-listen = {listen} has another port than the catalog's internal address {} of {}; peers dial the catalog's",
-                    catalog.node(index).internal_addr,
-                    config.node_id
-                ));
-            }
+            let node = catalog.node(index);
+            let listeners = [
+                (
+                    "client",
+                    "clients",
+                    config.client_listen,
+                    HostPort::parse(&node.client_addr).ok(),
+                ),
+                (
+                    "internal",
+                    "peers",
+                    config.internal_listen,
+                    Some(node.internal_addr.clone()),
+                ),
+            ];
+            warnings.extend(listeners.into_iter().filter_map(|(side, who, listen, declared)| {
+let declared = declared?;
+let part = contradiction(listen, &declared)?;
+Some(format!("{side}-listen = {listen} has another {part} than the catalog's {side} address {declared} of {}; {who} dial the catalog's", config.node_id))
+}));
         }
     }
+    warnings.extend(catalog.name_warnings());
     let peer_files = ["internal-tls-cert", "internal-tls-key", "internal-tls-ca"];
     if peer_files.iter().any(|key| config.values.contains_key(key)) {
         // Given; what is wrong with them is reported where they are read.
@@ -173,6 +204,19 @@ fn check_against_catalog(
             "brokers do not authenticate each other: whoever reaches {} is a peer; set internal-tls-cert, internal-tls-key and internal-tls-ca",
             config.internal_listen
         ));
+    }
+}
+
+/// What keeps a listener from being reached at `declared`, short of address translation.
+fn contradiction(listen: SocketAddr, declared: &HostPort) -> Option<&'static str> {
+    let is_other_host = match declared.as_socket_addr() {
+        Some(addr) if listen.ip().is_unspecified() => listen.is_ipv4() && addr.is_ipv6(),
+        Some(addr) => addr.ip() != listen.ip(),
+        None => listen.ip().is_loopback() && !declared.host().ends_with("localhost"),
+    };
+    match listen.port() {
+        port if port != 0 && port != declared.port() => Some("port"),
+        _ => is_other_host.then_some("host"),
     }
 }
 

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use super::error::shown;
 use super::model::Config;
-use super::read::whole;
-use super::settings::{Absent, Kind, SETTINGS};
+
+use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
 impl Config {
     /// The effective configuration as TOML, each value with its origin. Holds paths of keys,
@@ -13,7 +13,7 @@ impl Config {
     pub fn print(&self) -> String {
         let mut text = String::new();
         let mut heading = "";
-        for setting in SETTINGS {
+        for setting in Setting::all() {
             if setting.heading != heading {
                 heading = setting.heading;
                 let gap = if text.is_empty() { "" } else { "\n" };
@@ -25,7 +25,8 @@ impl Config {
             };
             let value = match setting.kind {
                 // As TOML writes numbers: without a sign or leading zeros.
-                Kind::Whole(..) => whole(&found.text)
+                Kind::Whole(..) => setting
+                    .number(&found.text)
                     .map_or_else(|| shown(&found.text), |number| number.to_string()),
                 Kind::Switch => found.text.trim().to_string(),
                 Kind::Text | Kind::Path | Kind::Address | Kind::Choice(_) | Kind::Cores => {
@@ -53,13 +54,24 @@ pub fn reference() -> String {
                 "{gap}### {heading}\n\n| Key | Default | Range | Meaning |\n|---|---|---|---|"
             );
         }
+        let readable = |number: u64| match setting.unit() {
+            Unit::Bytes if number > 0 => {
+                let step = (number.trailing_zeros() as usize / 10).min(5);
+                format!(
+                    "{}{}",
+                    number >> (10 * step),
+                    ["", "KiB", "MiB", "GiB", "TiB", "PiB"][step]
+                )
+            }
+            Unit::Bytes | Unit::Count | Unit::Time(_) => number.to_string(),
+        };
         let default = match setting.absent {
             Absent::Required(_) => "required",
             Absent::Unset => "unset",
-            Absent::Default(value) => value,
+            Absent::Default(value) => &value.parse().map_or(value.to_owned(), readable),
         };
         let range = match setting.kind {
-            Kind::Whole(min, max) => format!("{min} to {max}"),
+            Kind::Whole(min, max) => format!("{} to {}", readable(min), readable(max)),
             Kind::Choice(words) => words.join(", "),
             Kind::Text | Kind::Path | Kind::Address | Kind::Switch | Kind::Cores => String::new(),
         };

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::ids::NodeId;
+use crate::proto::group::GroupLimits;
 use crate::tls::PeerTlsPaths;
 
 use super::cores::CoreSelection;
@@ -17,12 +18,7 @@ use super::model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,
 };
-use super::settings::{Absent, Kind, Setting};
-
-/// A whole number; digits may be grouped with underscores.
-pub(super) fn whole(text: &str) -> Option<u64> {
-    text.trim().replace('_', "").parse().ok()
-}
+use super::settings::{Absent, Kind, Setting, Unit};
 
 /// Hands out values by name and remembers mistakes and which settings were asked for.
 pub(super) struct ValueReader<'a> {
@@ -68,20 +64,35 @@ impl<'a> ValueReader<'a> {
     /// A number in its declared range. A wrong one is reported and the default stands in for
     /// it, so that the other checks go on with something sensible.
     pub(super) fn whole(&self, name: &'static str) -> u64 {
-        let Some(Kind::Whole(min, max)) = Setting::find(name).map(|setting| setting.kind) else {
+        let Some(
+            setting @ &Setting {
+                kind: Kind::Whole(min, max),
+                ..
+            },
+        ) = Setting::find(name)
+        else {
             return 0;
         };
-        let stand_in = match Setting::find(name).map(|setting| setting.absent) {
-            Some(Absent::Default(text)) => whole(text).unwrap_or(min),
+        let stand_in = match setting.absent {
+            Absent::Default(text) => setting.number(text).unwrap_or(min),
             _ => min,
         };
         let Some(found) = self.find(name) else {
             return stand_in;
         };
-        let in_range = whole(&found.text).filter(|n| (min..=max).contains(n));
+        let in_range = setting
+            .number(&found.text)
+            .filter(|n| (min..=max).contains(n));
         in_range.unwrap_or_else(|| {
             let rule = format!("must be a whole number from {min} to {max}");
-            self.wrong(name, &rule, "choose a number in this range");
+            let remedy = match setting.unit() {
+                Unit::Count => "choose a number in this range",
+                Unit::Bytes => "choose a number in this range, or write a size such as 64MiB",
+                Unit::Time(_) => {
+                    "choose a number in this range, or write a time such as 500ms, 10s or 7d"
+                }
+            };
+            self.wrong(name, &rule, remedy);
             stand_in
         })
     }
@@ -233,6 +244,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         node_id.is_some(),
         catalog.is_some() && etcd::url(values).is_none(),
     );
+    check_logging(reader);
     let stand_in = || NodeId::new("unset").expect("a DNS name");
     let config = Config {
         node_id: node_id.unwrap_or_else(stand_in),
@@ -254,12 +266,31 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         member: etcd::read_member(reader),
+        groups: GroupLimits {
+            claim: reader.ms("group-visibility-timeout-ms"),
+            attempts: reader.small("group-max-attempts"),
+            ..GroupLimits::default()
+        },
         values: values.clone(),
     };
     Draft {
         config,
         has_node_id,
         has_catalog,
+    }
+}
+
+fn check_logging(reader: &ValueReader) {
+    reader.word("log-format");
+    if let Some(Err(error)) = reader
+        .text("log")
+        .map(tracing_subscriber::EnvFilter::try_new)
+    {
+        reader.wrong(
+            "log",
+            &format!("is not a filter: {error}"),
+            "write a level such as info, or module=level pairs",
+        );
     }
 }
 
@@ -343,7 +374,7 @@ fn read_client(reader: &ValueReader) -> ClientSettings {
 #[cfg(test)]
 mod tests {
     use super::super::gather::gather;
-    use super::super::settings::SETTINGS;
+
     use super::super::ServeArgs;
     use super::*;
 
@@ -361,8 +392,12 @@ mod tests {
         errors.extend(reader.errors.into_inner());
         assert_eq!(errors, []);
         let asked = reader.asked.into_inner();
-        let declared: BTreeSet<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
+        let declared: BTreeSet<&str> = Setting::all().map(|setting| setting.name).collect();
         assert_eq!(asked, declared);
-        assert_eq!(declared.len(), SETTINGS.len(), "a name is declared twice");
+        assert_eq!(
+            declared.len(),
+            Setting::all().count(),
+            "a name is declared twice"
+        );
     }
 }

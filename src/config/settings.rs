@@ -1,8 +1,10 @@
 //! Every setting of the broker, declared once.
 
+use std::time::Duration;
+
 use storage_uring::format::segment::smallest_segment_for;
 
-use crate::limits;
+use crate::{limits, units};
 
 /// What a setting's value looks like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +51,14 @@ pub struct Setting {
     pub help: &'static str,
 }
 
+/// What a number counts, as the last word of its setting's name says.
+#[derive(PartialEq)]
+pub(super) enum Unit {
+    Count,
+    Bytes,
+    Time(Duration),
+}
+
 impl Setting {
     /// The environment variable: `FELIX_` and the name in capitals.
     pub fn variable(&self) -> String {
@@ -58,7 +68,31 @@ impl Setting {
 
     /// The setting of that name.
     pub fn find(name: &str) -> Option<&'static Setting> {
-        SETTINGS.iter().find(|setting| setting.name == name)
+        Self::all().find(|setting| setting.name == name)
+    }
+
+    pub(super) fn all() -> impl Iterator<Item = &'static Setting> {
+        SETTINGS.iter().chain(LOGGING)
+    }
+
+    pub(super) fn unit(&self) -> Unit {
+        match self.name.rsplit('-').next() {
+            Some("bytes") => Unit::Bytes,
+            Some("s") => Unit::Time(Duration::from_secs(1)),
+            Some("ms") => Unit::Time(Duration::from_millis(1)),
+            Some("us") => Unit::Time(Duration::from_micros(1)),
+            _ => Unit::Count,
+        }
+    }
+
+    /// The number that `text` stands for, in the unit of the setting.
+    pub(super) fn number(&self, text: &str) -> Option<u64> {
+        let plain = text.trim().replace('_', "").parse().ok();
+        plain.or_else(|| match self.unit() {
+            Unit::Count => None,
+            Unit::Bytes => units::parse_size(text).ok(),
+            Unit::Time(unit) => units::count_of(unit, text),
+        })
     }
 }
 
@@ -96,6 +130,18 @@ const GIB: u64 = 1 << 30;
 const MINUTE_MS: u64 = 60_000;
 /// A record is never split over two segments.
 const LEAST_SEGMENT_BYTES: u64 = smallest_segment_for(limits::MAX_RECORD_BYTES as u64);
+
+/// Keys of the file whose flags and variables belong to every command.
+const LOGGING: &[Setting] = &[
+    setting("Logging", "log", Text, Unset, "What to log"),
+    setting(
+        "Logging",
+        "log-format",
+        Choice(&["text", "json"]),
+        Unset,
+        "How to write log lines",
+    ),
+];
 
 /// All settings, in the order they are shown.
 pub const SETTINGS: &[Setting] = &[
@@ -257,6 +303,10 @@ pub const SETTINGS: &[Setting] = &[
         "An acknowledged publish is answered within this time, in ms, as outcome unknown if need be; clients give up after 30 s"),
     setting(CLIENTS, "quorum-timeout-ms", Whole(100, 10 * MINUTE_MS), Default("5000"),
         "How long a quorum publish waits for a majority, in ms"),
+    setting(CLIENTS, "group-visibility-timeout-ms", Whole(100, 720 * MINUTE_MS), Default("30000"),
+        "How long a consumer's claim lasts unless its poll says otherwise, in ms"),
+    setting(CLIENTS, "group-max-attempts", Whole(1, 1_000_000), Default("5"),
+        "Failed deliveries that make a record a dead letter"),
     setting(CLIENTS, "token-cache-entries", Whole(16, 1 << 20), Default("4096"),
         "Verified tokens a core remembers"),
 ];

@@ -255,10 +255,10 @@ impl Broker {
                 ..CoreSpec::new(index)
             };
             let storage_config = settings::storage_config(&config, index as u16);
-            let recovered = Arc::clone(&recovered);
+            let (recovered, groups) = (Arc::clone(&recovered), config.groups);
             let (ready_tx, ended_tx) = (ready_tx.clone(), ended_tx.clone());
             let core = spawn_core(spec, move || async move {
-                let result = run_core(parts, storage_config, recovered, &ready_tx).await;
+                let result = run_core(parts, storage_config, recovered, groups, &ready_tx).await;
                 let _ = ended_tx.send(index);
                 result
             })
@@ -332,6 +332,7 @@ async fn run_core(
     parts: CoreParts,
     config: storage_uring::StorageConfig,
     recovered: Arc<RecoveredSet>,
+    groups: crate::proto::group::GroupLimits,
     ready: &mpsc::Sender<Result<(), String>>,
 ) -> CoreResult {
     let index = parts.index;
@@ -340,7 +341,7 @@ async fn run_core(
         Err(error) => Err(format!("core {index}: {error}")),
     };
     let _ = ready.send(opened.as_ref().map(drop).map_err(String::clone));
-    Ok(opened?.run().await)
+    Ok(opened?.with_group_limits(groups).run().await)
 }
 
 fn placement(config: &Config) -> Result<Placement, ServeError> {

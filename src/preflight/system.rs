@@ -6,6 +6,8 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use procfs::process::{MountInfo, Status};
+use procfs::FromRead;
 use shard_executor::topology::{self, Topology};
 
 use super::data_dir::{DirectIoFailure, DirectoryFacts};
@@ -51,14 +53,11 @@ impl HostFacts for SystemFacts {
         if namespace.is_ok_and(|name| name.as_os_str() != "user:[4026531837]") {
             return false;
         }
-        let Some(effective) = status_field("CapEff") else {
-            return false;
-        };
-        u64::from_str_radix(&effective, 16).is_ok_and(|bits| bits & (1 << CAP_IPC_LOCK) != 0)
+        thread_status().is_some_and(|status| status.capeff & (1 << CAP_IPC_LOCK) != 0)
     }
 
     fn has_seccomp_filter(&self) -> bool {
-        status_field("Seccomp").is_some_and(|mode| mode == "2")
+        thread_status().is_some_and(|status| status.seccomp == Some(libc::SECCOMP_MODE_FILTER))
     }
 
     fn container(&self) -> Option<String> {
@@ -101,13 +100,9 @@ impl HostFacts for SystemFacts {
     }
 }
 
-/// A field of this thread's status: filters and capabilities belong to threads.
-fn status_field(name: &str) -> Option<String> {
-    let status = fs::read_to_string("/proc/thread-self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    Some(line.trim().to_owned())
+/// Filters and capabilities belong to threads.
+fn thread_status() -> Option<Status> {
+    Status::from_file("/proc/thread-self/status").ok()
 }
 
 /// Size in bytes of `struct io_uring_params`.
@@ -234,10 +229,9 @@ fn locate(dir: &Path) -> DirectoryFacts {
 /// it, the last of equals (it hides the others).
 fn mount_of(mountinfo: &str, path: &Path) -> (String, String) {
     let mounts = mountinfo.lines().filter_map(|line| {
-        let (front, back) = line.split_once(" - ")?;
-        let point = unescape(front.split(' ').nth(4)?);
-        path.starts_with(&point)
-            .then(|| (point, back.split(' ').next().unwrap_or("").to_owned()))
+        let mount = MountInfo::from_line(line).ok()?;
+        let point = unescape(mount.mount_point.to_str()?);
+        path.starts_with(&point).then_some((point, mount.fs_type))
     });
     let depth = |point: &PathBuf| point.components().count();
     mounts.max_by_key(|(point, _)| depth(point)).map_or_else(

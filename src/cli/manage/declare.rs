@@ -21,6 +21,7 @@ use crate::catalog::{self, parse_jwks, Consistency};
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{Generation, ShardKind, TenantId};
 use crate::limits::MAX_RETENTION_BYTES;
+use crate::units::parse_size;
 use crate::wire::routing::Routing;
 
 /// Generations skipped at a removal, for promotions between reading the shards and deleting them.
@@ -50,6 +51,13 @@ fn subject(text: &str) -> std::result::Result<Subject, &'static str> {
         _ => {
             Err("write tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME")
         }
+    }
+}
+
+fn retention_bytes(text: &str) -> std::result::Result<u64, String> {
+    match parse_size(text).map_err(|error| error.to_string())? {
+        bytes @ ..=MAX_RETENTION_BYTES => Ok(bytes),
+        _ => Err(format!("must be at most {MAX_RETENTION_BYTES} bytes")),
     }
 }
 
@@ -110,7 +118,7 @@ struct Sharding {
     #[arg(long, value_parser = one_of([("majority", false), ("all", true)]))]
     in_sync: Option<bool>,
     /// Bytes that each shard of a stream keeps at least; 0 is no limit
-    #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(..=MAX_RETENTION_BYTES))]
+    #[arg(long, value_name = "BYTES", value_parser = retention_bytes)]
     retention_bytes: Option<u64>,
     /// How long a stream keeps records at least; 0s is for ever
     #[arg(long, value_name = "TIME", value_parser = seconds)]
@@ -230,6 +238,14 @@ pub(in crate::cli) struct Create {
 
 impl Create {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let names = match &self.declaration.name {
+            Subject::Cluster => vec![],
+            Subject::Tenant(id) => vec![id.as_str()],
+            Subject::Sharded(it) => vec![it.namespace.as_str(), it.name.as_str()],
+        };
+        for warning in names.into_iter().filter_map(catalog::padding_warning) {
+            tracing::warn!("{warning}");
+        }
         self.consent.run(
             out,
             |view| self.plan(view),
@@ -301,7 +317,7 @@ struct Limits {
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     move_timeout: Option<u64>,
     /// What a broker may send to new replicas; 0 is no limit
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     move_bytes_per_second: Option<u64>,
     /// New replicas that one broker fills at once
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]

@@ -54,8 +54,8 @@ pub(in crate::cli) struct Consent {
 }
 
 pub(super) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
-    let seconds =
-        crate::catalog::age_s(text).filter(|it| *it <= crate::limits::MAX_RETENTION_AGE_S);
+    let seconds = crate::units::seconds_with_unit(text)
+        .filter(|it| *it <= crate::limits::MAX_RETENTION_AGE_S);
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
 }
 

@@ -153,7 +153,10 @@ impl CatalogKeeper {
         });
         match verdict {
             None => false,
-            Some(Ok(_)) => {
+            Some(Ok(catalog)) => {
+                for warning in catalog.name_warnings() {
+                    tracing::warn!("{warning}");
+                }
                 self.accept(now);
                 true
             }

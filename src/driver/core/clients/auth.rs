@@ -76,14 +76,16 @@ impl<H: Host> Stream<'_, H> {
         };
         let (cx, last) = (&mut *self.cx, self.conn.last_identity.clone());
         let now_s = cx.wall_us / 1_000_000;
+        // A token that was read from a file ends in a newline.
+        let token = auth.token.trim_ascii();
         let verdict = cx
             .verifier
-            .verify(&auth.token, &auth.tenant_id, now_s)
+            .verify(token, &auth.tenant_id, now_s)
             .map_err(|error| {
                 tracing::debug!(%error, "a token was refused");
                 error.client_text()
             })
-            .and_then(|grant| identity_of(grant, &auth.token, last));
+            .and_then(|grant| identity_of(grant, token, last));
         let outcome = match verdict {
             Ok(identity) => {
                 cx.metrics.auth_accepted.inc();

@@ -135,6 +135,11 @@ impl Core {
         })
     }
 
+    pub(crate) fn with_group_limits(mut self, limits: crate::proto::group::GroupLimits) -> Self {
+        self.inner.cx.limits.groups = limits;
+        self
+    }
+
     /// Runs until the control threads stop it.
     pub async fn run(mut self) -> CoreEnd {
         self.inner.start();
