@@ -85,6 +85,35 @@ fn metrics_the_manual_speaks_of_exist() {
     }
 }
 
+#[test]
+fn alerts_and_dashboard_use_metrics_that_exist() {
+    use felix_uring::admin::{get, AdminServer, NodeInfo, SharedState};
+    let state = SharedState::new(NodeInfo::default(), metrics::MetricsHub::with_cores(1));
+    let server = AdminServer::start(([127, 0, 0, 1], 0).into(), state).unwrap();
+    let served = get(
+        server.local_addr(),
+        "/metrics",
+        std::time::Duration::from_secs(30),
+    )
+    .unwrap()
+    .body;
+    let is_gap = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+    for file in ["tuning/alerts.yml", "tuning/dashboard.json"] {
+        let text = read(file);
+        let names: Vec<_> = text
+            .split(is_gap)
+            .filter(|word| word.starts_with("felix_") || word.starts_with("process_"))
+            .collect();
+        assert!(names.len() > 15, "{file}");
+        for name in names {
+            assert!(
+                served.split(is_gap).any(|word| word == name),
+                "{file}: {name}"
+            );
+        }
+    }
+}
+
 /// The words of a command, up to where the shell takes over.
 fn words(line: &str) -> Vec<&str> {
     let command = line.split(['|', '>', '<', '#', ';', '&', '`']).next();

@@ -652,3 +652,29 @@ fn padded_names_and_contradicting_listeners_draw_warnings() {
         ],
     );
 }
+
+#[test]
+fn data_directories_are_a_list_in_file_variable_and_flags() {
+    let mut site = Site::new();
+    site.args.given.remove("data-dir");
+    let has = |site: &Site, value: &str| {
+        assert_has(
+            &site.load().expect("good").config.print(),
+            &[&format!("data-dir = {value} #")],
+        )
+    };
+    site.write_config("data_dir = ['/a', '/b,/c']");
+    has(&site, r#"["/a", "/b,/c"]"#);
+    site.env("FELIX_DATA_DIR", "/d, /e");
+    has(&site, r#"["/d", "/e"]"#);
+    site.args.given.extend(
+        Cli::parse_from(["x", "--data-dir=/f", "--data-dir=/g"])
+            .serve
+            .given,
+    );
+    has(&site, r#"["/f", "/g"]"#);
+    site.set("data-dir", "/h,i");
+    has(&site, r#""/h,i""#);
+    site.set("data-dir", "/a,/a/");
+    assert_has(&site.only_fault(), &["twice"]);
+}

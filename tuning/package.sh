@@ -50,7 +50,7 @@ stage() {
     gzip -9n "$1"/share/man/man1/*.1
     install -Dm644 -t "$1/lib/systemd/system" "$project/tuning/felix-uring.service"
     # The sysctl file changes the whole host, so copying it to /etc/sysctl.d is left to the operator.
-    for file in broker.toml catalog.toml felix-uring.sysctl.conf tune.sh; do
+    for file in alerts.yml alerts.test.yml dashboard.json broker.toml catalog.toml felix-uring.sysctl.conf tune.sh; do
         cp "$project/tuning/$file" "$1/share/felix-uring"
     done
     cp -R "$project/README.md" "$project/CHANGELOG.md" "$project/docs" "$doc"

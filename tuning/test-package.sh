@@ -30,6 +30,9 @@ for prefix in "$root/usr" local; do
         ! readelf -S "$prefix/bin/$program" | grep -q debug_info || fail "$program has debug sections"
         grep -q -- --queue-depth "$prefix/share/bash-completion/completions/$program" || fail "completions of $program"
     done
+    for file in alerts.yml dashboard.json; do
+        [ -s "$prefix/share/felix-uring/$file" ] || fail "no $file"
+    done
     zgrep -q FELIX_QUEUE_DEPTH "$prefix/share/man/man1/felix-uring-serve.1.gz" || fail "the man page of serve"
 done
 
@@ -60,12 +63,7 @@ rooted lib/systemd/system/felix-uring.service >unit
 sh -c "$(sed -n 's/^ExecStartPre=//p' unit)" || fail ExecStartPre
 sh -c "exec $(sed -n 's/^ExecStart=//p' unit)" &
 broker=$!
-tries=0
-until felix-uring status --ready "$FELIX_ADMIN_LISTEN" >/dev/null 2>&1; do
-    tries=$((tries + 1))
-    [ "$tries" -lt 300 ] && kill -0 "$broker" || fail "ExecStart gave no ready broker"
-    sleep 0.1
-done
+felix-uring status --wait --timeout 30s "$FELIX_ADMIN_LISTEN" || fail "ExecStart gave no healthy broker"
 felix-uring status --json "$FELIX_ADMIN_LISTEN" | grep -q "$commit" || fail "the status lacks $commit"
 kill "$broker"
 stopping=$broker

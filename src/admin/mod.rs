@@ -1,4 +1,4 @@
-//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/catalog`, `/replication/halted` and `/metrics`.
+//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/lag`, `/catalog`, `/replication/halted` and `/metrics`.
 //!
 //! The admin listener runs on threads of its own and never touches a data core: cores publish a
 //! [`CoreSnapshot`] about once a second into [`SharedState`], control threads publish the
@@ -13,6 +13,7 @@
 #[cfg(feature = "runtime")]
 mod client;
 mod inquiries;
+pub(crate) mod lag;
 #[cfg(feature = "runtime")]
 mod notices;
 mod process;
@@ -34,4 +35,6 @@ pub use snapshot::{
     HaltedSnapshot, HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure,
     ShardSnapshot, StorageSnapshot,
 };
+#[cfg(feature = "runtime")]
+pub(crate) use state::DiskLayout;
 pub use state::{NodeInfo, Readiness, SharedState, LIVE_SILENCE};

@@ -34,6 +34,19 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/ready" => ready(state),
         "/status" => json(StatusCode::OK, &state.status()),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
+        "/lag" => {
+            let parts = state.lag().ask(state.info().cores, Instant::now());
+            match parts {
+                Some(parts) => json(
+                    StatusCode::OK,
+                    &super::lag::merge(&state.info().node_id, &parts),
+                ),
+                None => text(
+                    StatusCode::ACCEPTED,
+                    "the cores have been asked; ask again in a second\n",
+                ),
+            }
+        }
         "/catalog" => match state.catalog_copy() {
             Some(copy) => json(StatusCode::OK, &copy),
             None => text(
@@ -44,7 +57,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
-            "not found; there is /live, /ready, /status, /replication/halted and /metrics\n",
+            "not found; there is /live, /ready, /status, /lag, /replication/halted and /metrics\n",
         ),
     }
 }

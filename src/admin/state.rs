@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::{json, Value};
 
 use super::inquiries::Inquiries;
+use super::lag::{FollowerLag, LagInquiry};
 use super::{CatalogSnapshot, CoreSnapshot, MemberSnapshot, ProcessUsage};
 use crate::catalog::engine::key::Key;
 use crate::ids::{Generation, ShardId};
@@ -51,6 +52,16 @@ pub enum Readiness {
 struct Published {
     at: Instant,
     snapshot: CoreSnapshot,
+    followers: Vec<FollowerLag>,
+}
+
+/// Where the cores write.
+#[derive(Debug)]
+pub(crate) struct DiskLayout {
+    /// Each data directory with its cores.
+    pub dirs: Vec<(std::path::PathBuf, Vec<usize>)>,
+    /// With less free space no segment is made.
+    pub min_free_bytes: u64,
 }
 
 /// Shared by the cores (rarely), the control threads and the admin listener.
@@ -70,6 +81,8 @@ pub struct SharedState {
     #[cfg(feature = "runtime")]
     pub(crate) notices: super::notices::Notices,
     inquiries: Mutex<Inquiries>,
+    lag: Mutex<LagInquiry>,
+    pub(crate) disks: OnceLock<DiskLayout>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
 
@@ -97,6 +110,8 @@ impl SharedState {
             #[cfg(feature = "runtime")]
             notices: Default::default(),
             inquiries: Mutex::default(),
+            lag: Mutex::default(),
+            disks: OnceLock::new(),
             accepted: Mutex::new(HashMap::new()),
         })
     }
@@ -164,10 +179,20 @@ impl SharedState {
     /// Replaces what is known of core `index`; a core that does not exist is a bug of the caller
     /// and is ignored here, where nothing could be done about it.
     pub fn publish_core(&self, index: usize, snapshot: CoreSnapshot) {
+        self.publish_with_followers(index, snapshot, Vec::new());
+    }
+
+    pub(crate) fn publish_with_followers(
+        &self,
+        index: usize,
+        snapshot: CoreSnapshot,
+        followers: Vec<FollowerLag>,
+    ) {
         if let Some(slot) = self.cores.get(index) {
             *lock(slot) = Some(Published {
                 at: Instant::now(),
                 snapshot,
+                followers,
             });
         }
     }
@@ -226,6 +251,31 @@ impl SharedState {
 
     pub(crate) fn inquiries(&self) -> MutexGuard<'_, Inquiries> {
         lock(&self.inquiries)
+    }
+
+    pub(crate) fn lag(&self) -> MutexGuard<'_, LagInquiry> {
+        lock(&self.lag)
+    }
+
+    /// What a core may still fill of `free_bytes`.
+    pub(crate) fn headroom(&self, free_bytes: u64) -> u64 {
+        free_bytes.saturating_sub(self.disks.get().map_or(0, |disks| disks.min_free_bytes))
+    }
+
+    fn data_dirs(&self) -> Value {
+        let storage =
+            |core: &usize| Some(lock(&self.cores[*core]).as_ref()?.snapshot.storage.clone());
+        let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
+        dirs.map(|(path, cores)| {
+let logs: Vec<_> = cores.iter().filter_map(storage).collect();
+let free_bytes = logs.iter().map(|log| log.free_bytes).max();
+let state = match free_bytes {
+None => "unused",
+Some(_) if logs.iter().any(|log| log.failure.is_some()) => "failed",
+Some(free) if self.headroom(free) == 0 => "full",
+Some(_) => "ok", };
+json!({ "path": path.to_string_lossy(), "cores": cores, "free_bytes": free_bytes, "state": state })
+}).collect()
     }
 
     pub fn readiness(&self) -> Readiness {
@@ -303,6 +353,7 @@ impl SharedState {
             Readiness::Draining => ("draining", Vec::new()),
         };
         let now = Instant::now();
+        let mut followers = Vec::new();
         let (mut cores, mut peers, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (index, slot) in self.cores.iter().enumerate() {
             let slot = lock(slot);
@@ -316,6 +367,7 @@ impl SharedState {
                 &published.snapshot,
                 Some(("age_ms", age_ms)),
             ));
+            followers.extend_from_slice(&published.followers);
             for peer in &published.snapshot.peers {
                 peers.push(with_core(index, peer, None));
             }
@@ -323,6 +375,7 @@ impl SharedState {
                 failures.push(with_core(index, failure, None));
             }
         }
+        followers.sort_by_key(FollowerLag::rank);
         let totals = self.metrics.totals();
         json!({
             "node_id": self.info.node_id,
@@ -336,10 +389,12 @@ impl SharedState {
             "client_addr": self.info.client_addr,
             "internal_addr": self.info.internal_addr,
             "data_dir": self.info.data_dir,
+            "data_dirs": self.data_dirs(),
             "process": ProcessUsage::read(),
             "storage": storage_summary(&totals),
             "catalog": self.catalog_status(),
             "failures": failures,
+            "followers": followers,
             "peers": peers,
             "cores": cores,
             "latency": self.latency_summary(),

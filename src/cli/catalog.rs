@@ -13,6 +13,7 @@ use crate::catalog::layout::Layout;
 use crate::catalog::pin::pin;
 use crate::catalog::transition::{faults, shard_fault};
 use crate::catalog::{Catalog, CatalogErrors, CatalogFile};
+use crate::driver::disks::Disks;
 use crate::driver::identity::{files, inspect};
 use crate::proto::MonoTime;
 
@@ -109,7 +110,9 @@ fn in_force(from: &Path) -> Result<Layout, CommandError> {
     if !from.is_dir() {
         return Ok(Layout::of(&load(from)?.catalog));
     }
-    let identity = files::read_identity(from).map_err(command_error)?;
+    let identity = Disks::around(from)
+        .and_then(|disks| files::read_identity(disks.main()))
+        .map_err(command_error)?;
     let layout = identity
         .filter(|known| known.joined)
         .map(|known| known.layout);
@@ -206,7 +209,8 @@ fn write_pins(edit: &Edit, lines: &mut Vec<String>) -> Result<(), CommandError> 
 }
 
 fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
-    let (dir, catalog) = (&args.data_dir, load(&args.file)?.catalog);
+    let disks = Disks::around(&args.data_dir).map_err(command_error)?;
+    let (dir, catalog) = (disks.main(), load(&args.file)?.catalog);
     let (identity, stored) = inspect(dir, &catalog).map_err(command_error)?;
     let node = args
         .node_id

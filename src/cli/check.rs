@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::exit::{output_error, CommandError, Exit};
 use crate::config::{Config, ServeArgs};
-use crate::preflight::{self, PreflightInput};
+use crate::preflight::{self, PreflightInput, PreflightReport};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -31,9 +31,9 @@ pub struct CheckArgs {
     /// Submission entries of each ring [default: 128]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
     queue_depth: Option<u32>,
-    /// Directory the logs will be in
+    /// Directory the logs will be in; may be repeated
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    data_dir: Vec<PathBuf>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -41,13 +41,12 @@ pub struct CheckArgs {
 
 /// Looks at the host and prints every check.
 pub fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let input = match args.config {
-        Some(_) => input_from_config(args)?,
-        None => input_from_flags(args)?,
-    };
     // `serve` raises them too, so what it could raise by itself is not missing.
     preflight::raise_soft_limits();
-    let report = preflight::run(&input);
+    let report = match args.config {
+        Some(_) => check_config(args)?,
+        None => check_flags(args)?,
+    };
     let text = if args.json {
         report.to_json() + "\n"
     } else {
@@ -61,26 +60,27 @@ pub fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, CommandError> 
     })
 }
 
-fn input_from_flags(args: &CheckArgs) -> Result<PreflightInput, CommandError> {
+fn check_flags(args: &CheckArgs) -> Result<PreflightReport, CommandError> {
     let cores = args.cores.as_deref().unwrap_or("1");
     let cores = cores
         .parse()
         .map_err(|error| CommandError::usage(format!("--cores {cores:?}: {error}")))?;
     let queue_depth = args.queue_depth.unwrap_or(128) as usize;
-    Ok(PreflightInput::new(
-        args.data_dir.clone(),
-        cores,
-        queue_depth,
+    let input = PreflightInput::new(args.data_dir.first().cloned(), cores, queue_depth);
+    Ok(preflight::run_also_in(
+        &input,
+        args.data_dir.get(1..).unwrap_or_default(),
     ))
 }
 
-fn input_from_config(args: &CheckArgs) -> Result<PreflightInput, CommandError> {
+fn check_config(args: &CheckArgs) -> Result<PreflightReport, CommandError> {
+    let dirs = args.data_dir.iter().map(|dir| dir.display().to_string());
     let flags = [
         ("cores", args.cores.clone()),
         ("queue-depth", args.queue_depth.map(|n| n.to_string())),
         (
             "data-dir",
-            args.data_dir.as_ref().map(|dir| dir.display().to_string()),
+            Some(crate::config::dirs::join(dirs.collect())).filter(|text| !text.is_empty()),
         ),
     ];
     let serve = ServeArgs {
@@ -93,5 +93,5 @@ fn input_from_config(args: &CheckArgs) -> Result<PreflightInput, CommandError> {
     };
     let config =
         Config::resolve(&serve, &Config::process_environment()).map_err(CommandError::usage)?;
-    Ok(crate::driver::preflight_input(&config))
+    Ok(crate::driver::preflight_report(&config))
 }

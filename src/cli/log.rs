@@ -4,6 +4,7 @@
 //! their size. Uses the broker's own decoders. The commands that change a directory are in `give_up`.
 
 mod give_up;
+mod spread;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,8 @@ use storage_uring::recovery::{CoreVerdict, Damage, SettleStep};
 use storage_uring::{ReadError, RecoveryProgress, RecoveryReport, StorageError};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::serve::command_error;
+use crate::driver::disks::Disks;
 use crate::wire::internal::hex::to_hex;
 
 /// Payload bytes read at once.
@@ -76,11 +79,17 @@ enum LogCommand {
         felix-uring log disown /var/lib/felix-uring --yes\n\n\
         The records stay. The broker follows, catches up, and may then lead again.")]
     Disown(give_up::Target),
+    /// Add data directories to a stopped broker, and spread its cores' logs evenly over all of them
+    #[command(after_help = "Examples:\n  \
+        felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --dry-run\n  \
+        felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --yes\n\n\
+        Run it as the broker's user. It can be run again after an interruption.")]
+    Spread(spread::SpreadArgs),
 }
 
 #[derive(Debug, Args)]
 struct DirArgs {
-    /// Data directory of a broker
+    /// Data directory of a broker; any one, if it has several
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// Print JSON, one object a line
@@ -132,25 +141,28 @@ pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
         LogCommand::Verify(args) => verify(args, out),
         LogCommand::Dump(args) => dump(args, out),
         LogCommand::AcceptLoss(args) => give_up::accept_loss(args, out),
+        LogCommand::Spread(args) => spread::run(args, out),
         LogCommand::Disown(target) => give_up::disown(target, out),
         LogCommand::Delete(args) => give_up::delete(args, out),
     }
 }
 
-fn check_data_dir(dir: &Path) -> Result<(), CommandError> {
-    let meta = || Meta::read(&Layout::new(dir)).map_err(storage_error);
+fn check_data_dir(dir: &Path) -> Result<Disks, CommandError> {
+    let disks = Disks::around(dir).map_err(command_error)?;
+    let meta = || Meta::read(&Layout::new(disks.main())).map_err(storage_error);
     let fault = if !dir.is_dir() {
         "is not a directory"
     } else if meta()?.is_none() {
         "holds no data of a broker; name the directory given to `serve --data-dir`"
     } else {
-        return Ok(());
+        return Ok(disks);
     };
     Err(CommandError::usage(format!("{} {fault}", dir.display())))
 }
 
 fn open(dir: &Path) -> Result<Reader, CommandError> {
-    check_data_dir(dir)?;
+    let disks = check_data_dir(dir)?;
+    let dir = disks.main();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let progress = RecoveryProgress::default();
     let (ended_tx, ended) = mpsc::channel::<()>();

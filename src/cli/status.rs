@@ -1,36 +1,57 @@
 //! `status`: what running brokers say about themselves.
 
-use std::fmt::Write as _;
+mod page;
+
 use std::io::Write;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{json, Value};
 
 use super::exit::{output_error, CommandError, Exit};
 use crate::admin::{get, HttpError};
+use crate::units::{parse_duration, time_flag};
+pub(super) use page::{fill, table};
+use page::{lag_text, problems, ready_text, status_text};
+
+const RETRY_PERIOD: Duration = Duration::from_millis(200);
+/// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
+const LAG_PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     # One broker, for people\n  \
-    felix-uring status 127.0.0.1:9600\n\n  \
-    # Wait in a script until a broker takes work\n  \
-    until felix-uring status 127.0.0.1:9600 --ready; do sleep 0.2; done\n\n  \
+    felix-uring status 127.0.0.1:5002\n\n  \
+    # Wait in a script until nothing is wrong\n  \
+    felix-uring status 127.0.0.1:5002 --wait --timeout 2m\n\n  \
     # Bytes appended by each broker of a cluster\n  \
-    felix-uring status 127.0.0.1:9600 127.0.0.1:9601 --json | jq .storage.appended_bytes")]
+    felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
 pub struct StatusArgs {
-    /// Admin address of a broker, host:port; may be repeated
+    /// Admin address of a broker, host:port or http://host:port; may be repeated
     #[arg(required = true, value_name = "ADDR")]
     addrs: Vec<String>,
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
     #[arg(long)]
     ready: bool,
+    /// Exit with 1 if anything needs attention, such as a failed or under-replicated shard. A shard is judged
+    /// by its leader, so name every broker
+    #[arg(long, conflicts_with = "ready")]
+    check: bool,
+    /// Ask again until --check, or --ready if given, passes
+    #[arg(long)]
+    wait: bool,
+    /// How long --wait waits
+    #[arg(long, value_name = "TIME", default_value = "30m", requires = "wait", value_parser = parse_duration)]
+    timeout: Duration,
+    /// List followers, consumer groups and the slowest subscribers with their lag
+    #[arg(long, conflicts_with_all = ["ready", "check", "wait"])]
+    lag: bool,
     /// Print one JSON object a broker and line
     #[arg(long)]
     json: bool,
-    /// Give up after this many milliseconds
-    #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    /// Give up on a request after this many milliseconds
+    #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = time_flag(1, 600_000))]
     timeout_ms: u64,
 }
 
@@ -43,13 +64,22 @@ pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
         .map(|text| resolve(text))
         .collect::<Result<Vec<_>, _>>()?;
     let timeout = Duration::from_millis(args.timeout_ms);
+    let (started, is_judged) = (Instant::now(), args.ready || args.check || args.wait);
+    let answers = loop {
+        let answers: Vec<_> = addrs.iter().map(|addr| one(args, *addr, timeout)).collect();
+        let has_passed = answers.iter().all(|it| matches!(it, Ok((_, true))));
+        if !args.wait || has_passed || started.elapsed() >= args.timeout {
+            break answers;
+        }
+        std::thread::sleep(RETRY_PERIOD);
+    };
     let mut exit = Exit::Done;
     let mut problems = Vec::new();
-    for addr in addrs {
-        match one(args, addr, timeout) {
-            Ok((line, ready)) => {
+    for answer in answers {
+        match answer {
+            Ok((line, has_passed)) => {
                 writeln!(out, "{line}").map_err(output_error)?;
-                if args.ready && !ready && exit == Exit::Done {
+                if is_judged && !has_passed && exit == Exit::Done {
                     exit = Exit::Failed;
                 }
             }
@@ -67,12 +97,14 @@ pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
 }
 
 fn resolve(text: &str) -> Result<SocketAddr, CommandError> {
-    text.to_socket_addrs()
+    let url = text.trim().trim_start_matches("http://");
+    let host = url.split_once('/').map_or(url, |(host, _)| host);
+    host.to_socket_addrs()
         .ok()
         .and_then(|mut found| found.next())
         .ok_or_else(|| {
             CommandError::usage(format!(
-                "{text:?} is not an address; write host:port, for example 127.0.0.1:9600"
+                "{text:?} is not an address; write host:port, for example 127.0.0.1:5002"
             ))
         })
 }
@@ -94,114 +126,56 @@ fn one(
         };
         return Ok((line, ready));
     }
+    if args.lag {
+        let lag = fetch_lag(addr, timeout)?;
+        return Ok((
+            if args.json {
+                lag.to_string()
+            } else {
+                lag_text(&lag)
+            },
+            true,
+        ));
+    }
     let answer = get(addr, "/status", timeout)?;
-    let value: Value = serde_json::from_str(&answer.body).map_err(|_| HttpError::NotHttp {
-        addr,
-        why: "/status is not JSON: is this a broker's admin address?",
-    })?;
-    let ready = value["state"] == "ready";
+    let mut value = serde_json::from_str(&answer.body)
+        .map(Value::Object)
+        .map_err(|_| HttpError::NotHttp {
+            addr,
+            why: "/status is not JSON: is this a broker's admin address?",
+        })?;
+    let problems = problems(&value);
+    value["problems"] = json!(problems);
     let line = if args.json {
         value.to_string()
     } else {
         status_text(&value)
     };
-    Ok((line, ready))
+    Ok((line, problems.is_empty()))
 }
 
-fn ready_text(addr: SocketAddr, ready: bool, value: &Value) -> String {
-    let list = |key: &str| -> String {
-        let lines = value[key].as_array().into_iter().flatten();
-        let lines: Vec<&str> = lines.filter_map(Value::as_str).collect();
-        lines.join("; ")
-    };
-    match (ready, list("log_failures")) {
-        (false, _) => format!("{addr}: not ready: {}", list("reasons")),
-        (true, failures) if failures.is_empty() => format!("{addr}: ready"),
-        (true, failures) => format!("{addr}: ready, but {failures}"),
-    }
-}
-
-fn text(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => "-".into(),
-        other => other.to_string(),
-    }
-}
-
-fn mebibytes(value: &Value) -> String {
-    format!(
-        "{:.1} MiB",
-        value.as_f64().unwrap_or(0.0) / f64::from(1 << 20)
-    )
-}
-
-/// The template with each `<key>` replaced by that field of the object.
-pub(super) fn fill(object: &Value, template: &str) -> String {
-    let part = |part: &str| match part.split_once('>') {
-        Some((key, rest)) => text(&object[key]) + rest,
-        None => part.to_owned(),
-    };
-    template.split('<').map(part).collect()
-}
-
-/// A page a person can read; scripts use `--json`.
-fn status_text(status: &Value) -> String {
-    let mut page = String::new();
-    // Writing to a String cannot fail.
-    let mut line = |name: &str, value: String| {
-        let _ = writeln!(page, "{name:<12}{value}");
-    };
-    let list = |key: &str| status[key].as_array().into_iter().flatten();
-    let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
-
-    let uptime = status["uptime_s"].as_f64().unwrap_or(0.0);
-    let form = format!("<node_id>  <state>  pid <pid>  up {uptime:.0} s  version <version>");
-    line("node", fill(status, &form));
-    for reason in list("reasons") {
-        line("  reason", text(reason));
-    }
-    let form = "clients <client_addr>  brokers <internal_addr>";
-    line("listening", fill(status, form));
-    let cpu = process["cpu_s"].as_f64().unwrap_or(0.0);
-    let rss = mebibytes(&process["max_rss_bytes"]);
-    line("process", format!("{cpu:.1} s CPU  {rss} resident at most"));
-    let form = format!(
-        "<records> records in <fsyncs> commits  {} appended  {} free  <failed_logs> logs halted",
-        mebibytes(&storage["appended_bytes"]),
-        mebibytes(&storage["free_bytes"])
-    );
-    line("storage", fill(storage, &form));
-    if !catalog.is_null() {
-        let form = "version <version>  <nodes> nodes  <streams> streams  <caches> caches  \
-                    <shards_led> shards led here";
-        line("catalog", fill(catalog, form));
-        if catalog["trouble"].is_string() {
-            line("etcd", fill(catalog, "for <trouble_for_s> s: <trouble>"));
+fn fetch_lag(addr: SocketAddr, timeout: Duration) -> Result<Value, HttpError> {
+    let (started, patience) = (Instant::now(), timeout + LAG_PATIENCE);
+    let mut last = Err(HttpError::Timeout {
+        addr,
+        timeout_ms: patience.as_millis() as u64,
+    });
+    while started.elapsed() < patience {
+        let answer = get(addr, "/lag", timeout)?;
+        match serde_json::from_str::<Value>(&answer.body) {
+            Ok(lag) if lag["shards_loading"] == 0 => return Ok(lag),
+            Ok(partial) => last = Ok(partial),
+            Err(_) if answer.status == 202 => {}
+            Err(_) => {
+                return Err(HttpError::NotHttp {
+                    addr,
+                    why: "/lag is not JSON: is this an older release?",
+                })
+            }
         }
-        if let Some(error) = catalog["error"].as_str() {
-            line("  not taken", error.to_string());
-        }
+        std::thread::sleep(RETRY_PERIOD);
     }
-    for core in list("cores") {
-        let shards = core["shards"].as_array().map_or(0, Vec::len);
-        let form = format!(
-            "<phase>  clients <client_connections>  brokers <peer_connections>  \
-             publishes in flight <publishes_in_flight>  shards {shards}"
-        );
-        line(&fill(core, "core <core>"), fill(core, &form));
-    }
-    for peer in list("peers") {
-        let mut value = fill(peer, "<node_id> (<address>) from core <core>: <state>");
-        let mtu = peer["path"]["mtu_bytes"].as_u64();
-        value.extend(mtu.map(|bytes| format!(", packets of {bytes} bytes")));
-        value.extend(peer["last_error"].as_str().map(|e| format!(", {e}")));
-        line("peer", value);
-    }
-    for failure in list("failures") {
-        line("FAILED", fill(failure, "<shard>: <error>; <remedy>"));
-    }
-    page.trim_end().to_string()
+    last
 }
 
 #[cfg(test)]
@@ -216,6 +190,10 @@ mod tests {
             ready,
             json,
             timeout_ms: 3000,
+            check: false,
+            wait: false,
+            timeout: Duration::ZERO,
+            lag: false,
         };
         let mut out = Vec::new();
         let result = run(&args, &mut out);
@@ -252,6 +230,10 @@ mod tests {
         );
         assert_eq!(ask(&addr, true, true).0.unwrap(), Exit::Done);
         let (_, text) = ask(&addr, false, false);
+        assert!(
+            text.contains("n1  DEGRADED") && !text.contains("ready"),
+            "{text}"
+        );
         assert!(text.contains("core 0      serving"), "{text}");
         assert!(text.contains("stream:t/n/s#0: a flush failed; replace the disk"));
         let (_, json) = ask(&addr, false, true);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{value_parser, Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 
+use super::dirs::{join, DATA_DIR};
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
 /// What was given on the command line. Values are kept as text and judged together with those
@@ -74,6 +75,7 @@ fn flag(setting: &'static Setting) -> Arg {
         .action(ArgAction::Set)
         .value_parser(value_parser!(String));
     match setting.kind {
+        Kind::Path if setting.name == DATA_DIR => arg.action(ArgAction::Append),
         Kind::Switch => arg
             .num_args(0..=1)
             .require_equals(true)
@@ -124,8 +126,9 @@ impl FromArgMatches for ServeArgs {
         self.check_config = matches.get_flag("check-config");
         self.print_config = matches.get_flag("print-config");
         for setting in SETTINGS {
-            if let Some(value) = matches.get_one::<String>(setting.name) {
-                self.given.insert(setting.name, value.clone());
+            if let Some(values) = matches.get_many::<String>(setting.name) {
+                self.given
+                    .insert(setting.name, join(values.cloned().collect()));
             }
         }
         Ok(())

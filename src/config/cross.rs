@@ -110,7 +110,11 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {} or more", storage.segment_bytes),
     );
-    if let Some(blocker) = existing_file_in(&config.data_dir) {
+    for blocker in config
+        .data_dirs()
+        .iter()
+        .filter_map(|dir| existing_file_in(dir))
+    {
         rules.require(
             false,
             "data-dir",

@@ -9,6 +9,7 @@ use toml::de::{DeTable, DeValue};
 use crate::catalog::{nearest, Faults};
 
 use super::args::ServeArgs;
+use super::dirs::{join, DATA_DIR};
 use super::error::{shown, ConfigError};
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 use super::variables::misspelling_of;
@@ -238,6 +239,15 @@ fn value_text(setting: &Setting, value: &DeValue) -> Result<String, &'static str
         (Kind::Whole(..) | Kind::Cores, DeValue::Integer(number)) => {
             let parsed = i128::from_str_radix(number.as_str(), number.radix());
             Ok(parsed.map_or_else(|_| number.to_string(), |number| number.to_string()))
+        }
+        (Kind::Path, DeValue::Array(items)) if setting.name == DATA_DIR => {
+            let paths = items
+                .iter()
+                .map(|item| item.get_ref().as_str().map(str::to_owned));
+            paths
+                .collect::<Option<_>>()
+                .map(join)
+                .ok_or("write each path in quotes")
         }
         (Kind::Switch, DeValue::Boolean(flag)) => Ok(flag.to_string()),
         (

@@ -15,6 +15,7 @@
 mod args;
 mod cores;
 mod cross;
+pub(crate) mod dirs;
 mod error;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 mod etcd;

@@ -158,7 +158,7 @@ pub struct ClientSettings {
 pub struct Config {
     /// This broker's name.
     pub node_id: NodeId,
-    /// Directory of the logs.
+    /// Directory of the logs; the first, if there are several.
     pub data_dir: PathBuf,
     /// The catalog file, or the URL of etcd.
     pub catalog: PathBuf,
@@ -190,5 +190,12 @@ pub struct Config {
     pub(crate) member: super::etcd::MemberSettings,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) groups: crate::proto::group::GroupLimits,
+    pub(crate) more_data_dirs: Vec<PathBuf>,
     pub(super) values: Values,
+}
+
+impl Config {
+    pub(crate) fn data_dirs(&self) -> Vec<PathBuf> {
+        [std::slice::from_ref(&self.data_dir), &self.more_data_dirs].concat()
+    }
 }

@@ -98,7 +98,13 @@ pub fn load(
     let draft = resolve(args, environment, &mut errors)?;
     warnings.extend(ignored_warning(environment));
     warnings.extend(cross::warnings(&draft.config));
-    warnings.extend(super::home::relative_data_dir(&draft.config.data_dir));
+    warnings.extend(
+        draft
+            .config
+            .data_dirs()
+            .iter()
+            .filter_map(|dir| super::home::relative_data_dir(dir)),
+    );
     let catalog = draft
         .has_catalog
         .then(|| CatalogFile::load(&draft.config.catalog));

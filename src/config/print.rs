@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use super::dirs::{join, split, DATA_DIR};
 use super::error::shown;
 use super::model::Config;
 
@@ -28,6 +29,9 @@ impl Config {
                 Kind::Whole(..) => setting
                     .number(&found.text)
                     .map_or_else(|| shown(&found.text), |number| number.to_string()),
+                Kind::Path if setting.name == DATA_DIR && !self.more_data_dirs.is_empty() => {
+                    join(split(&found.text))
+                }
                 Kind::Switch => found.text.trim().to_string(),
                 Kind::Text | Kind::Path | Kind::Address | Kind::Choice(_) | Kind::Cores => {
                     toml::Value::String(shown(&found.text)).to_string()

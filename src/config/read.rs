@@ -115,8 +115,29 @@ impl<'a> ValueReader<'a> {
     }
 
     pub(super) fn path(&self, name: &'static str) -> Option<PathBuf> {
-        let found = self.find(name)?;
-        if found.text.contains('\n') || found.text.contains("-----BEGIN") {
+        self.path_of(name, &self.find(name)?.text)
+    }
+
+    fn paths(&self, name: &'static str) -> Vec<PathBuf> {
+        let Some(found) = self.find(name) else {
+            return Vec::new();
+        };
+        let texts = super::dirs::split(&found.text);
+        if texts.is_empty() || texts.iter().any(|text| text.trim().is_empty()) {
+            self.wrong(name, "must not be empty", "name a directory");
+        }
+        let paths: Vec<_> = texts
+            .iter()
+            .filter_map(|text| self.path_of(name, text))
+            .collect();
+        if paths.iter().collect::<BTreeSet<_>>().len() < paths.len() {
+            self.wrong(name, "has the same directory twice", "name each once");
+        }
+        paths
+    }
+
+    fn path_of(&self, name: &str, text: &str) -> Option<PathBuf> {
+        if text.contains('\n') || text.contains("-----BEGIN") {
             self.wrong(
                 name,
                 "must be the path of a file",
@@ -124,7 +145,7 @@ impl<'a> ValueReader<'a> {
             );
             return None;
         }
-        let path = super::home::expand(found.text.as_ref());
+        let path = super::home::expand(text.as_ref());
         if path.is_none() {
             self.wrong(
                 name,
@@ -238,7 +259,7 @@ pub(super) struct Draft {
 /// Reads every setting.
 pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     let node_id = reader.node_id("node-id");
-    let data_dir = reader.path("data-dir");
+    let mut data_dirs = reader.paths("data-dir").into_iter();
     let catalog = reader.path("catalog");
     let (has_node_id, has_catalog) = (
         node_id.is_some(),
@@ -248,7 +269,8 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     let stand_in = || NodeId::new("unset").expect("a DNS name");
     let config = Config {
         node_id: node_id.unwrap_or_else(stand_in),
-        data_dir: data_dir.unwrap_or_default(),
+        data_dir: data_dirs.next().unwrap_or_default(),
+        more_data_dirs: data_dirs.collect(),
         catalog: catalog.unwrap_or_default(),
         shutdown_deadline: reader.ms("shutdown-deadline-ms"),
         client_listen: reader.address("client-listen"),

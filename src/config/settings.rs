@@ -148,7 +148,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(BROKER, "node-id", Text, Required("broker-1"),
         "Name of this broker: a DNS name, as in the catalog and in its certificate"),
     setting(BROKER, "data-dir", Path, Required("/var/lib/felix-uring"),
-        "Directory of the logs, on a local file system"),
+        "Directory of the logs, on a local file system; repeat it for several disks"),
     setting(BROKER, "catalog", Path, Required("/etc/felix-uring/catalog.toml"),
         "File that names nodes, tenants, streams and caches; or etcd://HOST:PORT,HOST:PORT/PREFIX (etcds:// with TLS)"),
     setting(BROKER, "shutdown-deadline-ms", Whole(100, 10 * MINUTE_MS), Default("10000"),

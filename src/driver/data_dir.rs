@@ -66,6 +66,11 @@ impl DataDirWatch {
         })
     }
 
+    pub(super) fn device(&self) -> u64 {
+        let (_, (device, _)) = self.opened[0];
+        device
+    }
+
     /// Looks when a second has passed; says why when what was opened is not there any more.
     pub(super) fn poll(&mut self, now: Instant) -> Option<String> {
         if now < self.due {

@@ -16,6 +16,8 @@ mod data_dir;
 #[cfg(feature = "runtime")]
 mod dial_sockets;
 #[cfg(feature = "runtime")]
+pub(crate) mod disks;
+#[cfg(feature = "runtime")]
 pub(crate) mod identity;
 #[cfg(feature = "runtime")]
 mod member;
@@ -36,6 +38,6 @@ mod signals;
 mod watch;
 
 #[cfg(feature = "runtime")]
-pub(crate) use serve::{catalog_snapshot, preflight_input};
+pub(crate) use serve::{catalog_snapshot, preflight_report};
 #[cfg(feature = "runtime")]
 pub use serve::{serve, ServeError, ServeSummary};

@@ -17,6 +17,7 @@ use storage_uring::{RecoveredSet, Storage};
 
 use super::core::{Control, Core, CoreEnd, CoreParts};
 use super::data_dir::DataDirWatch;
+use super::disks::Disks;
 use super::identity::CatalogKeeper;
 use super::member::Membership;
 use super::quic::{bind_reuseport, ServerTls};
@@ -24,7 +25,7 @@ use super::recover::recover;
 use super::resolver::Resolver;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
-use crate::admin::{AdminServer, CatalogSnapshot, NodeInfo, SharedState};
+use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, NodeInfo, SharedState};
 use crate::catalog::Catalog;
 use crate::config::{Config, CoreSelection, Loaded};
 use crate::ids::NodeId;
@@ -67,7 +68,7 @@ pub struct ServeSummary {
 ///
 /// # Errors
 /// When the host is unfit, a part cannot start, or the stop had to cut unfinished work.
-pub fn serve(loaded: Loaded) -> Result<ServeSummary, ServeError> {
+pub fn serve(mut loaded: Loaded) -> Result<ServeSummary, ServeError> {
     shard_executor::install_panic_exit();
     let signals = Signals::install()?;
     crate::logging::start_writer()
@@ -75,8 +76,12 @@ pub fn serve(loaded: Loaded) -> Result<ServeSummary, ServeError> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    check_host(&loaded.config)?;
-    match Broker::start(loaded, &signals)? {
+    let config = &mut loaded.config;
+    Disks::find(&config.data_dirs())?.check_whole()?;
+    check_host(config)?;
+    let disks = Disks::open(&config.data_dirs(), config.executor.cores.count())?;
+    config.data_dir = disks.main().to_owned();
+    match Broker::start(loaded, &disks, &signals)? {
         Some(broker) => broker.watch_until_stopped(&signals),
         None => Ok(ServeSummary {
             served_for: Duration::ZERO,
@@ -95,30 +100,31 @@ fn core_request(selection: &CoreSelection) -> CoreRequest {
     }
 }
 
-/// What a broker of this configuration asks of its host.
-pub(crate) fn preflight_input(config: &Config) -> PreflightInput {
+/// Whether the host has what a broker of this configuration needs.
+pub(crate) fn preflight_report(config: &Config) -> preflight::PreflightReport {
     let mut input = PreflightInput::new(
         Some(config.data_dir.clone()),
         core_request(&config.executor.cores),
         config.executor.queue_depth as usize,
     );
     input.io_memory_bytes = config.executor.io_memory_bytes;
-    input
+    preflight::run_also_in(&input, &config.more_data_dirs)
 }
 
 fn check_host(config: &Config) -> Result<(), ServeError> {
     preflight::raise_soft_limits();
-    data_dir::create(&config.data_dir).map_err(|error| {
-        let what = format!(
-            "cannot create the data directory {}",
-            config.data_dir.display()
-        );
-        start_error(&what, &error)
-    })?;
-    if let Some(warning) = data_dir::open_to_others(&config.data_dir) {
-        tracing::warn!("{warning}");
+    for dir in config.data_dirs() {
+        data_dir::create(&dir).map_err(|error| {
+            start_error(
+                &format!("cannot create the data directory {}", dir.display()),
+                &error,
+            )
+        })?;
+        if let Some(warning) = data_dir::open_to_others(&dir) {
+            tracing::warn!("{warning}");
+        }
     }
-    let report = preflight::run(&preflight_input(config));
+    let report = preflight_report(config);
     for check in report.with_status(preflight::Status::Warn) {
         tracing::warn!(check = check.name, "{}", check.cause);
     }
@@ -135,6 +141,13 @@ pub(super) enum CatalogSource {
     Etcd(Membership),
 }
 
+pub(super) struct WatchedDir {
+    pub watch: DataDirWatch,
+    pub cores: Vec<usize>,
+    /// Why those cores take no more writes, once it is gone.
+    pub lost: Option<String>,
+}
+
 /// A broker whose cores run.
 pub(super) struct Broker {
     pub(super) shutdown_deadline: Duration,
@@ -147,9 +160,7 @@ pub(super) struct Broker {
     pub(super) stalls: StallMonitor,
     pub(super) catalog: CatalogSource,
     pub(super) certificates: Vec<CertWatch>,
-    pub(super) data_dir: DataDirWatch,
-    /// Why no log takes writes any more, once the data directory is gone.
-    pub(super) data_dir_lost: Option<String>,
+    pub(super) data_dirs: Vec<WatchedDir>,
     pub(super) resolver: Resolver,
     pub(super) expiry: ExpiryWatch,
     pub(super) ready_since: Instant,
@@ -157,7 +168,7 @@ pub(super) struct Broker {
 
 impl Broker {
     /// `None` if a stop signal came while it waited for etcd.
-    fn start(loaded: Loaded, signals: &Signals) -> Result<Option<Self>, ServeError> {
+    fn start(loaded: Loaded, disks: &Disks, signals: &Signals) -> Result<Option<Self>, ServeError> {
         let Loaded {
             config,
             catalog,
@@ -189,8 +200,8 @@ impl Broker {
             )
         })?;
         let recovered = recover(&config, core_count, &state)?;
-        let data_dir = DataDirWatch::new(&config.data_dir, now)
-            .map_err(|error| start_error("cannot look at the data directory", &error))?;
+        disks.copy_meta()?;
+        let data_dirs = watch_dirs(&config, disks, &state)?;
         // Not earlier: recovery may use every CPU.
         if let Err(error) = use_control_cpus(&placement.control) {
             tracing::warn!(%error, "control threads stay unpinned");
@@ -270,6 +281,8 @@ impl Broker {
             let outcome = ready.recv().unwrap_or_else(ended);
             outcome.map_err(ServeError::Start)?;
         }
+        // The cores have entered their directories in it.
+        disks.copy_meta()?;
         if let CatalogSource::Etcd(membership) = &catalog {
             membership.serve();
         }
@@ -303,13 +316,46 @@ impl Broker {
             stalls,
             catalog,
             certificates,
-            data_dir,
-            data_dir_lost: None,
+            data_dirs,
             resolver,
             expiry: ExpiryWatch::new(client_tls, peer_tls),
             ready_since: Instant::now(),
         }))
     }
+}
+
+fn watch_dirs(
+    config: &Config,
+    disks: &Disks,
+    state: &SharedState,
+) -> Result<Vec<WatchedDir>, ServeError> {
+    let layout = state.disks.get_or_init(|| DiskLayout {
+        dirs: disks.layout(config.executor.cores.count()),
+        min_free_bytes: config.storage.reserve_bytes + config.storage.segment_bytes,
+    });
+    let mut watched: Vec<WatchedDir> = Vec::new();
+    for (dir, cores) in &layout.dirs {
+        let watch = DataDirWatch::new(dir, Instant::now())
+            .map_err(|error| start_error("cannot look at the data directory", &error))?;
+        if cores.is_empty() {
+            tracing::warn!("no core writes to {}; raise cores", dir.display());
+        }
+        if watched
+            .iter()
+            .any(|other| other.watch.device() == watch.device())
+        {
+            tracing::warn!(
+                "{} is on the same file system as another data directory; is its disk mounted?",
+                dir.display()
+            );
+        }
+        watched.push(WatchedDir {
+            watch,
+            cores: cores.clone(),
+            lost: None,
+        });
+    }
+    Ok(watched)
 }
 
 /// Hands clients the certificate that was made at this start.
@@ -337,7 +383,13 @@ async fn run_core(
 ) -> CoreResult {
     let index = parts.index;
     let opened = match Storage::open(config, recovered).await {
-        Ok(storage) => Core::new(parts, storage).map_err(|error| format!("core {index}: {error}")),
+        Ok(storage) => {
+            let metrics = parts.state.metrics().clone();
+            storage.observe_commits(Box::new(move |us| {
+                metrics.health(index.into()).storage_commit_us.record_us(us)
+            }));
+            Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
+        }
         Err(error) => Err(format!("core {index}: {error}")),
     };
     let _ = ready.send(opened.as_ref().map(drop).map_err(String::clone));

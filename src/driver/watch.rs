@@ -78,25 +78,40 @@ impl Broker {
         }
     }
 
-    /// A directory that is gone ends every core's log, as a failed flush does: nothing is acknowledged that no
+    /// A directory that is gone ends its cores' logs, as a failed flush does: nothing is acknowledged that no
     /// start would find.
     fn watch_data_dir(&mut self, now: Instant) {
-        let Some(cause) = self.data_dir.poll(now) else {
-            return;
-        };
-        if self.data_dir_lost.is_none() {
-            let why = format!("the data directory is gone: {cause}");
-            tracing::error!(
-                "{why}; writes are refused until a restart. Put the directory back under its name, or restore a \
-                 backup there, and restart the broker"
-            );
-            self.state.hold("data-directory", &why);
-            self.state.metrics().control().data_dir_lost.set(1);
-            self.data_dir_lost = Some(why);
+        let mut has_news = false;
+        for dir in &mut self.data_dirs {
+            let Some(cause) = dir.watch.poll(now) else {
+                continue;
+            };
+            let why = dir.lost.get_or_insert_with(|| {
+let why = format!("the data directory is gone: {cause}");
+                tracing::error!(
+                    "{why}; writes to it are refused until a restart. Put the directory back under its name, or \
+                     restore a backup there, and restart the broker"
+                );
+has_news = true; why });
+            for core in &dir.cores {
+                // A core whose inbox is full is told at the next look.
+                let _ = self.senders[*core].try_send(Control::EndLog(why.clone()));
+            }
         }
-        // Every time: a core whose inbox was full must be told, too.
-        if let Some(why) = self.data_dir_lost.clone() {
-            self.tell_all(|| Control::EndLog(why.clone()));
+        if has_news {
+            let lost: Vec<_> = self
+                .data_dirs
+                .iter()
+                .filter_map(|dir| dir.lost.as_deref())
+                .collect();
+            if lost.len() == self.data_dirs.len() {
+                self.state.hold("data-directory", &lost.join("; "));
+            }
+            self.state
+                .metrics()
+                .control()
+                .data_dir_lost
+                .set(lost.len() as u64);
         }
     }
 
@@ -154,7 +169,7 @@ impl Broker {
             membership.release();
         }
         let mut unfinished: Vec<String> = self.cut.try_iter().collect();
-        unfinished.extend(self.data_dir_lost);
+        unfinished.extend(self.data_dirs.into_iter().filter_map(|dir| dir.lost));
         unfinished.extend(running.iter().map(|core| {
             format!("core {core}: has not ended; its disk may have stopped answering")
         }));

@@ -5,12 +5,27 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use super::cells::BUCKET_BOUNDS_US;
+use super::list::HealthMetrics;
 use super::{ControlMetrics, CoreMetrics, Kind, Sample, SampleValue};
+
+/// Metrics in microseconds, and the names under which they are also given in seconds.
+const IN_SECONDS: [(&str, &str); 3] = [
+    ("longest_turn_us", "felix_longest_turn_seconds"),
+    (
+        "storage_commit_us_sum",
+        "felix_storage_commit_duration_seconds_total",
+    ),
+    (
+        "storage_commit_us_max",
+        "felix_storage_commit_longest_seconds",
+    ),
+];
 
 /// Reads the metrics of all cores of the process.
 #[derive(Debug, Clone)]
 pub struct MetricsHub {
     cores: Vec<Arc<CoreMetrics>>,
+    health: Arc<[HealthMetrics]>,
     control: Arc<ControlMetrics>,
 }
 
@@ -57,6 +72,7 @@ impl MetricsHub {
     /// `cores` in core order; the control threads' cells are made here.
     pub fn new(cores: Vec<Arc<CoreMetrics>>) -> Self {
         Self {
+            health: cores.iter().map(|_| HealthMetrics::default()).collect(),
             cores,
             control: Arc::default(),
         }
@@ -74,6 +90,10 @@ impl MetricsHub {
 
     pub fn cores(&self) -> &[Arc<CoreMetrics>] {
         &self.cores
+    }
+
+    pub(crate) fn health(&self, core: usize) -> &HealthMetrics {
+        &self.health[core]
     }
 
     pub fn control(&self) -> &Arc<ControlMetrics> {
@@ -119,6 +139,9 @@ impl MetricsHub {
 
     fn columns(&self) -> Vec<Column<'_>> {
         let mut columns = transpose(self.cores.iter().map(|c| c.samples()).collect());
+        columns.extend(transpose(
+            self.health.iter().map(HealthMetrics::samples).collect(),
+        ));
         columns.extend(transpose(vec![self.control.samples()]));
         columns
     }
@@ -127,24 +150,31 @@ impl MetricsHub {
 /// Every metric as a Markdown table, for the manual.
 pub fn reference() -> String {
     let hub = MetricsHub::with_cores(1);
-    let mut text = String::from("| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n");
+    let mut text = String::from("| Metric | Type | Meaning |\n|---|---|---|\n");
     for column in hub.columns() {
         let labels = match column.cores.first() {
             Some(SampleValue::Number(Kind::CounterPerCore | Kind::GaugePerCore, _)) => {
-                "`core`".to_string()
+                " By `core`.".to_string()
             }
             Some(SampleValue::Family { label, values, .. }) => {
-                format!("`{label}`: {}", values.join(", "))
+                format!(" By `{label}`: {}.", values.join(", "))
             }
             Some(SampleValue::Number(..) | SampleValue::Histogram(_)) | None => String::new(),
         };
         let _ = writeln!(
             text,
-            "| `{}` | {} | {labels} | {} |",
+            "| `{}` | {} | {}{labels} |",
             column.name,
             column.prometheus_type(),
             column.help
         );
+        if let Some(name) = column.name_in_seconds() {
+            let _ = writeln!(
+                text,
+                "| `{name}` | {} | The same in seconds. |",
+                column.prometheus_type()
+            );
+        }
     }
     text
 }
@@ -170,6 +200,10 @@ fn transpose(cores: Vec<Vec<Sample<'_>>>) -> Vec<Column<'_>> {
 }
 
 impl Column<'_> {
+    fn name_in_seconds(&self) -> Option<&'static str> {
+        Some(IN_SECONDS.iter().find(|(key, _)| *key == self.key)?.1)
+    }
+
     fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         self.cores.iter().filter_map(|value| match value {
             SampleValue::Number(_, n) => Some(*n),
@@ -247,6 +281,11 @@ impl Column<'_> {
             }
             SampleValue::Number(kind, _) => {
                 let _ = writeln!(out, "{name} {}", self.combined(*kind));
+                if let Some(twin) = self.name_in_seconds() {
+                    let _ = writeln!(out, "# HELP {twin} {name} in seconds.");
+                    let _ = writeln!(out, "# TYPE {twin} {}", self.prometheus_type());
+                    let _ = writeln!(out, "{twin} {}", self.combined(*kind) as f64 / 1e6);
+                }
             }
             SampleValue::Family { label, values, .. } => {
                 for (value, n) in values.iter().zip(self.family_sums()) {
@@ -325,6 +364,10 @@ mod tests {
             "felix_publishes_refused_total{code=\"forbidden\"} 0",
             "# TYPE felix_storage_free_bytes gauge",
             "felix_storage_free_bytes 90",
+            "felix_longest_turn_us 9",
+            "felix_longest_turn_seconds 0.000009",
+            "felix_storage_commit_duration_seconds_total 0",
+            "felix_storage_commit_longest_seconds 0",
             "felix_storage_queued_bytes{core=\"0\"} 11",
             "felix_storage_queued_bytes{core=\"1\"} 13",
             "# TYPE felix_publish_ack_seconds histogram",

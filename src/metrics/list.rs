@@ -95,7 +95,7 @@ metrics! {
         gauge_per_core cache_value_bytes "cache_value_bytes" "Memory cached values take; over 64 MiB a core the oldest are read from the log.";
         counter cache_value_reads "cache_value_reads_total" "Cached values that had left memory and were read from the log.";
         counter cache_expired "cache_expired_total" "Expired cache entries whose delete was written.";
-        counter cache_compactions "cache_compactions_total" "Passes of compaction that gave up the head of a cache's, counter's or group's log.";
+        counter cache_compactions "cache_compactions_total" "Compactions that trimmed a cache's, counter's or group's log.";
         counter cache_copied "cache_copied_records_total" "Live records appended again by compaction.";
         counter cache_loads "cache_loads_total" "Times the state of a cache or of its counters was read from its log.";
         counter group_requests "group_requests_total" "Consumer group requests served by this broker, whatever they came to.";
@@ -111,21 +111,21 @@ metrics! {
         counter forwards_acked "forwards_acked_total" "Forwarded requests the owner answered as done.";
         family forwards_refused(PeerCode) "forwards_refused_total" "Forwarded requests the owner refused.";
         family forwards_unknown(UnknownCause) "forwards_unknown_total" "Forwarded requests whose outcome is not known.";
-        counter forwards_shed "forwards_shed_total" "Requests not forwarded because a bound was reached: nothing was sent.";
+        counter forwards_shed "forwards_shed_total" "Forwards not sent for lack of a connection.";
         counter forwards_unreachable "forwards_unreachable_total" "Requests not forwarded because the owner had no connection: nothing was sent.";
         counter forwards_retried "forwards_retried_total" "Forwards tried again after an answer that proves nothing was written.";
         counter forwards_redirected "forwards_redirected_total" "Forwards sent on to the owner another broker named.";
-        counter forwards_held "forwards_held_total" "Forwards that waited for earlier or later ones of their client stream, to keep its order.";
+        counter forwards_held "forwards_held_total" "Forwards held to keep a client stream's order.";
         counter forwards_fell_back "forwards_fell_back_total" "Forwards sent again with the kind an older peer understands.";
         gauge forwards_in_flight "forwards_in_flight" "Forwarded requests not answered yet.";
 
         family peer_requests(InternalKind) "peer_requests_total" "Requests read from other brokers, by kind.";
         family peer_requests_refused(PeerCode) "peer_requests_refused_total" "Requests of other brokers refused, by code.";
-        counter peer_answers_dropped "peer_answers_dropped_total" "Answers to requests of other brokers that nobody takes any more: their stream was stopped or their connection is gone.";
+        counter peer_answers_dropped "peer_answers_dropped_total" "Answers to peers whose stream or connection was gone.";
         gauge follower_logs "follower_logs" "Logs of which this core keeps a copy for another broker.";
         counter follower_records "follower_records_total" "Records taken over from leaders.";
         counter follower_accepted "follower_accepted_generations_total" "Newer generations of leaders accepted by copies.";
-        counter follower_truncations "follower_truncations_total" "Times a former leader's last records were dropped because a newer leader lacks them.";
+        counter follower_truncations "follower_truncations_total" "Truncations of records that a newer leader lacks.";
         counter follower_dropped_records "follower_dropped_records_total" "Records dropped by such a truncation or a rebuild.";
         counter follower_conflicts "follower_conflicts_total" "Batches refused because stored records differ and may not be dropped.";
         counter follower_bootstraps "follower_bootstraps_total" "Copies started where their leader's log starts.";
@@ -142,11 +142,11 @@ metrics! {
         family ship_halts(HaltLabel) "replication_halts_total" "Times shipping to a replica stopped, by reason.";
         gauge replicated_shards_led "replicated_shards_led" "Shards with other holders that this broker leads.";
         gauge replicated_shards_open "replicated_shards_open" "Those of them that take writes.";
-        gauge_max replication_lag_records "replication_lag_records" "Records of one log, of counters or group positions too, that the slowest replica that is not halted lacks: what a lost leader may cost where it alone acknowledges.";
+        gauge_max replication_lag_records "replication_lag_records" "Most records that a follower lacks of one log, halted ones aside.";
         gauge replicas_halted "replicas_halted" "Copies of logs nothing is shipped to; listed at /replication/halted.";
-        gauge replicas_rebuilding "replicas_rebuilding" "Copies of logs being made anew.";
+        gauge replicas_rebuilding "replicas_rebuilding" "Logs being rebuilt.";
         counter rebuilds_started "replication_rebuilds_started_total" "Replicas that discarded a copy to be given a new one.";
-        counter rebuilds_completed "replication_rebuilds_completed_total" "New copies that became level.";
+        counter rebuilds_completed "replication_rebuilds_completed_total" "Rebuilds that caught up.";
         counter rebuilds_refused "replication_rebuilds_refused_total" "Rebuilds a replica refused or did not answer.";
         gauge quorum_waiting "quorum_waiting" "Writes and cache reads that wait for a majority.";
         counter quorum_timeouts "quorum_timeouts_total" "Writes and cache reads no majority held in time.";
@@ -170,13 +170,13 @@ metrics! {
         counter strays_dropped "stray_datagrams_dropped_total" "Stray datagrams dropped because the lane was full.";
         counter_per_core loop_turns "loop_turns_total" "Turns of the event loop.";
         counter stalls "stalls_total" "Times an event loop did not turn for longer than the stall limit.";
-        gauge_max longest_turn_us "longest_turn_us" "Longest turn of an event loop in the last reporting interval.";
+        gauge_max longest_turn_us "longest_turn_us" "Longest turn of an event loop.";
 
         counter storage_commits "storage_commits_total" "Group commits made durable.";
         counter storage_records "storage_records_total" "Records made durable.";
         counter storage_appended_bytes "storage_appended_bytes_total" "Bytes written to the log, padding included.";
         counter storage_payload_bytes "storage_payload_bytes_total" "Payload bytes made durable.";
-        counter storage_group_records_sum "storage_commit_group_records_total" "Records in all group commits; divided by the commits it is the mean group.";
+        counter storage_group_records_sum "storage_commit_group_records_total" "Records in all group commits.";
         counter storage_flush_failures "storage_flush_failures_total" "Writes or flushes that failed; each halts its log.";
         counter storage_refused_overload "storage_refused_overload_total" "Appends refused because the write queue was full.";
         counter storage_refused_disk_full "storage_refused_disk_full_total" "Appends refused because the disk is full.";
@@ -193,13 +193,13 @@ metrics! {
         counter storage_retention_raises "storage_retention_raises_total" "Times retention gave up the oldest records of a log.";
         gauge storage_segments "storage_segments" "Segments that hold data.";
         gauge storage_segment_bytes "storage_segment_bytes" "Bytes of the files of those segments.";
-        gauge storage_held_bytes "storage_held_record_bytes" "Bytes of records that are not given up; divided by the bytes of segments it is the live ratio.";
+        gauge storage_held_bytes "storage_held_record_bytes" "Bytes of untrimmed records.";
         counter storage_commit_us_sum "storage_commit_duration_microseconds_total" "Microseconds between write and durability, summed over commits.";
         gauge_max storage_commit_us_max "storage_commit_longest_microseconds" "Longest of those since the start.";
         counter storage_reads "storage_reads_total" "Reads that had to go to the disk.";
         counter storage_read_failures "storage_read_failures_total" "Reads the device refused, also where the answer was found without them.";
         gauge_per_core storage_queued_bytes "storage_queued_bytes" "Bytes waiting for a commit.";
-        gauge_min storage_free_bytes "storage_free_bytes" "Free bytes of the data directory's file system.";
+        gauge_min storage_free_bytes "storage_free_bytes" "Free bytes of the fullest data disk.";
         gauge storage_failed_logs "storage_failed_logs" "Logs that are damaged, or halted by a storage failure until the next start.";
 
         counter udp_datagrams_in "udp_datagrams_received_total" "Datagrams received.";
@@ -207,7 +207,7 @@ metrics! {
         counter udp_bytes_in "udp_received_bytes_total" "Datagram bytes received.";
         counter udp_bytes_out "udp_sent_bytes_total" "Datagram bytes sent.";
         counter udp_sends "udp_send_calls_total" "Send system calls; each may carry several datagrams.";
-        counter udp_send_errors "udp_send_errors_total" "Sends that failed for another reason than a full buffer or the size of the datagram.";
+        counter udp_send_errors "udp_send_errors_total" "Failed sends, full buffers and oversize aside.";
         counter udp_oversize "udp_oversize_datagrams_total" "Datagrams too large for the path; MTU discovery causes some on every connection.";
         counter udp_receive_errors "udp_receive_errors_total" "Receives that failed.";
         gauge_max udp_gso_off "udp_segmentation_off" "1 when segmentation offload had to be switched off.";
@@ -224,7 +224,7 @@ metrics! {
         counter internal_faults "internal_faults_total" "Broken assumptions of this broker, each logged once.";
 
         histogram publish_ack_us "publish_ack_seconds" "From a publish batch read to its answer written.";
-        histogram link_loss_release_us "link_loss_release_seconds" "From a connection to another broker declared lost to the last request that waited on it ended.";
+        histogram link_loss_release_us "link_loss_release_seconds" "From the loss of a link to the end of its last request.";
         histogram peer_publish_us "peer_publish_seconds" "From a forwarded publish read to its answer written.";
         histogram forward_round_trip_us "forward_round_trip_seconds" "From a forward written to its answer read.";
     }
@@ -245,7 +245,22 @@ metrics! {
         gauge catalog_trouble "catalog_trouble" "1 while the catalog on etcd cannot be followed or written; /status says why.";
         gauge catalog_revision "catalog_revision" "Revision of etcd that this broker has reached.";
         gauge catalog_planner "catalog_planner" "1 on the broker that is the elected planner.";
-        gauge data_dir_lost "data_dir_lost" "1 once the data directory was removed or renamed under the broker; no log takes writes then.";
+        gauge data_dir_lost "data_dir_lost" "Data directories removed or renamed under the broker.";
         gauge catalog_version "catalog_version" "Version of the catalog in use.";
+    }
+}
+
+metrics! {
+    /// What is wrong with one core's shards, and how its disk does.
+    HealthMetrics {
+        gauge shards_under_replicated "shards_under_replicated" "Shards led here with a follower that is not caught up.";
+        gauge shards_without_quorum "shards_without_quorum" "Shards led here without a working majority.";
+        gauge shard_failures "shard_failures" "Entries of `failures` in /status.";
+        gauge stream_records "stream_records" "Records that streams hold here.";
+        gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes of its disk beyond the reserve and one segment.";
+        counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
+        gauge storage_unindexed_segments "storage_unindexed_segments" "Sealed segments without an index; a start reads them.";
+        gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
+        histogram storage_commit_us "storage_commit_seconds" "From a commit's write to its durability.";
     }
 }

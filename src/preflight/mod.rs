@@ -182,6 +182,19 @@ pub fn run(input: &PreflightInput) -> PreflightReport {
     run_with(&SystemFacts, input)
 }
 
+/// Looks at the real host, and at further data directories.
+pub(crate) fn run_also_in(input: &PreflightInput, dirs: &[PathBuf]) -> PreflightReport {
+    let mut report = run(input);
+    for check in dirs
+        .iter()
+        .map(|dir| data_dir::check_data_dir(&SystemFacts, dir))
+    {
+        report.ok &= check.status != Status::Fail;
+        report.checks.push(check);
+    }
+    report
+}
+
 /// Looks at a given host. Costs a few system calls and one 4 KiB write in the data directory.
 pub fn run_with(facts: &dyn HostFacts, input: &PreflightInput) -> PreflightReport {
     let (cores_check, placed) = limits::check_cores(facts, input);

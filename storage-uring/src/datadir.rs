@@ -15,7 +15,7 @@
 //! The boot epoch is raised and made durable before anything is written, so that what a former start left
 //! half done can always be told from what this one writes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
@@ -40,12 +40,27 @@ pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     dir: PathBuf,
+    /// Where the core directories are that are symbolic links.
+    linked: BTreeMap<u16, PathBuf>,
 }
 
 impl Layout {
     /// The layout of `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+        Self {
+            dir: dir.into(),
+            linked: BTreeMap::new(),
+        }
+    }
+
+    /// Follows links once, so that a core on another disk outlives the disk that holds its link.
+    fn with_links_resolved(mut self) -> Result<Self, StorageError> {
+        for core in self.cores()? {
+            if let Ok(target) = self.core(core).read_link() {
+                self.linked.insert(core, self.core_logs().join(target));
+            }
+        }
+        Ok(self)
     }
 
     /// The directory itself.
@@ -64,7 +79,8 @@ impl Layout {
 
     /// The directory of one core's log.
     pub fn core(&self, core: u16) -> PathBuf {
-        self.core_logs().join(core.to_string())
+        let linked = self.linked.get(&core).cloned();
+        linked.unwrap_or_else(|| self.core_logs().join(core.to_string()))
     }
 
     /// One segment.
@@ -467,7 +483,7 @@ impl DataDir {
         std::fs::create_dir_all(&core_logs)
             .map_err(|error| StorageError::io("creating", core_logs, error))?;
         Ok(Self {
-            layout,
+            layout: layout.with_links_resolved()?,
             meta,
             noted: Mutex::new(meta.cores),
             _lock: lock,

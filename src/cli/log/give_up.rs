@@ -82,15 +82,17 @@ impl Target {
     }
 
     fn lock(&self) -> Result<Option<Editor>, CommandError> {
-        check_data_dir(&self.dir)?;
-        let editor = self.yes.then(|| Editor::lock(&self.dir, MAX_THREADS));
+        let disks = check_data_dir(&self.dir)?;
+        let editor = self.yes.then(|| Editor::lock(disks.main(), MAX_THREADS));
         editor.transpose().map_err(storage_error)
     }
 }
 
 /// Whether a cluster on etcd may count on the records of this directory: of these logs, or of any.
 fn is_relied_on(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<bool, CommandError> {
-    let Some(remembered) = Remembered::read(&target.dir).map_err(command_error)? else {
+    let Some(remembered) =
+        Remembered::read(check_data_dir(&target.dir)?.main()).map_err(command_error)?
+    else {
         return Ok(false);
     };
     let view = View::of(&remembered.snapshot);
@@ -108,26 +110,32 @@ fn is_relied_on(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<bool
 }
 
 pub(super) fn disown(target: &Target, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    finish(Vec::new(), Some(target), target.lock()?, out, |_| Ok(()))
+    finish(Vec::new(), target, true, target.lock()?, out, |_| Ok(()))
 }
 
 /// Prints the plan and, given an editor, carries it out. A directory is disowned before it loses anything.
 fn finish(
     mut plan: Vec<String>,
-    disowned: Option<&Target>,
+    target: &Target,
+    disowns: bool,
     editor: Option<Editor>,
     out: &mut dyn Write,
     change: impl FnOnce(Editor) -> Result<(), StorageError>,
 ) -> Result<Exit, CommandError> {
-    plan.extend(disowned.map(|_| DISOWN_PLAN.to_owned()));
+    let disks = check_data_dir(&target.dir)?;
+    plan.extend(disowns.then(|| DISOWN_PLAN.to_owned()));
     // A closed pipe must not pass for success here: nothing has been done yet.
     writeln!(out, "{}", plan.join("\n")).map_err(CommandError::failed)?;
-    if let Some(target) = disowned.filter(|_| editor.is_some()) {
-        membership::disown(&target.dir)
+    if disowns && editor.is_some() {
+        membership::disown(disks.main())
             .map_err(|error| CommandError::failed(format!("{}: {error}", target.dir.display())))?;
     }
     let outcome = match editor {
-        Some(editor) => change(editor).map(|()| "done").map_err(storage_error)?,
+        Some(editor) => {
+            let changed = change(editor).map_err(storage_error);
+            changed.and(disks.copy_meta().map_err(command_error))?;
+            "done"
+        }
         None => "nothing was changed; --yes does it",
     };
     writeln!(out, "{outcome}").map_err(output_error)?;
@@ -166,8 +174,8 @@ pub(super) fn accept_loss(
     if damages.iter().any(|damage| damage.logs.is_empty()) {
         plan.push(REUSE_WARNING.to_owned());
     }
-    let disowned = is_relied_on(&args.target, None)?.then_some(&args.target);
-    finish(plan, disowned, editor, out, |editor| {
+    let disowns = is_relied_on(&args.target, None)?;
+    finish(plan, &args.target, disowns, editor, out, |editor| {
         editor.accept_loss(keep)
     })
 }
@@ -224,6 +232,8 @@ pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, Com
         ));
         logs.push((log, next));
     }
-    let disowned = is_relied_on(&args.target, Some(&logs))?.then_some(&args.target);
-    finish(plan, disowned, editor, out, |editor| editor.delete(&logs))
+    let disowns = is_relied_on(&args.target, Some(&logs))?;
+    finish(plan, &args.target, disowns, editor, out, |editor| {
+        editor.delete(&logs)
+    })
 }

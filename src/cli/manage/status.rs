@@ -19,6 +19,7 @@ use crate::catalog::engine::store::StoreError;
 use crate::catalog::engine::values::{ClusterState, Intent, Node};
 use crate::catalog::engine::view::View;
 use crate::cli::exit::Exit;
+use crate::cli::status::table;
 use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, Args)]
@@ -217,36 +218,6 @@ fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
         "holds": count(view, |it| it.holders().any(|node| node == id)),
         "uptime_s": live.map(|live| now_s.saturating_sub(live.started_s)),
     })
-}
-
-/// A column for each of these fields.
-fn table(fields: &[&str], rows: &[Value]) -> String {
-    let mut lines = vec![String::new(); rows.len() + 1];
-    for field in fields {
-        let cell = |row: &Value| match &row[field] {
-            Value::Null => "-".to_owned(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        let cells: Vec<_> = [field.to_uppercase()]
-            .into_iter()
-            .chain(rows.iter().map(cell))
-            .collect();
-        let width = cells
-            .iter()
-            .map(|cell| cell.chars().count())
-            .max()
-            .unwrap_or(0)
-            + 2;
-        for (line, cell) in lines.iter_mut().zip(cells) {
-            *line += &format!("{cell:width$}");
-        }
-    }
-    lines
-        .iter()
-        .map(|line| line.trim_end())
-        .collect::<Vec<_>>()
-        .join("\n")
 }
 
 fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {

@@ -3,6 +3,7 @@
 use serde_json::{json, Value};
 use storage_uring::LogKind;
 
+use crate::admin::lag::{CoreLag, FollowerLag};
 use crate::admin::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 use crate::catalog::core_of;
 use crate::driver::core::host::{Host, Network, Storage};
@@ -27,6 +28,14 @@ impl<H: Host> EventLoop<H> {
             .state
             .inquiries()
             .answer(|shard| self.describe_log(shard));
+        let mut followers = self
+            .leader
+            .check_followers(&self.cx, |node| self.links.reaches(node));
+        if self.cx.state.lag().awaits(self.cx.index, self.cx.now) {
+            self.list_lag(followers.clone());
+        }
+        followers.sort_by_key(FollowerLag::rank);
+        followers.truncate(MAX_LISTED_SHARDS);
         let snapshot = CoreSnapshot {
             cpu: None,
             phase: if self.cx.is_draining {
@@ -48,9 +57,39 @@ impl<H: Host> EventLoop<H> {
             peers: self.links.snapshot(&self.cx),
             failures: self.failures(),
         };
-        self.cx
-            .state
-            .publish_core(usize::from(self.cx.index), snapshot);
+        let (state, storage, core) = (&self.cx.state, &self.cx.storage, usize::from(self.cx.index));
+        let streams = self
+            .cx
+            .main_logs()
+            .filter(|(shard, _)| shard.kind == ShardKind::Stream);
+        let unopened = self
+            .follower
+            .streams()
+            .filter(|(shard, _)| self.cx.find_main_log(shard).is_none());
+        let records = streams
+            .chain(unopened)
+            .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
+        let health = state.metrics().health(core);
+        health.stream_records.set(records.sum());
+        health.shard_failures.set(snapshot.failures.len() as u64);
+        health
+            .storage_headroom_bytes
+            .set(state.headroom(snapshot.storage.free_bytes));
+        state.publish_with_followers(core, snapshot, followers);
+    }
+
+    fn list_lag(&mut self, followers: Vec<FollowerLag>) {
+        let mut lag = CoreLag {
+            followers,
+            subscribers: self.clients.subscriptions().cursors(&self.cx),
+            ..CoreLag::default()
+        };
+        self.groups.list_lag(
+            &mut self.leader.with(&mut self.cx),
+            &mut self.caches,
+            &mut lag,
+        );
+        self.cx.state.lag().answer(self.cx.index, lag);
     }
 
     /// Null if this broker has no log of the shard.
@@ -138,16 +177,21 @@ impl<H: Host> EventLoop<H> {
     fn shard_snapshots(&self) -> Vec<ShardSnapshot> {
         self.cx
             .main_logs()
+            .filter(|(shard, _)| !self.follower.lists(shard))
             .take(MAX_LISTED_SHARDS)
             .map(|(shard, log)| {
                 let route = self.cx.routes.shard(shard);
-                let leads = route.is_some_and(|route| route.is_local);
+                let role = match route {
+                    Some(route) if route.is_local => "leader",
+                    Some(route) if route.is_follower => "follower",
+                    _ => "none",
+                };
                 let led = self.leader.status(shard);
                 let mark = led.and_then(|(mark, _)| mark);
                 let opening = led.map(|(_, opening)| opening.to_owned());
                 ShardSnapshot {
                     shard: shard.to_string(),
-                    role: if leads { "leader" } else { "none" }.to_owned(),
+                    role: role.to_owned(),
                     generation: route.map_or(0, |route| route.generation.0),
                     base_offset: self.cx.storage.base(log),
                     next_offset: self.cx.storage.tail(log),

@@ -93,7 +93,7 @@ pub(crate) fn remove_override(dir: &Path) -> io::Result<()> {
     remove(&dir.join(OVERRIDE))
 }
 
-pub(super) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ServeError> {
+pub(crate) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ServeError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

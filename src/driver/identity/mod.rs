@@ -16,6 +16,7 @@ use storage_uring::offline::Reader;
 use storage_uring::{LogName, RecoveredSet};
 
 use super::core::shard_of;
+use super::disks::Disks;
 use super::serve::start_error;
 use super::ServeError;
 use crate::admin::SharedState;
@@ -29,8 +30,12 @@ pub(super) use keeper::CatalogKeeper;
 
 /// Judges `catalog` as a start would, and writes nothing. Returns warnings.
 pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeError> {
-    let (dir, node) = (&config.data_dir, config.node_id.as_str());
-    let (identity, stored) = match inspect(dir, catalog) {
+    let node = config.node_id.as_str();
+    let found = Disks::find(&config.data_dirs()).and_then(|disks| {
+        disks.check_whole()?;
+        Ok((inspect(disks.main(), catalog)?, disks))
+    });
+    let ((identity, stored), disks) = match found {
         // The check also runs as a user who may not read the data.
         Err(ServeError::Start(why)) => {
             return Ok(vec![format!(
@@ -39,6 +44,7 @@ pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, S
         }
         found => found?,
     };
+    let dir = disks.main();
     if config.etcd.is_some() {
         check_node(config, identity.as_ref())?;
         return membership::Remembered::read(dir).map(|_| Vec::new());

@@ -1,7 +1,10 @@
 //! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
 
 mod clock;
+mod disks;
+mod files;
 mod health;
+mod lag;
 mod links;
 mod logging;
 mod ports;

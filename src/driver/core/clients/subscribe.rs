@@ -129,6 +129,8 @@ impl<H: Host> Stream<'_, H> {
             offer,
             shard: Arc::clone(&request.shard),
             core: request.core,
+            grant: self.state.identity.as_ref().map(|it| Arc::clone(&it.grant)),
+            remote: self.conn.remote,
             cursor,
             read: None,
             waits_for_room: false,

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use super::requests::owner_of;
 use super::stream::send;
+use crate::admin::lag::SubscriberCursor;
+use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::driver::core::context::{
     Context, EventRun, Failure, Read, ReadRequest, Request, Slots, Waiter, Work,
@@ -35,6 +37,8 @@ pub(super) struct Subscriber {
     pub offer: ClientOffer,
     pub shard: Arc<ShardId>,
     pub core: u16,
+    pub grant: Option<Arc<Grant>>,
+    pub remote: std::net::SocketAddr,
     pub cursor: Subscription,
     /// The request id of the read in flight.
     pub read: Option<u64>,
@@ -60,6 +64,17 @@ impl Subscriptions {
 
     pub fn waiting_for_room(&self) -> usize {
         self.waiting.len()
+    }
+
+    pub fn cursors(&self, cx: &Context<impl Host>) -> Vec<SubscriberCursor> {
+        let cursor = |it: &Subscriber| SubscriberCursor {
+            shard: Arc::clone(&it.shard),
+            grant: it.grant.clone(),
+            address: it.remote,
+            offset: it.cursor.next_offset().0,
+            queued_bytes: cx.pump.queued_bytes(it.events.0, it.events.1),
+        };
+        self.running.values().map(cursor).collect()
     }
 
     pub fn has_work(&self) -> bool {

@@ -9,6 +9,7 @@
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
 //! be loaded. Past any of them requests are refused.
 
+mod report;
 mod run;
 
 use std::collections::BTreeMap;

@@ -30,17 +30,29 @@ pub(super) struct LinkErrors {
     pub lost_at: Option<Instant>,
     last: Option<String>,
     is_refused: bool,
+    /// It has been up, and has at most been closed as unused since.
+    is_sound: bool,
     unreachable_line: Throttle,
     refused_line: Throttle,
+}
+
+impl super::Links {
+    pub fn reaches(&self, node: &crate::ids::NodeId) -> bool {
+        let id = self.by_node.get(node).filter(|id| !self.is_silent(**id));
+        id.and_then(|id| self.links.get(id.0))
+            .is_some_and(|link| link.errors.is_sound)
+    }
 }
 
 impl Link {
     pub fn report(&mut self, cx: &Context<impl Host>, report: &LinkReport) {
         let (node, errors) = (self.machine.peer(), &mut self.errors);
+        errors.is_sound = false;
         match report {
             LinkReport::Up => {
                 tracing::info!(peer = %node, core = cx.index, "peer link up");
                 *errors = LinkErrors::default();
+                errors.is_sound = true;
             }
             LinkReport::NeverUp(failure) => {
                 cx.metrics.handshakes_failed.inc(handshake_fault(failure));

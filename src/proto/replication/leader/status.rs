@@ -96,6 +96,11 @@ impl Exchange {
 }
 
 impl Cursor {
+    /// Whether the follower has yet to say what it holds on the present connection.
+    pub(crate) fn awaits_status(&self) -> bool {
+        self.exchange.must_ask
+    }
+
     /// What an open leader has to tell a follower of the main log, given what it would send otherwise.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;

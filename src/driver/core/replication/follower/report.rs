@@ -1,13 +1,39 @@
 //! What operators are told of replicas: counted, logged, and listed in `/status`.
 
+use std::sync::Arc;
+
+use storage_uring::LogRef;
+
 use super::Follower;
 use crate::admin::ShardSnapshot;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
+use crate::ids::ShardId;
 use crate::proto::replication::follower::FollowerNote;
+use crate::proto::replication::types::{logs_of, ReplicaLog};
 use crate::proto::replication::ReplicaLogKey;
 
 impl Follower {
+    /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.
+    pub fn lists(&self, shard: &Arc<ShardId>) -> bool {
+        let key = ReplicaLogKey {
+            shard: Arc::clone(shard),
+            log: logs_of(shard.kind)[0],
+        };
+        self.by_key
+            .get(&key)
+            .and_then(|id| self.replicas.get(*id))
+            .is_some_and(|replica| !replica.is_closing)
+    }
+
+    pub fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
+        let streams = self
+            .replicas
+            .values()
+            .filter(|it| it.key.log == ReplicaLog::Stream);
+        streams.filter_map(|it| Some((&it.key.shard, it.log?)))
+    }
+
     pub fn snapshots(&self) -> impl Iterator<Item = ShardSnapshot> + '_ {
         let open = self.replicas.values().filter(|replica| !replica.is_closing);
         open.map(|replica| {

@@ -125,6 +125,7 @@ impl<H: Host> Leader<H> {
             waits: Default::default(),
             held: Default::default(),
             shown: ShownMark::default(),
+            reported_tails: Default::default(),
             timer_at: None,
         });
         self.by_shard.insert(Arc::clone(shard), id);

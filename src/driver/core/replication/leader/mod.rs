@@ -14,6 +14,7 @@ mod assign;
 mod batch;
 mod commit;
 mod generation;
+mod health;
 mod losses;
 mod queue;
 mod report;
@@ -96,6 +97,8 @@ struct LedShard<H: Host> {
     paced_until: MonoTime,
     /// The commit offset readers have seen; it outlives a generation under this leader.
     shown: ShownMark,
+    /// The durable tails at the last report, which a follower that keeps up holds at the next.
+    reported_tails: [std::cell::Cell<Option<u64>>; 3],
     timer_at: Option<MonoTime>,
 }
 

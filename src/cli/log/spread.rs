@@ -1,0 +1,57 @@
+//! `log spread`: changing the set of a broker's data directories.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args};
+
+use crate::cli::exit::{output_error, CommandError, Exit};
+use crate::cli::serve::command_error;
+use crate::driver::disks::Disks;
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("consent").required(true))]
+pub(super) struct SpreadArgs {
+    /// Every data directory of a stopped broker, and the empty ones to add
+    #[arg(value_name = "DIR", required = true)]
+    dirs: Vec<PathBuf>,
+    /// Give up the logs of the directories that are not named; this cannot be undone
+    #[arg(long)]
+    give_up_missing: bool,
+    /// Print what would be done, and change nothing
+    #[arg(long, group = "consent")]
+    dry_run: bool,
+    /// Do it
+    #[arg(long, group = "consent")]
+    yes: bool,
+}
+
+pub(super) fn run(args: &SpreadArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    if let Some(dir) = args.dirs.iter().find(|dir| !dir.is_dir()) {
+        return Err(CommandError::usage(format!(
+            "{} is not a directory; mount or create it",
+            dir.display()
+        )));
+    }
+    let planned = |found: Result<Disks, _>| {
+        let mut disks = found.map_err(command_error)?;
+        disks
+            .plan_spread(args.give_up_missing)
+            .map(|plan| (disks, plan))
+            .map_err(command_error)
+    };
+    // A refusal leaves not even a lock file behind.
+    let (mut disks, mut plan) = planned(Disks::find(&args.dirs))?;
+    if args.yes {
+        (disks, plan) = planned(Disks::find_locked(&args.dirs))?;
+    }
+    writeln!(out, "{}", plan.join("\n"))
+        .and_then(|()| out.flush())
+        .map_err(CommandError::failed)?;
+    let outcome = match args.yes {
+        true => disks.spread().map(|()| "done").map_err(command_error)?,
+        false => "nothing was changed; --yes does it",
+    };
+    writeln!(out, "{outcome}").map_err(output_error)?;
+    Ok(Exit::Done)
+}

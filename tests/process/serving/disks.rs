@@ -1,0 +1,175 @@
+//! A broker on several data directories, as an operator grows, moves and loses them.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::PublishOutcome;
+
+use super::lag::{status, HEALTHY};
+use super::{eventually, fetch, serve, Running, PATIENCE};
+use crate::support::brokers::Brokers;
+use crate::support::command::{felix, run};
+use crate::support::replica_set::client;
+
+const STREAMS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
+
+/// A broker of two cores. Its data directories are named by a letter each.
+struct Host(Brokers);
+
+impl Host {
+    fn new() -> Self {
+        Self(Brokers::prepare_with(1, |spec| {
+            spec.streams = STREAMS.map(|name| ShardedSpec::new(name, 1)).into()
+        }))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.file(0, name)
+    }
+
+    fn shell(&self, script: &str) {
+        assert!(Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(self.path(""))
+            .status()
+            .unwrap()
+            .success());
+    }
+
+    fn serve(&self, dirs: &str) -> Command {
+        let mut command = serve(&self.0);
+        command.env("FELIX_CORES", "2");
+        for dir in dirs.split(' ') {
+            command.arg("--data-dir").arg(self.path(dir));
+        }
+        command
+    }
+
+    fn start(&self, dirs: &str) -> Running {
+        Running::ready(&self.0, &mut self.serve(dirs))
+    }
+
+    #[track_caller]
+    fn expect(&self, command: &mut Command, code: i32, told: &str) {
+        let ran = run(command.current_dir(self.path("")), 2 * PATIENCE);
+        assert!(ran.code() == code && ran.text().contains(told), "{ran:?}");
+    }
+
+    #[track_caller]
+    fn log(&self, line: &str, code: i32, told: &str) {
+        self.expect(felix(&["log"]).args(line.split(' ')), code, told);
+    }
+
+    /// Publishes its name to each stream, and reads back all that the stream has.
+    async fn publish(&self) -> Vec<Option<u64>> {
+        let (client, mut publisher) = client(&self.0, 0).await;
+        let mut offsets = Vec::new();
+        for name in STREAMS {
+            let offset = match publisher.publish(name, name).await {
+                PublishOutcome::Accepted { offset } => offset,
+                PublishOutcome::Failed(_) => None,
+            };
+            if let Some(last) = offset {
+                let mut events = client
+                    .subscribe(&self.0.token(), name, StartAt::Earliest)
+                    .await;
+                assert!(events
+                    .take(last as usize + 1)
+                    .await
+                    .iter()
+                    .all(|(_, payload)| payload == name));
+            }
+            offsets.push(offset);
+        }
+        offsets
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_disk_becomes_two_and_one_is_replaced() {
+    let host = Host::new();
+    let broker = host.start("a");
+    assert_eq!(host.publish().await, [Some(0); 8]);
+    host.shell("mkdir b");
+    host.log("spread a b --yes", 1, "in use");
+    drop(broker);
+    host.expect(&mut host.serve("a b"), 2, "log spread");
+    host.log("spread b a --dry-run", 0, "core 1: move from");
+    // A file that cannot be copied interrupts the move.
+    host.shell("test ! -e b/disks; ln -s nowhere a/core-log/1/x");
+    host.log("spread a b --yes", 1, "core-log/1/x");
+    host.expect(&mut host.serve("a b"), 2, "run it again");
+    host.shell("rm a/core-log/1/x");
+    host.log("spread a b --yes", 0, "done");
+    host.shell("test -L a/core-log/1; ls b/core-log/1/seg-* >/dev/null");
+
+    let broker = host.start("b a");
+    assert_eq!(host.publish().await, [Some(1); 8]);
+    assert!(status(&host.0, 0, HEALTHY, 0).contains("/b  ok  cores [1]"));
+    broker.stop_in_order();
+    host.log("verify b", 0, "16 records");
+
+    host.shell("cp -a b c");
+    host.log("verify c", 2, "moved or copied");
+    let broker = host.start("a c");
+    assert_eq!(host.publish().await, [Some(2); 8]);
+    drop(broker);
+    host.log("verify a", 0, "24 records");
+
+    drop(host.start("x y"));
+    drop(host.start("z"));
+    host.shell("mv c d; mkdir c; ln -s a l");
+    for (dirs, told) in [
+        ("a", "/c is missing"),
+        ("d", "/a is missing"),
+        ("a c", "/c is empty"),
+        ("a n", "does not exist"),
+        ("a b", "/b is older"),
+        ("a d b", "is a copy"),
+        ("a d l", "same directory"),
+        ("a y", "different brokers"),
+        ("a d z", "different brokers"),
+    ] {
+        host.expect(&mut host.serve(dirs), 2, told);
+        host.expect(host.serve(dirs).arg("--check-config"), 2, told);
+    }
+    let _broker = Running::ready(&host.0, host.serve("d a").env("FELIX_CORES", "1"));
+    assert_eq!(host.publish().await, [Some(3); 8]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_disk_takes_only_its_own_logs_along() {
+    for lost in ["a", "b"] {
+        let host = Host::new();
+        let broker = host.start("a b");
+        assert_eq!(host.publish().await, [Some(0); 8]);
+        fs::rename(host.path(lost), host.path("gone")).unwrap();
+        eventually("the failure", || {
+            status(&host.0, 0, "", 0).contains(&format!("/{lost}  failed"))
+        });
+        status(&host.0, 0, "--check", 1);
+        assert_eq!(fetch(&host.0, "/ready").0, 200);
+        let offsets = host.publish().await;
+        assert!(
+            offsets.contains(&None) && offsets.contains(&Some(1)),
+            "{offsets:?}"
+        );
+        drop(broker);
+
+        fs::create_dir(host.path(lost)).unwrap();
+        host.log("spread a b --yes", 2, "--give-up-missing");
+        host.log("spread a b --give-up-missing --yes", 0, "LOST");
+        host.expect(&mut host.serve("a b"), 2, "accept-loss");
+        host.log("accept-loss a --yes", 0, "done");
+        host.expect(&mut host.serve("a b gone"), 2, "given up");
+        let _broker = host.start("a b");
+        let next: Vec<_> = offsets
+            .iter()
+            .map(|kept| Some(kept.map_or(0, |_| 2)))
+            .collect();
+        assert_eq!(host.publish().await, next);
+    }
+}

@@ -1,0 +1,40 @@
+# promtool test rules alerts.test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 15s
+tests:
+  - name: a healthy broker is quiet, and each fault fires its alert
+    interval: 1m
+    input_series:
+      - {series: felix_replicated_shards_open, values: 0x20}
+      - {series: 'up{job="felix-uring"}', values: 1x10 0x9}
+      - {series: 'felix_ready', values: 1x10 0x9}
+      - {series: 'felix_shards_without_quorum', values: 0x10 1x9}
+      - {series: 'felix_shards_under_replicated', values: 0x10 1x9}
+      - {series: 'felix_replicated_shards_led', values: 0x10 1x9}
+      - {series: 'felix_shard_failures', values: 0x10 1x9}
+      - {series: 'felix_replicas_halted', values: 0x10 1x9}
+      - {series: 'felix_data_dir_lost', values: 0x10 1x9}
+      - {series: 'felix_storage_headroom_bytes', values: 2000000000x10 1000000000x9}
+      - {series: 'felix_catalog_trouble', values: 0x10 1x9}
+      - {series: 'felix_tls_certificate_expiry_seconds', values: 2000000x10 1000000x9}
+      - {series: 'felix_publishes_unknown_total', values: 0x10 1x9}
+      - {series: 'felix_publishes_refused_total{code="overloaded"}', values: 0x10 1x9}
+      - {series: 'felix_follower_conflicts_total', values: 0x10 1x9}
+      - {series: 'felix_storage_read_failures_total', values: 0x10 1x9}
+      - {series: 'felix_storage_segment_free_failures_total', values: 0x10 1x9}
+      - {series: 'felix_stalls_total', values: 0x10 1x9}
+      - {series: 'felix_catalog_reload_errors_total', values: 0x10 1x9}
+      - {series: 'felix_log_lines_dropped_total', values: 0x10 1x9}
+      - {series: 'felix_internal_faults_total', values: 0x10 1x9}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 10m, exp_samples: []}
+      - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
+        eval_time: 17m
+        exp_samples: [{labels: "{}", value: 20}]
+  - name: the quick restart of a follower fires nothing
+    interval: 15s
+    input_series:
+      - {series: felix_shards_under_replicated, values: 0 3x5 0x20}
+      - {series: felix_shards_without_quorum, values: 0 1 0x25}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[5m])', eval_time: 5m, exp_samples: []}

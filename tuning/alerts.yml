@@ -1,0 +1,112 @@
+# Prometheus alert rules. Name this file under `rule_files`, and scrape every admin address in the job "felix-uring".
+groups:
+  - name: felix-uring
+    rules:
+      - alert: FelixBrokerDown
+        expr: up{job="felix-uring"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The broker does not answer; with a catalog file, the shards it leads are unavailable.
+      - alert: FelixNotReady
+        expr: felix_ready == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The broker takes no work; /ready says why.
+      - alert: FelixShardsWithoutQuorum
+        expr: felix_shards_without_quorum > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: Shards led here lack a working majority, so quorum writes fail; `felix-uring status` names the followers.
+      - alert: FelixShardsUnderReplicated
+        expr: felix_shards_under_replicated > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Followers are away or lagging; stop no other broker, and see `felix-uring status --lag`.
+      - alert: FelixShardsNotOpen
+        expr: felix_replicated_shards_led > felix_replicated_shards_open
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shards led here take no writes; see `felix-uring status`.
+      - alert: FelixShardsFailed
+        expr: felix_shard_failures > 0 or felix_storage_failed_logs > 0 or felix_storage_damaged_segments > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A flush failed, a log is damaged or a shard may not be led; `felix-uring status` gives the remedy.
+      - alert: FelixReplicasHalted
+        expr: felix_replicas_halted > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Nothing is shipped to a replica; /replication/halted gives the remedy.
+      - alert: FelixDataDirectoryLost
+        expr: felix_data_dir_lost > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A data directory was removed or renamed; put it back and restart the broker.
+      - alert: FelixDiskNearlyFull
+        expr: min without (core) (felix_storage_headroom_bytes) < 2^30
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Under 1 GiB is left before publishes are refused; add space or lower retention.
+      - alert: FelixEtcdTrouble
+        expr: felix_catalog_trouble > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: etcd is away, full or restored, so nothing fails over; /status says which.
+      - alert: FelixCertificateExpires
+        expr: felix_tls_certificate_expiry_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate expires within 14 days; renew it.
+      - alert: FelixUnknownOutcomes
+        expr: increase(felix_publishes_unknown_total[10m]) > 0 or increase(felix_forwards_unknown_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Clients cannot tell whether records were written.
+      - alert: FelixOverloaded
+        expr: increase(felix_publishes_refused_total{code="overloaded"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Publishes are refused because the disk or the leader cannot keep up.
+      - alert: FelixReplicaClosed
+        expr: increase(felix_follower_conflicts_total[10m]) > 0 or increase(felix_follower_poisoned_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A replica differs from its leader and needs a rebuild, or a failed write closed it until the next start.
+      - alert: FelixReadFailures
+        expr: increase(felix_storage_read_failures_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The device cannot read part of a log; retries may hide that from readers, so replace it now.
+      - alert: FelixSpaceNotReclaimed
+        expr: increase(felix_storage_segment_free_failures_total[10m]) > 0 or increase(felix_storage_segment_rewrite_failures_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The disk is full, failing or not writable.
+      - alert: FelixCoreStalled
+        expr: increase(felix_stalls_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Something blocked a core; the log names the operation.
+      - alert: FelixReloadRefused
+        expr: increase(felix_catalog_reload_errors_total[10m]) > 0 or increase(felix_tls_reload_errors_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A changed catalog or certificate was refused; the old one stays in use.
+      - alert: FelixLogLinesDropped
+        expr: increase(felix_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Standard error is not taking the log.
+      - alert: FelixInternalFault
+        expr: increase(felix_internal_faults_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The broker met a bug; report it with the log.
