@@ -65,7 +65,7 @@ pub fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Resu
         .caption(caption, CAPTION)
         .margin(10)
         .margin_left(150)
-        .margin_right(70)
+        .margin_right(80)
         .build_cartesian_2d(0.0..end, 0.0..bars.len() as f64)?;
     let area = chart.plotting_area();
     let text = |side| TextStyle::from(TEXT).pos(Pos::new(side, VPos::Center));
@@ -126,7 +126,7 @@ impl Lines<'_> {
         self.draw(
             panel,
             (decade(bottom)..decade(self.top()) * 10.01).log_scale(),
-            micros,
+            |us| micros(us).replace(".00", ""),
         )
     }
 
@@ -136,7 +136,7 @@ impl Lines<'_> {
         Y::CoordDescType: ValueFormatter<f64>,
     {
         let right = self.points().map(|point| point.0).fold(1.0, f64::max) * 1.02;
-        let (plot, legend) = panel.split_horizontally(WIDTH - 190);
+        let (plot, legend) = panel.split_horizontally(WIDTH - 200);
         let mut chart = ChartBuilder::on(&plot)
             .caption(self.caption, CAPTION)
             .margin(10)

@@ -183,18 +183,23 @@ fn percentiles(run: &RunReport) -> Vec<(f64, f64)> {
 
 const POINT_S: f64 = POINT_NS as f64 / 1e9;
 
+fn end_s(run: &RunReport) -> f64 {
+    Some(run.workload.duration_s)
+        .filter(|end| *end > 0.0)
+        .unwrap_or(f64::INFINITY)
+}
+
 fn latencies(run: &RunReport, pick: fn(&SeriesPoint) -> f64) -> Vec<(f64, f64)> {
     run.series
         .iter()
+        .filter(|point| point.t_s < end_s(run))
         .map(|point| (point.t_s, pick(point).max(1.0)))
         .collect()
 }
 
 /// Records a second within the measured time. A stall has no points in the series, and is drawn as zero.
 fn rates(run: &RunReport) -> Vec<(f64, f64)> {
-    let end = Some(run.workload.duration_s)
-        .filter(|end| *end > 0.0)
-        .unwrap_or(f64::INFINITY);
+    let end = end_s(run);
     let (mut rates, mut next) = (Vec::new(), 0.0);
     for point in &run.series {
         let stalled_until = point.t_s.min(end) - POINT_S;

@@ -356,7 +356,7 @@ fn outcome(line: &str) -> (Option<i32>, String) {
 fn what_cannot_work_or_has_no_effect_is_said_before_the_run() {
     for (line, code, said) in [
         (
-            "forward --rate 1000M --duration 7d",
+            "forward --rounds 1000 --duration 7d",
             6,
             "this run needs at least",
         ),

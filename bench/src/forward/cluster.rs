@@ -100,7 +100,12 @@ impl Destination {
         // Brokers keep off the CPUs of every entry but their own.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
-            spec.program = BrokerProgram::serve_of(program);
+            anyhow::ensure!(
+                program.is_file(),
+                "--broker-program {}: no such file",
+                program.display()
+            );
+            spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
         }
         Self::launch(args, spec, owners)
     }

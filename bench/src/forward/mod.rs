@@ -49,6 +49,9 @@ const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
 /// The file of each relay process that writes, and of the disk measurement.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
+/// What a slow disk manages.
+const SLOW_BYTES_PER_S: f64 = 100e6;
+const SLOW_COMMITS_PER_S: f64 = 100.0;
 /// A guess of the group size for the disk measurement when no broker tells its own.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
 /// Groups on their way to the disk at once.
@@ -162,7 +165,7 @@ fn on_own_cluster(
     Ok(Described::new(report, cluster))
 }
 
-/// The disk space that a run is known to need. How much a closed loop writes shows only while it runs.
+/// The disk space that a run needs even on a slow host. What it needs here shows only while it runs.
 fn least_bytes(args: &ForwardArgs) -> u64 {
     let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
     let probes = if args.no_probe {
@@ -176,10 +179,15 @@ fn least_bytes(args: &ForwardArgs) -> u64 {
         .iter()
         .any(|flag| flag.starts_with("--retention"));
     let seconds = (args.warmup + args.duration).as_secs_f64() * f64::from(args.rounds);
-    let records = args.rate.filter(|_| is_kept).unwrap_or(0.0) * seconds * f64::from(args.replicas);
-    (records as u64)
-        .saturating_mul(args.payload_bytes)
-        .saturating_add(segments + probes)
+    let in_flight = f64::from(args.connections) * f64::from(args.in_flight) * f64::from(args.batch);
+    let records_per_s = (in_flight * SLOW_COMMITS_PER_S).min(args.rate.unwrap_or(f64::INFINITY));
+    let bytes_per_s = records_per_s * args.payload_bytes as f64 * f64::from(args.replicas);
+    let logs = if is_kept {
+        bytes_per_s.min(SLOW_BYTES_PER_S) * seconds
+    } else {
+        0.0
+    };
+    (logs as u64).saturating_add(segments + probes)
 }
 
 fn on_running_cluster(

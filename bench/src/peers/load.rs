@@ -13,7 +13,7 @@ use super::report::Sample;
 use super::server::Server;
 use crate::cpu::thread_cpu_seconds;
 use crate::forward::ForwardArgs;
-use crate::meter::Meter;
+use crate::meter::{Latency, Meter};
 use crate::place::random_u64;
 use crate::poll;
 use crate::record::RecordMaker;
@@ -124,14 +124,16 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     }
     let edges = [args.warmup, args.warmup + args.duration].map(|at| at.as_nanos() as u64);
     let mut meter = Meter::new(edges[0], edges[1]);
-    let mut cpu = Vec::new();
+    let mut warmup = Latency::new();
+    let cpu_now = || (server.cpu_seconds(), thread_cpu_seconds());
+    let (cpu_at_start, mut cpu) = (cpu_now(), Vec::new());
     let start = Instant::now();
     let mut give_up = start + args.request_timeout;
     loop {
         let now = Instant::now();
         let now_ns = (now - start).as_nanos() as u64;
         while edges.get(cpu.len()).is_some_and(|at| *at <= now_ns) {
-            cpu.push((server.cpu_seconds(), thread_cpu_seconds()));
+            cpu.push(cpu_now());
         }
         for ((index, writer), socket) in (0..).zip(&mut writers).zip(&mut sockets) {
             if socket.revents & !libc::POLLOUT != 0 {
@@ -143,6 +145,9 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
                 .filter(|(end, _)| *end <= writer.acked)
             {
                 meter.on_acked(now_ns, sent_ns, batch, batch * args.payload_bytes);
+                if sent_ns < edges[0] {
+                    warmup.record(now_ns - sent_ns);
+                }
                 writer.batches.pop_front();
                 give_up = now + args.request_timeout;
             }
@@ -165,16 +170,24 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
         poll::wait(&mut sockets, give_up);
     }
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
+    let (mut records, mut seconds, mut latency) =
+        (meter.records(), meter.seconds(), meter.latency().clone());
+    // NATS acknowledges a long queue in bursts that the measured time can miss, so its whole run counts then.
+    if latency.count() == 0 || latency.at(0.5) / 1e6 > seconds / 10.0 {
+        (records, seconds) = (acked, start.elapsed().as_secs_f64());
+        cpu = vec![cpu_at_start, cpu_now()];
+        latency.absorb(&warmup);
+    }
     let stored = stored(server.peer, server.addr, args.request_timeout)?;
     ensure!(
         stored == acked,
         "{acked} records were acknowledged, but {stored} are stored"
     );
     Ok(Sample {
-        records_per_s: meter.records() as f64 / meter.seconds(),
-        latency_us: meter.latency().summary(),
-        server_cpus: (cpu[1].0 - cpu[0].0) / meter.seconds(),
-        load_cpus: (cpu[1].1 - cpu[0].1) / meter.seconds(),
+        records_per_s: records as f64 / seconds,
+        latency_us: latency.summary(),
+        server_cpus: (cpu[1].0 - cpu[0].0) / seconds,
+        load_cpus: (cpu[1].1 - cpu[0].1) / seconds,
         stored,
     })
 }

@@ -34,7 +34,8 @@ use server::Server;
     felix-bench peers --shapes 16x1 --systems direct,redis --rounds 3\n\n\
     Each round starts each server afresh, with all its threads on one CPU and the load on another.\n\
     Redis and NATS speak plain TCP and get a batch as pipelined appends; this broker uses TLS.\n\
-    Their stream's length must equal what they acknowledged; this broker's records are read back.")]
+    Their stream's length must equal what they acknowledged; this broker's records are read back.\n\
+    If their latency exceeds a tenth of --duration, their whole turn counts, up to the last answer.")]
 pub(crate) struct PeersArgs {
     /// Workloads, as connections x requests in flight on each
     #[arg(long, value_delimiter = ',', default_value = "1x1,16x1,8x64,batches")]

@@ -199,6 +199,10 @@ impl SweepReport {
             writeln!(out, "crossing cores")?;
             one.print("", out)?;
             for point in more {
+                if !(one.is_served() && point.is_served()) {
+                    point.print("not comparable: the rate was not served", out)?;
+                    continue;
+                }
                 point.print(
                     &format!(
                         "{:+.2} us for a record that crosses",
