@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, StorageStats,
+    ReadError, Retention, ScrubStatus, StorageStats,
 };
 
 use super::context::{Control, CoreMessage};
@@ -273,6 +273,9 @@ pub(crate) trait Storage {
     fn damage(&self, log: LogRef) -> Option<String>;
     fn damaged_logs(&self) -> Vec<(LogName, String)>;
     fn unattributed_loss(&self) -> Option<String>;
+    fn scrub_status(&self) -> ScrubStatus {
+        ScrubStatus::default()
+    }
     fn failure(&self) -> Option<String>;
     fn fail(&self, reason: String);
 }

@@ -70,6 +70,14 @@ impl<H: Host> EventLoop<H> {
             .chain(unopened)
             .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
         let health = state.metrics().health(core);
+        let scrub = storage.scrub_status();
+        health.storage_scrubbed_bytes.set_total(scrub.bytes);
+        health
+            .storage_unindexed_segments
+            .set(scrub.unindexed_segments);
+        health
+            .storage_damaged_segments
+            .set(scrub.damaged_segments.len() as u64);
         health.stream_records.set(records.sum());
         health.shard_failures.set(snapshot.failures.len() as u64);
         health
@@ -169,7 +177,10 @@ impl<H: Host> EventLoop<H> {
         m.storage_commit_us_max.set(commits.commit_us_max);
         m.storage_reads.set_total(stats.reads);
         m.storage_read_failures.set_total(stats.read_failures);
-        m.storage_failed_logs.set(stats.failed_logs.len() as u64);
+        let damaged = self.cx.storage.scrub_status().damaged_segments.len() as u64;
+        // Alerts on this gauge must fire before anybody knows which logs a damaged segment concerns.
+        m.storage_failed_logs
+            .set((stats.failed_logs.len() as u64).max(damaged.min(1)));
         m.storage_queued_bytes.set(stats.queued_bytes);
         m.storage_free_bytes.set(stats.free_bytes);
     }
@@ -243,12 +254,23 @@ impl<H: Host> EventLoop<H> {
                 error: format!("its {} log is damaged: {detail}", log.kind.word()),
                 remedy: DAMAGE_REMEDY.to_owned(),
             });
+        let segments = self.cx.storage.scrub_status().damaged_segments.into_iter();
+        let core = self.cx.index;
+        let segments = segments
+            .take(MAX_LISTED_SHARDS)
+            .map(move |error| ShardFailure {
+                shard: format!("older records of core {core}"),
+                error,
+                remedy: storage_uring::ScrubStatus::REMEDY.to_owned(),
+            });
         let unattributed = self.cx.storage.unattributed_loss();
-        known.chain(unattributed.map(|error| ShardFailure {
-            shard: format!("any shard of core {} with no log on disk", self.cx.index),
-            error,
-            remedy: DAMAGE_REMEDY.to_owned(),
-        }))
+        known
+            .chain(segments)
+            .chain(unattributed.map(|error| ShardFailure {
+                shard: format!("any shard of core {} with no log on disk", self.cx.index),
+                error,
+                remedy: DAMAGE_REMEDY.to_owned(),
+            }))
     }
 
     fn failures(&self) -> Vec<ShardFailure> {

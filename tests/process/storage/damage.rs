@@ -272,3 +272,56 @@ async fn deleting_a_name_empties_all_its_logs_and_no_other() {
         None
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_follower() {
+    const RECORDS: Log = Log::of(LogKind::Stream, FIRST);
+    let mut brokers = Brokers::start_with(3, |spec| {
+        spec.streams = vec![replicated(FIRST, 3, "quorum")]
+    });
+    let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
+    wait_open(&brokers, 0, RECORDS).await;
+    // Long enough that the segment is not worth rewriting.
+    client(&brokers, 0)
+        .await
+        .1
+        .must_publish(FIRST, vec![7; 400_000])
+        .await;
+    publish(&brokers, 1..2).await;
+    for node in [1, 2] {
+        wait_reach(&brokers, node, RECORDS, 2).await;
+    }
+    kill(&mut brokers);
+    brokers.start_node(1);
+    publish(&brokers, 2..3).await;
+    for node in [1, 2] {
+        wait_reach(&brokers, node, RECORDS, 3).await;
+    }
+    let file = &segments(&brokers, 1, 0)[0];
+    let index = file.with_file_name("index-0000000000000001.fxi");
+    eventually(|| index.metadata().is_ok_and(|it| it.len() > 0));
+    kill(&mut brokers);
+
+    // A failing device leaves the file's time as it is.
+    let time = file
+        .metadata()
+        .and_then(|it| it.modified())
+        .expect("a time");
+    flip(file, 200_000);
+    writable(file).set_modified(time).expect("set");
+    brokers.start_node(1);
+    brokers.wait_metric(1, "felix_storage_damaged_segments", 1.0);
+    brokers.wait_metric(1, "felix_storage_failed_logs", 1.0);
+    eventually(|| {
+        let status = brokers.cluster.node(1).status().expect("answers");
+        status["failures"].to_string().contains("01.fxl is damaged")
+    });
+
+    kill(&mut brokers);
+    brokers.start_node(1);
+    publish(&brokers, 3..4).await;
+    for node in [1, 2] {
+        wait_reach(&brokers, node, RECORDS, 4).await;
+    }
+    assert_copies_equal(&mut brokers, &[0, 1, 2], RECORDS);
+}

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, StorageStats,
+    ReadError, Retention, ScrubStatus, StorageStats,
 };
 
 use crate::driver::core::host::Storage;
@@ -70,6 +70,7 @@ impl Storage for Disk {
         fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;
+        fn scrub_status(&self) -> ScrubStatus;
         fn unattributed_loss(&self) -> Option<String>;
         fn failure(&self) -> Option<String>;
         fn fail(&self, reason: String);
