@@ -623,6 +623,7 @@ fn one_slip_in_the_file_is_one_error() {
     for (text, told) in [
         ("node-id = 3", "text in quotes"),
         ("node-id = 'broker-1'\nlog = 'a=loud'", "not a filter"),
+        ("node-id = 'broker-1'\nlog = 'warning'", "not a level"),
         ("node-id = 'broker-1'\nlog_format = 'xml'", "text, json"),
     ] {
         site.write_config(text);

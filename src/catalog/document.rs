@@ -129,7 +129,9 @@ pub(super) fn parse<'i>(mut text: &'i str, faults: &mut Faults) -> Option<DeTabl
             return None;
         }
     }
-    let (table, syntax) = DeTable::parse_recoverable(text);
+    let (table, mut syntax) = DeTable::parse_recoverable(text);
+    // One slip can break its line in several ways.
+    syntax.dedup_by_key(|error| error.span().map(|span| faults.line_of(span.start)));
     for error in syntax.iter().take(MAX_ERRORS + 1) {
         let (line, cause, remedy) = faults.syntax(text, error);
         faults.at(line, cause, remedy);

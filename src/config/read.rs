@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tracing_subscriber::filter::{EnvFilter, LevelFilter};
+
 use crate::ids::NodeId;
 use crate::proto::group::GroupLimits;
 use crate::tls::PeerTlsPaths;
@@ -13,7 +15,7 @@ use crate::tls::PeerTlsPaths;
 use super::cores::CoreSelection;
 use super::error::ConfigError;
 use super::etcd;
-use super::gather::{about, Found, Values};
+use super::gather::{about, Found, Origin, Values};
 use super::model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,
@@ -304,15 +306,19 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
 
 fn check_logging(reader: &ValueReader) {
     reader.word("log-format");
-    if let Some(Err(error)) = reader
-        .text("log")
-        .map(tracing_subscriber::EnvFilter::try_new)
-    {
-        reader.wrong(
-            "log",
-            &format!("is not a filter: {error}"),
-            "write a level such as info, or module=level pairs",
-        );
+    let Some(found) = reader.find("log") else {
+        return;
+    };
+    let (text, remedy) = (
+        found.text.trim(),
+        "write error, warn, info, debug or trace, or module=level pairs",
+    );
+    // To a filter any other word is a module, so "warning" would turn the log off.
+    let is_stray_word = !text.contains(['=', ',']) && text.parse::<LevelFilter>().is_err();
+    if let Err(error) = EnvFilter::try_new(text) {
+        reader.wrong("log", &format!("is not a filter: {error}"), remedy);
+    } else if is_stray_word && matches!(found.origin, Origin::File(..)) {
+        reader.wrong("log", "is not a level", remedy);
     }
 }
 
