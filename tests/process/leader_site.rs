@@ -103,14 +103,15 @@ impl Site {
         self.brokers.start_node(0);
     }
 
-    /// The copies of `/status`, which a core publishes about once a second.
+    /// The replicas in `/status` that were compared with a leader. A core publishes them about once a second.
     pub async fn listed_copies(&self, count: usize) -> Vec<serde_json::Value> {
         let deadline = Instant::now() + 3 * SOON;
         loop {
             let status = self.brokers.cluster.node(0).status().expect("a status");
             let shards = status["cores"][0]["shards"].as_array();
             let copies = shards.into_iter().flatten();
-            let copies = copies.filter(|shard| shard["role"] == "follower");
+            let copies = copies
+                .filter(|shard| shard["role"] == "follower" && shard["matched_offset"].is_u64());
             let copies: Vec<serde_json::Value> = copies.cloned().collect();
             if copies.len() == count {
                 return copies;
