@@ -23,6 +23,9 @@ use crate::slab::{Draft, Region, SlabWriter};
 /// offset inside an extent.
 pub(crate) const EXTENT_SOFT_BYTES: u32 = 64 * 1024;
 
+/// How far ahead of the records the slab is fetched.
+const PREFETCH_BYTES: usize = 2048;
+
 /// What the group remembers of one of its extents.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExtentMeta {
@@ -325,6 +328,10 @@ impl OpenGroup {
             return;
         };
         let delta = u32::try_from(time_us.saturating_sub(extent.time_us)).unwrap_or(u32::MAX);
+        // The slab was last used megabytes ago: its memory arrives while this record is summed.
+        for at in (0..(EXTENT_HEADER_BYTES + record_len).min(PREFETCH_BYTES)).step_by(64) {
+            prefetch(bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES + at));
+        }
         self.used += record::encode(&mut bytes[self.used..], state.id, offset, delta, payload);
         extent.record_count += 1;
         extent.records_len += record_len as u32;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::error::StorageError;
 use crate::format::group::GROUP_MAGIC;
 use crate::format::ALIGN;
-use crate::slab::{Region, SlabWriter};
+use crate::slab::{Region, SlabPool, SlabWriter};
 
 /// A segment's bytes.
 pub trait SegmentSource: Send {
@@ -148,6 +148,7 @@ impl SegmentSource for ImageSource {
 
 /// Bytes read ahead at once.
 const READ_AHEAD: usize = 1 << 20;
+const BUFFER_BYTES: usize = 2 << 20;
 
 /// A moving view of one segment.
 pub(crate) struct Window {
@@ -155,6 +156,8 @@ pub(crate) struct Window {
     pub read_ahead: usize,
     start: u64,
     bytes: Option<Region>,
+    /// One huge page for long reads: fresh small pages cost more than the read.
+    buffers: SlabPool,
     /// The file could not be opened: no descriptors left, or removed since it was listed.
     fault: Option<io::Error>,
 }
@@ -166,6 +169,7 @@ impl Window {
             read_ahead: READ_AHEAD,
             start: 0,
             bytes: None,
+            buffers: SlabPool::new(BUFFER_BYTES, 1),
             fault: None,
         }
     }
@@ -189,6 +193,7 @@ impl Window {
     /// Gives the buffer and the file back; the next `get` reads anew.
     pub fn release(&mut self) {
         self.bytes = None;
+        self.buffers = SlabPool::new(BUFFER_BYTES, 1);
         self.source.close();
     }
 
@@ -224,7 +229,10 @@ impl Window {
             self.fault = Some(error);
             return;
         }
-        let mut writer = SlabWriter::new(wanted);
+        let mut writer = match wanted {
+            READ_AHEAD..=BUFFER_BYTES => self.buffers.take(),
+            _ => SlabWriter::new(wanted),
+        };
         let read = match self.source.read_at(start, &mut writer.tail()[..wanted]) {
             Ok(read) => read,
             Err(error) => {
@@ -237,11 +245,13 @@ impl Window {
         };
         self.start = start;
         self.bytes = Some(writer.split(read).freeze());
+        self.buffers.retire(writer);
     }
 
     /// Saves what can be read. Blocks that cannot are filled with what never looks like an unfinished write
     /// and starts like a group: one may have been there, so it must not pass for garbage behind the end.
     fn read_block_by_block(&self, start: u64, out: &mut [u8]) -> usize {
+        out.fill(0);
         for (i, block) in out.chunks_mut(ALIGN).enumerate() {
             if self
                 .source

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -180,7 +181,10 @@ pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::R
     remove(layout, core, seq)?;
     let mut file = File::create_new(path(layout, core, seq))?;
     file.write_all(bytes)?;
-    file.sync_data()
+    // Only starts the write: a flush would delay commits, and the next segment brings one.
+    // SAFETY: a call on a descriptor of ours.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    Ok(())
 }
 
 /// Says whether there was one.

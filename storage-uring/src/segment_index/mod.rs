@@ -109,7 +109,7 @@ impl SegmentIndex {
     }
 
     /// Adds an extent, which `bytes` start with.
-    #[inline]
+    #[inline(always)] // For every append: the header stays in registers.
     pub fn add_extent(
         &mut self,
         open: &mut OpenSpan,
@@ -146,6 +146,7 @@ impl SegmentIndex {
         }
     }
 
+    #[cold]
     fn add_piece(&mut self, position: u32, bytes: &[u8]) {
         self.pieces.put_u32_le(position);
         self.pieces.put_u32_le(bytes.len() as u32);

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::losses::since;
-use super::recovered::indexes_of;
 use super::recovered::{read_images, recover_since, Images, Recovered, FREED};
 use super::violation::{broken, holds};
 use super::{name, SEGMENT_BYTES, UUID};
@@ -121,7 +120,7 @@ impl Sim {
             log_end: recovered.end,
         });
         let mut sim = Self {
-            indexes: indexes_of(&recovered.images, &recovered.segments),
+            indexes: Images::new(),
             machine,
             durable: recovered.images,
             pending: Vec::new(),

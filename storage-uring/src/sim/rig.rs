@@ -77,7 +77,9 @@ impl Rig {
             };
             logs.insert(*shard, tracked);
         }
+        let indexes = super::recovered::indexes_of(&recovered.images, &recovered.segments);
         let mut sim = Sim::start(options, recovered, epoch);
+        sim.indexes = indexes;
         sim.keeps_shadows = false;
         Self {
             sim,
