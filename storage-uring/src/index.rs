@@ -64,6 +64,11 @@ impl LogIndex {
         let before = self.last.unwrap_or(prev);
         let is_full = self.bytes_since_entry >= INDEX_EVERY_BYTES;
         if self.entries.is_empty() || is_full || before != prev {
+            if self.entries.len() == self.entries.capacity() {
+                // Doubling would leave up to half of a long log's index unused.
+                let len = self.entries.len();
+                self.entries.reserve_exact(len.clamp(4, 64).max(len / 4));
+            }
             self.entries.push(IndexEntry {
                 offset,
                 place,
@@ -120,6 +125,10 @@ impl LogIndex {
             .partition_point(|entry| entry.offset <= base)
             .saturating_sub(1);
         self.entries.drain(..first_needed);
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.entries.shrink_to_fit();
     }
 
     /// Newest durable record extent.

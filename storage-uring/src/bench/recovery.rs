@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::reads::{on_core, segments, write};
 use super::{failed, ReadBench};
 use crate::error::StorageError;
-use crate::recovery::recover;
+use crate::recovery::{give_back_free_memory, recover};
 
 /// What `bench_recovery` is to do.
 #[derive(Debug, Clone)]
@@ -104,13 +104,4 @@ fn resident_bytes() -> u64 {
     // SAFETY: asks for a constant of the system.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     pages * u64::try_from(page_bytes).unwrap_or(4096)
-}
-
-/// What was used before and is free again would hide what is taken now.
-fn give_back_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: takes no pointer; frees nothing that is in use.
-    unsafe {
-        libc::malloc_trim(0);
-    }
 }

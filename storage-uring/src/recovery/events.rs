@@ -337,6 +337,7 @@ impl Assembly {
 
     fn finish(mut self) -> LogSeed {
         self.seed.index.on_base(self.seed.base);
+        self.seed.index.shrink_to_fit();
         let base = self.seed.base;
         let gap = self.gaps.iter().find(|(_, end)| *end > base);
         self.seed.intact = self.intact();

@@ -246,6 +246,7 @@ fn recover_from(
     } = put_together(data_dir.meta.boot_epoch, scans);
     report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     log_report(&report);
+    give_back_free_memory();
     let logs = logs
         .into_iter()
         .map(|(id, (name, seed))| {
@@ -631,5 +632,14 @@ fn log_report(report: &RecoveryReport) {
     }
     for stray in &report.strays {
         tracing::warn!(stray, "file set aside");
+    }
+}
+
+/// The scan threads have ended, and nobody else would use what they freed.
+pub(crate) fn give_back_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: takes no pointer; frees nothing that is in use.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
