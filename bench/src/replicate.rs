@@ -1,10 +1,10 @@
-//! `replicate`: how fast a follower that was away becomes level again, and what a publisher notices of it.
+//! `replicate`: how fast a follower that was away catches up, and what a publisher notices of it.
 //!
-//! Three brokers hold copies of one stream. One follower is stopped, records are published, the follower is
-//! started again, and its log is watched until it is level; meanwhile the same load may go on. At the end
-//! the copies are compared byte for byte.
+//! Three brokers hold replicas of one stream. One follower is stopped, records are published, and the follower is
+//! started again; meanwhile the same load may go on. At the end the replicas are compared byte for byte.
 
 use std::io::Write;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
@@ -16,7 +16,8 @@ use serde::Serialize;
 use crate::client::LoadSpec;
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{compare_copies, drive, Destination, ForwardArgs};
-use crate::meter::LatencySummary;
+use crate::limits;
+use crate::meter::{LatencySummary, Spread};
 use crate::place::{random_u64, WorkDir};
 use crate::report::{describe_host, CopyCounts, Host};
 use crate::run_args::{failed, OutputArgs};
@@ -25,9 +26,11 @@ use crate::units::{parse_bytes, parse_duration, parse_rate};
 
 /// The follower that is stopped; the shard is led by node 1.
 const AWAY: usize = 2;
-/// How long it may take to become level.
+/// How long it may take to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_millis(10);
+const POLL: Duration = Duration::from_millis(50);
+/// Length of each probe.
+const PROBE: Duration = Duration::from_secs(1);
 
 /// Let a follower fall behind, and measure how it catches up
 #[derive(Debug, Clone, Args)]
@@ -52,6 +55,9 @@ pub struct ReplicateArgs {
     /// Records of a batch
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub batch: u32,
+    /// Fresh clusters to measure, each followed by probes of disk and link
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub rounds: u32,
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,
@@ -64,11 +70,16 @@ pub struct ReplicateReport {
     pub schema: String,
     /// Payload bytes the follower lacked when it was started.
     pub behind_bytes: u64,
-    /// From the follower's readiness until it was level, up to a second too long.
+    /// From the follower's readiness until it had caught up, up to a second too long.
     pub catch_up_s: f64,
-    /// 10^6 payload bytes a second between the first and the last account the follower gave meanwhile;
-    /// null when it was level before it gave two.
+    /// 10^6 payload bytes a second that it took in; null when it was done too soon to tell.
     pub mb_per_s: Option<f64>,
+    /// Raw durable writes of 1 MiB afterwards, in the same unit.
+    pub disk_mb_per_s: f64,
+    /// A bare QUIC hop between the same CPUs afterwards, likewise.
+    pub link_mb_per_s: f64,
+    /// The rate by the slower of those two, over all rounds. The other fields are of the median round.
+    pub ratio: Option<Spread>,
     /// Latency of a batch without a catch-up, and beside it; null without `--rate`.
     pub latency_us: Option<[LatencySummary; 2]>,
     /// The copies at the end.
@@ -77,16 +88,37 @@ pub struct ReplicateReport {
     pub host: Host,
 }
 
+impl ReplicateReport {
+    fn own_ratio(&self) -> Option<f64> {
+        Some(self.mb_per_s? / self.disk_mb_per_s.min(self.link_mb_per_s))
+    }
+
+    fn is_whole(&self) -> bool {
+        self.copies.is_equal() && self.copies.copies == 2
+    }
+}
+
 /// Runs the command.
 pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let plan = plan_cpus(&usable_cpus(), 3, 1);
-    let dir = args.output.work_dir(1)?;
-    let report = measure(args, &plan, &dir).map_err(failed)?;
+    let mut rounds = Vec::new();
+    for _ in 0..args.rounds {
+        rounds.push(measure(args, &plan, &args.output.work_dir(1)?).map_err(failed)?);
+    }
+    let ratios: Option<Vec<f64>> = rounds.iter().map(ReplicateReport::own_ratio).collect();
+    let key = |it: &ReplicateReport| it.own_ratio().unwrap_or(0.0);
+    rounds.sort_by(|a, b| key(a).total_cmp(&key(b)));
+    // A round with unequal replicas must not hide behind the median.
+    let shown = rounds.iter().position(|it| !it.is_whole());
+    let report = ReplicateReport {
+        ratio: ratios.map(Spread::of),
+        ..rounds.swap_remove(shown.unwrap_or(rounds.len() / 2))
+    };
     let rate = report
         .mb_per_s
         .map_or_else(|| "-".to_string(), |rate| format!("{rate:.0}"));
     let mut text = format!(
-        "catch-up      {:.0} MB behind, level after {:.1} s, {rate} MB/s in between\n\
+        "catch-up      {:.0} MB behind, caught up after {:.1} s, at {rate} MB/s\n\
          copies        {} compared with their leader's log, {} records: {} unequal\n",
         report.behind_bytes as f64 / 1e6,
         report.catch_up_s,
@@ -94,6 +126,12 @@ pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, 
         report.copies.records,
         report.copies.unequal
     );
+    if let Some(Spread { median, min, max }) = report.ratio {
+        text += &format!(
+            "ratio         {median:.2} ({min:.2} to {max:.2}) of the slower of disk ({:.0} MB/s) and link ({:.0} MB/s)\n",
+            report.disk_mb_per_s, report.link_mb_per_s
+        );
+    }
     if let Some([before, beside]) = &report.latency_us {
         text += &format!(
             "publishes     p99 {:.0} us without, {:.0} us beside the catch-up\n",
@@ -102,12 +140,10 @@ pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, 
     }
     write!(out, "{text}").map_err(CommandError::failed)?;
     args.output.save(&report).map_err(failed)?;
-    Ok(
-        match report.copies.is_equal() && report.copies.copies == 2 {
-            true => Exit::Done,
-            false => Exit::Damaged,
-        },
-    )
+    Ok(match report.is_whole() {
+        true => Exit::Done,
+        false => Exit::Damaged,
+    })
 }
 
 fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<ReplicateReport> {
@@ -147,28 +183,35 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
             bail!("nothing is acknowledged: {:?}", report.tally.reasons);
         }
     }
+    wait_until_idle(destination.admins[0].1)?;
     follower(&mut destination)?.restart()?;
     let ready = Instant::now();
     let (leader, away) = (destination.admins[1].1, destination.admins[AWAY].1);
     let thread = std::thread::Builder::new().name("catch-up".into());
-    let watch = thread.spawn(move || watch(leader, away, ready))?;
+    let lacking = behind_bytes / args.payload_bytes;
+    let watch = thread.spawn(move || watch(leader, away, ready, lacking))?;
     let beside = match open {
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,
     };
     let watched = watch.join().ok();
-    let (catch_up, mb_per_s) = watched.context("the watch of the catch-up panicked")??;
+    let (catch_up, records_per_s) = watched.context("the watch of the catch-up panicked")??;
     destination.wait_level(PATIENCE)?;
     destination.stop()?;
+    let copies = compare_copies(&destination)?;
+    let [from, to] = [1, AWAY].map(|node| plan.brokers[node][0]);
     Ok(ReplicateReport {
         schema: "felix-bench/replicate-1".to_string(),
         behind_bytes,
         catch_up_s: catch_up.as_secs_f64(),
-        mb_per_s,
+        mb_per_s: records_per_s.map(|it| it * args.payload_bytes as f64 / 1e6),
+        disk_mb_per_s: limits::disk(dir.path(), 1 << 20, 2, PROBE)?.mb_per_s,
+        link_mb_per_s: limits::hop(dir.path(), from, to, PROBE)?.mb_per_s,
+        ratio: None,
         latency_us: before
             .zip(beside)
             .map(|(a, b)| [a, b].map(|report| report.meter.latency().summary())),
-        copies: compare_copies(&destination)?,
+        copies,
         host: describe_host(dir.path(), plan),
     })
 }
@@ -186,49 +229,64 @@ fn follower(destination: &mut Destination) -> Result<&mut BrokerNode> {
     Ok(own.node_mut(AWAY))
 }
 
-/// Follows the follower's own account of what it has made durable, and the leader's of what it lacks.
-fn watch(
-    leader: std::net::SocketAddr,
-    away: std::net::SocketAddr,
-    ready: Instant,
-) -> Result<(Duration, Option<f64>)> {
-    let status = |addr| -> Result<serde_json::Value> {
-        let answer = felix_uring::admin::get(addr, "/status", Duration::from_secs(5))?;
-        Ok(serde_json::from_str(&answer.body)?)
-    };
-    // A core gives an account about once a second; the moment it changes is the moment it is from.
-    let mut accounts: Vec<(Instant, u64)> = Vec::new();
-    let mut level_since = None;
+fn status(admin: SocketAddr) -> Result<serde_json::Value> {
+    let answer = felix_uring::admin::get(admin, "/status", Duration::from_secs(5))?;
+    Ok(serde_json::from_str(&answer.body)?)
+}
+
+fn records_taken(follower: SocketAddr) -> Result<u64> {
+    let taken = status(follower)?["metrics"]["follower_records"].as_u64();
+    taken.context("the follower does not count its records")
+}
+
+/// A saturated leader leaves the other follower behind too, which would share the catch-up's CPUs.
+fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     loop {
-        let stored = status(away)?["metrics"]["storage_payload_bytes"].as_u64();
-        if let Some(stored) = stored {
-            if accounts.last().is_none_or(|(_, last)| *last != stored) {
-                accounts.push((Instant::now(), stored));
-            }
+        let before = records_taken(follower)?;
+        std::thread::sleep(4 * POLL);
+        if records_taken(follower)? == before {
+            return Ok(());
         }
-        let led = status(leader)?;
-        let is_level = led["cores"].as_array().is_some_and(|cores| {
-            let mut cores = cores.iter();
-            cores.all(|core| core["replication"]["lag_records"] == 0)
-        });
-        match (is_level, level_since) {
-            (false, _) => level_since = None,
-            (true, None) => level_since = Some(Instant::now()),
-            // Longer than an account may be old.
-            (true, Some(since)) if since.elapsed() > Duration::from_millis(1500) => {
-                let moving: Vec<_> = accounts.iter().filter(|(at, _)| *at <= since).collect();
-                let rate = match moving.as_slice() {
-                    [first, .., last] if last.0 > first.0 => {
-                        Some((last.1 - first.1) as f64 / (last.0 - first.0).as_secs_f64() / 1e6)
+    }
+}
+
+/// The time until the leader sees no lag, and the records a second at which the follower took in the
+/// `lacking` ones.
+fn watch(
+    leader: SocketAddr,
+    away: SocketAddr,
+    ready: Instant,
+    lacking: u64,
+) -> Result<(Duration, Option<f64>)> {
+    let mut samples: Vec<(Instant, u64)> = Vec::new();
+    let mut caught_up_at = None;
+    loop {
+        let taken = records_taken(away)?;
+        if (1..lacking).contains(&taken) {
+            samples.push((Instant::now(), taken));
+        }
+        let has_no_lag = |core: &serde_json::Value| core["replication"]["lag_records"] == 0;
+        let is_caught_up = taken >= lacking
+            && status(leader)?["cores"]
+                .as_array()
+                .is_some_and(|it| it.iter().all(has_no_lag));
+        match (is_caught_up, caught_up_at) {
+            (false, _) => caught_up_at = None,
+            (true, None) => caught_up_at = Some(Instant::now()),
+            // Longer than the leader's status may be old.
+            (true, Some(at)) if at.elapsed() > Duration::from_millis(1500) => {
+                let rate = match samples[..] {
+                    [first, .., last] => {
+                        Some((last.1 - first.1) as f64 / (last.0 - first.0).as_secs_f64())
                     }
                     _ => None,
                 };
-                return Ok((since.saturating_duration_since(ready), rate));
+                return Ok((at.saturating_duration_since(ready), rate));
             }
             (true, Some(_)) => {}
         }
         if ready.elapsed() > PATIENCE {
-            bail!("the follower is not level after {PATIENCE:?}");
+            bail!("the follower has not caught up after {PATIENCE:?}");
         }
         std::thread::sleep(POLL);
     }

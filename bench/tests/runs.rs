@@ -314,7 +314,7 @@ fn a_killed_owner_s_waiters_are_released() {
 }
 
 #[test]
-fn a_follower_that_fell_behind_becomes_level_and_its_copy_is_compared() {
+fn a_follower_that_fell_behind_catches_up_and_its_copy_is_compared() {
     let report = command_to_json("replicate --behind 4MiB --rate 500 --duration 1s");
     assert!(
         report["behind_bytes"].as_u64().unwrap() >= 4 << 20,
@@ -322,6 +322,9 @@ fn a_follower_that_fell_behind_becomes_level_and_its_copy_is_compared() {
     );
     assert_eq!(report["copies"]["copies"], 2, "{report}");
     assert_eq!(report["copies"]["unequal"], 0, "{report}");
+    for probe in ["disk_mb_per_s", "link_mb_per_s"] {
+        assert!(report[probe].as_f64() > Some(0.0), "{report}");
+    }
     for run in [0, 1] {
         assert!(
             report["latency_us"][run]["count"].as_u64().unwrap() > 0,

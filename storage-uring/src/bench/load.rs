@@ -208,9 +208,7 @@ impl<'a> Load<'a> {
     }
 
     async fn run(mut self) -> Result<AppendReport, StorageError> {
-        while self.storage.stats().spare_segments < self.bench.spares as u64 {
-            sleep(Duration::from_millis(5)).await;
-        }
+        self.wait_for_spares().await?;
         let payload = vec![0x5au8; self.bench.payload_bytes];
         let batch = vec![payload.as_slice(); self.bench.batch.max(1) as usize];
         let signal = self.storage.signal();
@@ -267,6 +265,25 @@ impl<'a> Load<'a> {
             yield_now().await;
         }
         Ok(report)
+    }
+
+    async fn wait_for_spares(&self) -> Result<(), StorageError> {
+        let wanted = self.bench.spares as u64;
+        loop {
+            let stats = self.storage.stats();
+            let made = stats.spare_segments;
+            if let Some(reason) = stats.failure {
+                return Err(StorageError::Failed(reason));
+            } else if made >= wanted {
+                return Ok(());
+            } else if stats.no_space {
+                return Err(failed(format!(
+                    "the disk has room for {made} of {wanted} zeroed segments; \
+                     free some space or shorten the run"
+                )));
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
     }
 
     /// Looks for outcomes for a while: to be woken costs more than a short look.
