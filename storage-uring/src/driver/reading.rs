@@ -16,7 +16,7 @@ use crate::slab::{Draft, SlabPool, SlabWriter};
 /// them, and a disk of a virtual machine a third of its rate. Two of the largest transfers fit one.
 const BUFFER_BYTES: usize = 2 << 20;
 /// How many idle ones are kept.
-const BUFFERS: usize = 4;
+const BUFFERS: usize = 8;
 /// Shorter reads get memory of their own: they would keep a whole buffer for as long as a reader has them.
 const POOLED_BYTES_MIN: usize = 64 << 10;
 /// Files kept open.

@@ -11,6 +11,9 @@ use crate::name::LogId;
 /// Bytes from which on the general routine, which works on three places at once, is faster.
 #[cfg(target_arch = "x86_64")]
 const SHORT_MAX: usize = 4096;
+/// Bytes from which on summing three thirds at once saves more than joining them costs.
+#[cfg(target_arch = "x86_64")]
+const THIRDS_FROM: usize = 256;
 
 /// The checksum of a record: `len` is its first field, `rest` what follows the checksum field.
 pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
@@ -155,7 +158,33 @@ unsafe fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
         let mut crc = u64::from(u32::MAX);
         crc = _mm_crc32_u64(crc, log);
         crc = _mm_crc32_u64(crc, offset);
-        !more(_mm_crc32_u32(crc as u32, len), rest)
+        let crc = _mm_crc32_u32(crc as u32, len);
+        match rest.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
+            true => !in_thirds(crc, rest),
+            false => !more(crc, rest),
+        }
+    }
+}
+
+/// [`more`] on three thirds at once: the instruction takes three cycles, and one can start in each.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+#[allow(unused_unsafe, reason = "as above")]
+unsafe fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
+    use std::arch::x86_64::_mm_crc32_u64;
+    let third = bytes.len() / 24 * 8;
+    let words = |nth: usize| bytes[nth * third..][..third].chunks_exact(8);
+    let word = |it: &[u8]| super::get_u64(it, 0);
+    let (mut a, mut b, mut c) = (u64::from(register), 0, 0);
+    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
+    unsafe {
+        for ((first, second), last) in words(0).zip(words(1)).zip(words(2)) {
+            a = _mm_crc32_u64(a, word(first));
+            b = _mm_crc32_u64(b, word(second));
+            c = _mm_crc32_u64(c, word(last));
+        }
+        let joined = shift(a as u32, 2 * third) ^ shift(b as u32, third) ^ c as u32;
+        more(joined, &bytes[3 * third..])
     }
 }
 
@@ -210,7 +239,7 @@ mod tests {
     #[test]
     fn every_way_gives_the_same_sum() {
         let bytes: Vec<u8> = (0..5000u32).map(|i| (i * 7 + i / 251) as u8).collect();
-        for len in (0..80).chain(4080..4110).chain([1200]) {
+        for len in (0..80).chain(240..300).chain(4080..4110).chain([1200]) {
             for start in 0..(bytes.len() - len).min(9) {
                 let rest = &bytes[start..start + len];
                 let (log, offset) = (0x0123_4567_89ab_cdef, 0xfedc_ba98 + len as u64);
