@@ -19,9 +19,9 @@ pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
 /// Payload of a 1500-byte Ethernet frame after IPv6 and UDP headers.
 pub const ETHERNET_UDP_PAYLOAD_BYTES: u16 = 1_452;
 
-/// Largest payload probed for unless told otherwise. Loopback and jumbo frames carry it and a byte costs
-/// 40 % less CPU than at 1452; larger ones gained nothing more.
-pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 4_096;
+/// Largest payload probed for unless told otherwise: that of a 9000-byte jumbo frame. Most of QUIC's CPU
+/// cost is for each packet, not for each byte.
+pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
 
 /// A setting that cannot work.
 #[derive(Debug, thiserror::Error)]

@@ -159,7 +159,10 @@ impl Pump {
         let mut now = start;
         while now < end {
             for index in 0..self.endpoints.len() {
-                self.receive(index, now);
+                // A first connection can wait for the next turn.
+                if self.endpoints[index].open > 0 {
+                    self.receive(index, now);
+                }
             }
             if self.counters.received_datagrams != before || other_work() {
                 self.counters.spin_hits += 1;

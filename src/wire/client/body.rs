@@ -39,8 +39,9 @@ impl Text {
 
     /// The text.
     pub fn as_str(&self) -> &str {
-        // The bytes were checked when the value was made and cannot change since.
-        std::str::from_utf8(&self.0).unwrap_or_default()
+        // SAFETY: every constructor stores bytes of a `str` or bytes that `from_utf8` accepted,
+        // and `Bytes` is immutable.
+        unsafe { std::str::from_utf8_unchecked(&self.0) }
     }
 }
 

@@ -195,6 +195,14 @@ impl FrameReader {
     }
 
     fn take_header(&mut self) -> Option<Result<FrameHeader, HeaderError>> {
+        // In place where it can be: a slice costs two atomic operations.
+        if let Some(first) = self.pieces.front_mut().filter(|_| self.partial.is_empty()) {
+            if let Some(header) = first.first_chunk().map(FrameHeader::decode) {
+                first.advance(HEADER_BYTES);
+                self.drop_spent_piece();
+                return Some(header);
+            }
+        }
         let bytes = self.take(HEADER_BYTES)?;
         bytes.first_chunk().map(FrameHeader::decode)
     }
@@ -233,14 +241,20 @@ impl FrameReader {
             }
         }
         while self.partial.len() < want {
-            let first = self.pieces.front_mut()?;
             let missing = want - self.partial.len();
-            let step = missing.min(first.len());
+            let step = missing.min(self.pieces.front()?.len());
             if self.partial.capacity() - self.partial.len() < step {
-                // Doubling keeps the copying linear; never more than the frame needs.
-                let doubled = self.partial.len().max(step).min(missing);
-                self.partial.reserve_exact(doubled);
+                // Twice what has arrived keeps the copying linear; never more than the frame needs.
+                let mut room = self.partial.len();
+                for piece in &self.pieces {
+                    room += 2 * piece.len();
+                    if room >= missing {
+                        break;
+                    }
+                }
+                self.partial.reserve_exact(room.min(missing));
             }
+            let first = self.pieces.front_mut()?;
             self.partial.extend_from_slice(&first[..step]);
             first.advance(step);
             self.drop_spent_piece();
