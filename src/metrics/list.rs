@@ -82,6 +82,7 @@ metrics! {
         family frames_refused(FrameFault) "frames_refused_total" "Frames not accepted, by reason.";
 
         family publishes_acked(AckOutcome) "publishes_acked_total" "Publish batches answered as stored.";
+        counter publishes_joined "publishes_joined_total" "Publish batches forwarded or appended together with an earlier one of their client stream.";
         counter published_records "published_records_total" "Records in publish batches answered as stored.";
         counter published_bytes "published_bytes_total" "Payload bytes in publish batches answered as stored.";
         family publishes_refused(ClientCode) "publishes_refused_total" "Publish batches refused: nothing was written.";

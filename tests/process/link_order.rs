@@ -42,7 +42,8 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
         );
         for (nth, stream) in streams.iter_mut().enumerate() {
             for waiting in 0..WAITING {
-                let record = format!("{nth} {waiting}");
+                // Too large to be joined.
+                let record = format!("{nth} {waiting:<20000}");
                 stream.start_publish(SECOND, &[record]).await;
             }
         }
@@ -61,7 +62,7 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
                 .insert(request.stream);
             came.entry(whose.to_string())
                 .or_default()
-                .push(nth.to_string());
+                .push(nth.trim_end().to_string());
             unanswered.push(request);
         }
         for (at, request) in unanswered.iter().enumerate() {

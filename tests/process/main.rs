@@ -23,6 +23,7 @@ mod handshake_matrix;
 mod histories;
 mod host;
 mod identity;
+mod joined;
 mod keys;
 mod kill;
 mod leader_disk;

@@ -225,8 +225,6 @@ async fn a_lost_link_answers_everything_in_flight_at_once() {
     let mut sent = Vec::new();
     for _ in 0..5 {
         sent.push(stream.start_publish(SECOND, &[b"in flight"]).await);
-    }
-    for _ in 0..5 {
         owner.next().await;
     }
     let closed = Instant::now();

@@ -170,8 +170,8 @@ impl Judge {
         }
         // A copy carries the mark of the request that wrote the value.
         self.appending = match origin {
-            Origin::Request if !is_later_piece(key, records) => self.requests_of(key, records),
-            Origin::Request | Origin::Upkeep => BTreeSet::new(),
+            Origin::Request => self.requests_begun(key, records),
+            Origin::Upkeep => BTreeSet::new(),
         };
         if origin == Origin::Upkeep {
             let own = (first..).zip(records);
@@ -233,12 +233,11 @@ impl Judge {
         (key, generation, first): (LogKey, u64, u64),
         records: &[Bytes],
     ) {
-        self.appending = self.requests_of(key, records);
+        self.appending = self.requests_begun(key, records);
         if self
             .readings
             .own
             .contains(&(key, first, records[0].clone()))
-            || is_later_piece(key, records)
         {
             self.appending.clear();
         }
@@ -273,28 +272,27 @@ impl Judge {
                 self.on_cursor_durable(node, key, offset, record, journal);
             }
         }
-        let at = Appended {
-            first: crate::ids::Offset(first),
-            last: crate::ids::Offset(first + records.len() as u64 - 1),
-        };
-        for id in self.requests_of(key, records) {
-            if let Some(watched) = self.requests.get_mut(&id) {
-                match watched.durable.last_mut() {
-                    Some((_, piece))
-                        if is_later_piece(key, records) && piece.last.0 + 1 == first =>
-                    {
-                        piece.last = at.last
-                    }
-                    _ => watched.durable.push((node, at)),
+        for (offset, record) in (first..).map(crate::ids::Offset).zip(records) {
+            let id = self.request_of(key, record);
+            let Some(watched) = id.and_then(|id| self.requests.get_mut(&id)) else {
+                continue;
+            };
+            match watched.durable.last_mut() {
+                Some((_, at)) if continues_publish(key, record) && at.last.0 + 1 == offset.0 => {
+                    at.last = offset
+                }
+                _ => {
+                    let (first, last) = (offset, offset);
+                    watched.durable.push((node, Appended { first, last }))
                 }
             }
         }
     }
 
-    fn requests_of(&self, key: LogKey, records: &[Bytes]) -> BTreeSet<u64> {
-        let ids = records.iter();
-        ids.filter_map(|record| self.request_of(key, record))
-            .collect()
+    /// The requests whose first record is among these.
+    fn requests_begun(&self, key: LogKey, records: &[Bytes]) -> BTreeSet<u64> {
+        let firsts = records.iter().filter(|it| !continues_publish(key, it));
+        firsts.filter_map(|it| self.request_of(key, it)).collect()
     }
 
     /// Whose record this is, if it says.
@@ -329,8 +327,7 @@ impl Judge {
     }
 }
 
-/// Whether these records continue a large batch.
-fn is_later_piece(key: LogKey, records: &[Bytes]) -> bool {
-    let mark = records.first().and_then(|first| RecordMark::read(first));
-    key.log == SimLog::Stream && mark.is_some_and(|mark| mark.place > 0)
+/// Whether the record is not the first of its publish.
+fn continues_publish(key: LogKey, record: &[u8]) -> bool {
+    key.log == SimLog::Stream && RecordMark::read(record).is_some_and(|mark| mark.place > 0)
 }

@@ -238,10 +238,22 @@ impl Core {
         let untaken = usize::from(id == event_stream()) * frame.len();
         let mut reader = FrameReader::new(ReadLimits::AUTHENTICATED);
         reader.push(frame);
-        let Some(ReadEvent::Frame(frame)) = reader.next() else {
-            return env.judge.fail(41, "a client is sent no frame".into());
-        };
-        let frame = ToClient::decode(frame).expect("I41: an unreadable answer");
+        while let Some(ReadEvent::Frame(frame)) = reader.next() {
+            let frame = ToClient::decode(frame).expect("I41: an unreadable answer");
+            self.on_answer(env, (conn, id), untaken, frame);
+        }
+        if reader.finish().is_err() {
+            env.judge.fail(41, "a client is sent no frame".into());
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        env: &mut Env,
+        (conn, id): (ConnId, StreamId),
+        untaken: usize,
+        frame: ToClient,
+    ) {
         env.note(|| format!("n{} answers on {id}: {frame:?}", self.at.node));
         let stream = id.index() as usize;
         let answer = match frame {

@@ -114,13 +114,16 @@ impl Core {
 
     fn on_forward(&mut self, mut wire: Wire<'_>, mut message: Message, frame: Bytes) {
         let (kind, correlation) = (message.kind(), message.correlation());
-        let (shard, credential, record) = match &mut message {
-            Message::ForwardPublish(m) => (&m.shard, &mut m.credential, m.payloads.iter().next()),
-            Message::CacheOp(m) => (&m.shard, &mut m.credential, Some(&m.value[..])),
+        let (shard, credential, records) = match &mut message {
+            Message::ForwardPublish(m) => {
+                (&m.shard, &mut m.credential, m.payloads.iter().collect())
+            }
+            Message::CacheOp(m) => (&m.shard, &mut m.credential, vec![&m.value[..]]),
             _ => return wire.send(frame),
         };
         let (generation, env) = (shard.generation, &mut *wire.env);
-        if let Some(id) = record.and_then(RecordMark::read).map(|mark| mark.request) {
+        let marks = records.into_iter().filter_map(RecordMark::read);
+        for id in marks.filter(|it| it.place == 0).map(|it| it.request) {
             let node = env.catalog.nodes[wire.to].clone();
             let target = Target { node, generation };
             if self.targets.insert(id, target.clone()).as_ref() != Some(&target) {

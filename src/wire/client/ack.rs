@@ -5,12 +5,12 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::body::{BodyError, Fields};
 use super::features::ClientOffer;
 use super::flags::{AckShape, Flags};
-use super::frame::{EncodeError, FrameBuilder};
+use super::frame::{EncodeError, FrameBuilder, FrameHeader};
 use super::refusal::{ErrorDetail, Refusal, RetryClass, WireCode};
 
 const STATUS_OK: u8 = 0;
@@ -172,6 +172,53 @@ fn cut(text: &str) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+/// Appends the frame that [`PublishAck::for_client`] and [`PublishAck::encode`] make of an accepted
+/// publish. An owner whose names are too long for the frame is left out, as it is only a hint.
+pub(crate) fn put_accepted(
+    out: &mut BytesMut,
+    offer: &ClientOffer,
+    request_id: u64,
+    offset: Option<u64>,
+    owner: Option<&ShardOwner>,
+) {
+    let offset = offset.filter(|_| offer.may_send(Flags::ACK_OFFSET));
+    let owner = owner
+        .filter(|_| offer.may_send(Flags::ACK_OWNER))
+        .map(|it| {
+            (
+                [&*it.node_id, it.addr.as_deref().unwrap_or("")],
+                it.generation,
+            )
+        })
+        .filter(|(names, _)| names.iter().all(|it| it.len() <= usize::from(u16::MAX)));
+    let shape = AckShape {
+        code: false,
+        detail: false,
+        owner: owner.is_some(),
+        offset: offset.is_some(),
+    };
+    let owner_bytes = owner.map_or(0, |([id, addr], _)| 12 + id.len() + addr.len());
+    let header = FrameHeader {
+        flags: shape.flags(),
+        body_bytes: (11 + owner_bytes + offset.map_or(0, |_| 8)) as u32,
+    };
+    out.extend_from_slice(&header.encode());
+    // The status, the request id and an empty message.
+    let mut front = [STATUS_OK; 11];
+    front[1..9].copy_from_slice(&request_id.to_be_bytes());
+    out.extend_from_slice(&front);
+    if let Some((names, generation)) = owner {
+        for name in names {
+            out.put_u16(name.len() as u16);
+            out.extend_from_slice(name.as_bytes());
+        }
+        out.put_u64(generation);
+    }
+    if let Some(offset) = offset {
+        out.put_u64(offset);
+    }
 }
 
 fn encode_refusal(refusal: &Refusal, frame: &mut FrameBuilder) -> Result<(), EncodeError> {

@@ -137,6 +137,34 @@ fn an_ack_says_only_what_the_client_can_read() {
 }
 
 #[test]
+fn an_ack_put_behind_others_is_the_one_that_is_encoded_alone() {
+    let owners = [None, Some(None), Some(Some("10.0.0.2:5000".to_owned()))];
+    let (mut together, mut alone) = (bytes::BytesMut::new(), Vec::new());
+    for offer in [0x1FFF, 0x1000, 0x0080, 0x0007].map(client) {
+        for (offset, addr) in [None, Some(42)]
+            .iter()
+            .flat_map(|at| owners.iter().map(|it| (*at, it.clone())))
+        {
+            let mut ack = PublishAck::accepted(0x0102_0304_0506_0708, offset);
+            ack.owner = addr.map(|addr| ShardOwner {
+                node_id: "b".into(),
+                addr,
+                generation: 3,
+            });
+            super::ack::put_accepted(
+                &mut together,
+                &offer,
+                ack.request_id,
+                offset,
+                ack.owner.as_ref(),
+            );
+            alone.extend(ack.for_client(&offer).encode().unwrap());
+        }
+    }
+    assert_eq!(together, alone);
+}
+
+#[test]
 fn an_ack_keeps_successes_and_failures_apart() {
     let ok = split(&PublishAck::accepted(1, Some(2)).encode().unwrap());
     let refusal = Refusal::new(ErrorCode::Internal, "x");

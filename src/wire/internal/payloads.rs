@@ -38,7 +38,19 @@ impl Payloads {
         I: IntoIterator,
         I::Item: AsRef<[u8]>,
     {
-        let mut section = BytesMut::with_capacity(64);
+        Self::collect(payloads, BytesMut::with_capacity(64))
+    }
+
+    /// [`Self::from_slices`] with one allocation.
+    pub(crate) fn from_records(records: &[Bytes]) -> Result<Self, EncodeError> {
+        let bytes: usize = records.iter().map(|it| PREFIX_BYTES + it.len()).sum();
+        Self::collect(records, BytesMut::with_capacity(COUNT_BYTES + bytes))
+    }
+
+    fn collect(
+        payloads: impl IntoIterator<Item = impl AsRef<[u8]>>,
+        mut section: BytesMut,
+    ) -> Result<Self, EncodeError> {
         section.put_u32(0);
         let mut count = 0usize;
         for payload in payloads {
@@ -103,6 +115,21 @@ impl Payloads {
         let end = body.len() - rest.len();
         let section = body.slice(start..end);
         Ok((Self { section, count }, end))
+    }
+
+    /// One section of these payloads and those of `rest`, which the caller keeps within the limits
+    /// of a frame. Copies unless `rest` is empty.
+    pub(crate) fn followed_by(self, rest: &[Self]) -> Self {
+        if rest.is_empty() {
+            return self;
+        }
+        let all = || std::iter::once(&self).chain(rest);
+        let count: u32 = all().map(|it| it.count).sum();
+        let mut section = Vec::with_capacity(all().map(|it| it.section.len()).sum());
+        section.put_u32(count);
+        all().for_each(|it| section.extend_from_slice(&it.section[COUNT_BYTES..]));
+        let section = section.into();
+        Self { section, count }
     }
 
     /// How many payloads there are.

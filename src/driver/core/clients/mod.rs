@@ -5,7 +5,9 @@
 //! stream is not read, and flow control holds the client back. Bytes of incomplete frames are bounded
 //! by connection and by core: a stream that exceeds that is refused.
 
+mod acks;
 mod auth;
+mod batch;
 mod cache;
 mod group;
 mod publish;

@@ -1,24 +1,19 @@
-//! Publishes: from a batch on a client's stream to the shard's log, here or on another broker.
+//! The checks of a publish, and the shard it goes to.
 
-use std::sync::Arc;
-
+use super::acks::count_failed;
 use super::auth::Identity;
-use super::requests::{forwarded, found, shard_at};
-use super::stream::{client_code, Stream};
-use super::{Clients, Router};
+use super::batch::OpenBatches;
+use super::requests::{found, shard_at};
+use super::stream::Stream;
+use super::Router;
 use crate::auth::{Action, Resource};
-use crate::catalog::{RouteTable, ShardRoute};
-use crate::driver::core::context::{ClientPublish, Context, Failure, Waiter, Work};
-use crate::driver::core::forwarding::ForwardWork;
+use crate::catalog::{ShardRoute, StreamRoute};
+use crate::driver::core::context::ClientPublish;
 use crate::driver::core::host::Host;
 use crate::limits::MAX_RECORD_BYTES;
-use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
 use crate::proto::client_code::invalid;
-use crate::proto::client_session::{DeclaredWidths, OwedId, RefusedFrame, Width, Written};
-use crate::proto::convert::PeerReply;
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{Appended, Outcome};
-use crate::wire::client::{Blob, ErrorCode, Refusal, Request, RetryClass, ShardOwner, ToBroker};
+use crate::proto::client_session::{DeclaredWidths, OwedId, Width};
+use crate::wire::client::{Blob, ErrorCode, Refusal, Request, ToBroker};
 use crate::wire::internal::Payloads;
 use crate::wire::routing::shard_for_key;
 
@@ -33,6 +28,12 @@ struct Publish<'a> {
 }
 
 impl<'a> Publish<'a> {
+    fn is_to(&self, route: &StreamRoute) -> bool {
+        let id = &route.shards[0].shard_id;
+        let names = (id.name.as_str(), id.namespace.as_str(), id.tenant.as_str());
+        names == (self.stream, self.namespace, self.tenant)
+    }
+
     /// The JSON forms are copied once into the form the log and the wire use.
     fn of(message: &'a ToBroker) -> Result<Self, Refusal> {
         match message {
@@ -74,140 +75,38 @@ impl<H: Host> Stream<'_, H> {
     pub fn publish(
         &mut self,
         router: &mut Router<'_, H>,
+        batches: &mut OpenBatches<'_>,
         identity: &Identity,
         owed: OwedId,
         message: &ToBroker,
     ) {
-        let mut taken = ClientPublish {
-            origin: self.id,
-            owed,
-            is_acked: is_acked(message),
-            records: 0,
-            bytes: 0,
-            taken_at: self.cx.now,
-        };
-        let (routes, m) = (Arc::clone(&self.cx.routes), &self.cx.metrics);
-        if !taken.is_acked {
-            m.publishes_unacked.inc();
+        let is_acked = is_acked(message);
+        if !is_acked {
+            self.cx.metrics.publishes_unacked.inc();
         }
-        let routed = Publish::of(message).and_then(|publish| {
-            let shard = check_publish(&routes, identity, self.state.widths.as_deref(), &publish)?;
-            taken.records = publish.payloads.len() as u32;
-            taken.bytes = publish.payloads.as_wire().len() as u32;
-            Ok((shard, self.remote_owner(router, shard)?, publish.payloads))
+        let widths = self.state.widths.as_deref();
+        let checked = Publish::of(message).and_then(|publish| {
+            let shard = check_publish(batches, identity, widths, &publish)?;
+            Ok((shard, publish.payloads))
         });
-        let (shard, owner, payloads) = match routed {
-            Ok(routed) if routed.1.is_none() || taken.records > 0 => routed,
-            // An empty batch is never forwarded: there is nothing to write anywhere.
-            empty_or_refused => {
-                let result = empty_or_refused.map(|_| Written::default());
-                count_result(self.cx, &taken, &result);
-                return self.state.session.settle(owed, result);
+        let result = match checked {
+            Ok(checked) => {
+                let publish = ClientPublish {
+                    owed,
+                    is_acked,
+                    records: checked.1.len() as u32,
+                };
+                self.add_to_batch(router, batches, checked, publish)
             }
+            Err(refusal) => Some(Err(refusal)),
         };
-        m.publishes_in_flight.add(1);
-        m.publish_in_flight_bytes.add(taken.bytes.into());
-        self.conn.in_flight_bytes += taken.bytes as usize;
-        let behind_forwards = || router.forwards.local_target(&self.cx.me, self.id, shard);
-        if let Some(owner) = owner.or_else(behind_forwards) {
-            let work = ForwardWork::Publish(payloads, taken);
-            self.forward(router, identity, shard, owner, work);
-        } else {
-            self.submit(shard, Work::Append(payloads), Waiter::Publish(taken));
-        }
-    }
-}
-
-impl Clients {
-    /// The reply of this broker's own log.
-    pub fn handle_appended(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        publish: ClientPublish,
-        result: Result<Appended, Failure>,
-    ) {
-        let result = result.map_err(|failure| failure.to_client(true)).map(|at| {
-            cx.metrics.publishes_acked.inc(AckOutcome::Local);
-            Written {
-                first_offset: at.first_written(),
-                owner: None,
+        if let Some(result) = result {
+            let m = &self.cx.metrics;
+            m.publish_ack_us.record_us(self.cx.elapsed_us(self.cx.now));
+            if let Err(refusal) = &result {
+                count_failed(m, is_acked, refusal);
             }
-        });
-        self.settle_publish(cx, publish, result);
-    }
-
-    pub(super) fn publish_forwarded(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        publish: ClientPublish,
-        outcome: Outcome<PeerReply>,
-    ) {
-        let result = forwarded(ForwardOp::Publish, outcome, |reply, owner| {
-            let PeerReply::Appended(at) = reply else {
-                return None;
-            };
-            cx.metrics.publishes_acked.inc(AckOutcome::Forwarded);
-            let node = cx.routes.node_by_id(owner.node.as_str());
-            Some(Written {
-                first_offset: at.first_written(),
-                owner: Some(ShardOwner {
-                    node_id: owner.node.to_string(),
-                    addr: node.map(|node| cx.routes.node(node).client_addr.to_string()),
-                    generation: owner.generation.0,
-                }),
-            })
-        });
-        self.settle_publish(cx, publish, result);
-    }
-
-    fn settle_publish(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        publish: ClientPublish,
-        result: Result<Written, Refusal>,
-    ) {
-        cx.metrics.publishes_in_flight.sub(1);
-        cx.metrics.publish_in_flight_bytes.sub(publish.bytes.into());
-        count_result(cx, &publish, &result);
-        self.respond(cx, publish.origin, publish.bytes as usize, |stream| {
-            stream.state.session.settle(publish.owed, result);
-        });
-    }
-}
-
-fn count_result(
-    cx: &Context<impl Host>,
-    publish: &ClientPublish,
-    result: &Result<Written, Refusal>,
-) {
-    let m = &cx.metrics;
-    m.publish_ack_us.record_us(cx.elapsed_us(publish.taken_at));
-    let Err(refusal) = result else {
-        m.published_records.add(publish.records.into());
-        return m.published_bytes.add(publish.bytes.into());
-    };
-    let is_unknown = refusal.class() == Some(RetryClass::OutcomeUnknown);
-    match (publish.is_acked, is_unknown, client_code(refusal)) {
-        (false, true, _) => m.publishes_dropped.inc(UnackedDrop::OutcomeUnknown),
-        (false, false, code) => m.publishes_dropped.inc(drop_reason_of(code)),
-        (true, true, _) => m.publishes_unknown.inc(),
-        (true, false, Some(code)) => m.publishes_refused.inc(code),
-        (true, false, None) => {}
-    }
-}
-
-/// Counts what a stream's machine refused by itself.
-pub(super) fn count_refused_frame(m: &CoreMetrics, what: RefusedFrame, code: ErrorCode) {
-    let code = ClientCode::from_number(code.number());
-    match (what, code) {
-        (RefusedFrame::SilentPublish, code) => {
-            m.publishes_unacked.inc();
-            m.publishes_dropped.inc(drop_reason_of(code));
-        }
-        (RefusedFrame::Publish, Some(code)) => m.publishes_refused.inc(code),
-        (RefusedFrame::Request, Some(code)) => m.requests_refused.inc(code),
-        (RefusedFrame::Publish | RefusedFrame::Request, None) => {
-            m.internal_faults.inc();
+            self.state.session.settle(owed, result);
         }
     }
 }
@@ -215,18 +114,30 @@ pub(super) fn count_refused_frame(m: &CoreMetrics, what: RefusedFrame, code: Err
 /// Permission, existence, shard, sizes: in that order, so that nothing is told to a token that may
 /// not know it.
 fn check_publish<'r>(
-    routes: &'r RouteTable,
+    batches: &mut OpenBatches<'r>,
     identity: &Identity,
     widths: Option<&DeclaredWidths>,
     publish: &Publish<'_>,
 ) -> Result<&'r ShardRoute, Refusal> {
-    let resource = Resource::Stream {
-        tenant: publish.tenant,
-        namespace: publish.namespace,
-        stream: publish.stream,
+    let route = match batches.allowed.filter(|it| publish.is_to(it)) {
+        Some(route) => route,
+        None => {
+            let Publish {
+                tenant,
+                namespace,
+                stream,
+                ..
+            } = *publish;
+            let resource = Resource::Stream {
+                tenant,
+                namespace,
+                stream,
+            };
+            identity.authorize(Action::StreamPublish, resource)?;
+            found(batches.routes.stream(tenant, namespace, stream))?
+        }
     };
-    identity.authorize(Action::StreamPublish, resource)?;
-    let route = found(routes.stream(publish.tenant, publish.namespace, publish.stream))?;
+    batches.allowed = Some(route);
     let width = Width {
         shards: route.shards.len() as u32,
         routing: route.routing,
@@ -258,18 +169,4 @@ fn is_acked(message: &ToBroker) -> bool {
         ToBroker::Request(_) => return true,
     };
     acked_id.is_ok_and(|id| id.is_some())
-}
-
-/// Why a publish that wanted no answer came to nothing.
-fn drop_reason_of(code: Option<ClientCode>) -> UnackedDrop {
-    match code {
-        Some(ClientCode::NotFound) => UnackedDrop::NotFound,
-        Some(ClientCode::Forbidden | ClientCode::Unauthenticated) => UnackedDrop::Forbidden,
-        Some(ClientCode::InvalidRequest) => UnackedDrop::Malformed,
-        Some(ClientCode::LimitExceeded) => UnackedDrop::TooLarge,
-        Some(ClientCode::Overloaded) => UnackedDrop::Overloaded,
-        Some(ClientCode::Draining) => UnackedDrop::Draining,
-        Some(ClientCode::Storage) => UnackedDrop::Storage,
-        Some(_) | None => UnackedDrop::ShardUnavailable,
-    }
 }

@@ -1,11 +1,13 @@
 //! One client stream: frames in, answers out. [`StreamSession`] decides what it is owed and how it ends.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::acks::count_refused_frame;
 use super::auth::Identity;
-use super::publish::count_refused_frame;
+use super::batch::OpenBatches;
 use super::{Connection, Router, Shared};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
@@ -107,20 +109,29 @@ impl<H: Host> Stream<'_, H> {
     /// True when no whole frame is left and there is room for more.
     fn take_frames(&mut self, router: &mut Router<'_, H>) -> bool {
         let limit = self.cx.settings.client_in_flight_bytes;
+        let routes = Arc::clone(&self.cx.routes);
+        let mut batches = OpenBatches::new(&routes);
         while self.conn.in_flight_bytes < limit && self.state.session.may_read() {
             let Some(event) = self.state.reader.next() else {
+                self.submit_batches(router, &mut batches);
                 return true;
             };
-            self.handle_frame(router, event);
+            self.handle_frame(router, &mut batches, event);
             self.run_actions();
         }
+        self.submit_batches(router, &mut batches);
         if !self.state.session.is_ended() && !self.conn.paused.contains(&self.id.1) {
             self.conn.paused.push(self.id.1);
         }
         false
     }
 
-    fn handle_frame(&mut self, router: &mut Router<'_, H>, event: ReadEvent) {
+    fn handle_frame(
+        &mut self,
+        router: &mut Router<'_, H>,
+        batches: &mut OpenBatches<'_>,
+        event: ReadEvent,
+    ) {
         let decoded = match event {
             ReadEvent::Frame(frame) => {
                 self.cx.metrics.client_frames_in.inc();
@@ -148,8 +159,12 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Dropped, ..) => {}
             (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
             (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
-            (Verdict::Publish(owed), Some(it), Some(who)) => self.publish(router, &who, owed, &it),
+            (Verdict::Publish(owed), Some(it), Some(who)) => {
+                self.publish(router, batches, &who, owed, &it)
+            }
             (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
+                // A request must not overtake the publishes before it.
+                self.submit_batches(router, batches);
                 if let Err(refusal) = self.serve(router, &who, class, it) {
                     self.refuse(class, refusal);
                 }
@@ -219,21 +234,28 @@ impl<H: Host> Stream<'_, H> {
 
 pub(super) fn send(
     cx: &mut Context<impl Host>,
-    (conn, stream): (ConnId, StreamId),
+    id: (ConnId, StreamId),
     frame: Result<Bytes, EncodeError>,
 ) {
     match frame {
-        Ok(frame) => {
-            cx.metrics.client_frames_out.inc();
-            cx.metrics.client_bytes_out.add(frame.len() as u64);
-            // A stream or connection that is gone takes its answers with it.
-            let _ = cx.pump.send(conn, stream, frame);
-        }
+        Ok(frame) => send_frames(cx, id, frame, 1),
         Err(error) => {
             cx.metrics.internal_faults.inc();
             tracing::error!(%error, "an answer to a client cannot be encoded");
         }
     }
+}
+
+pub(super) fn send_frames(
+    cx: &mut Context<impl Host>,
+    (conn, stream): (ConnId, StreamId),
+    frames: Bytes,
+    count: u64,
+) {
+    cx.metrics.client_frames_out.add(count);
+    cx.metrics.client_bytes_out.add(frames.len() as u64);
+    // A stream or connection that is gone takes its answers with it.
+    let _ = cx.pump.send(conn, stream, frames);
 }
 
 /// The label a refusal is counted under.

@@ -11,7 +11,7 @@ use crate::proto::subscription::StartPosition;
 use crate::wire::internal::Kind;
 
 pub(crate) enum Waiter {
-    Publish(ClientPublish),
+    Publish(ClientBatch),
     Cache(Box<ClientCache>),
     Group(ClientGroup),
     Subscription {
@@ -50,15 +50,29 @@ pub(crate) enum GroupWrite {
     Entry { offset: u64, is_dead: bool },
 }
 
-/// A batch taken from a client and not settled yet.
-pub(crate) struct ClientPublish {
+/// Publishes of one client stream that are stored as one batch and are not settled yet.
+pub(crate) struct ClientBatch {
     pub origin: (ConnId, StreamId),
+    pub taken_at: Instant,
+    /// Of all its publishes.
+    pub bytes: usize,
+    /// Apart, so that a lone publish allocates nothing.
+    pub first: ClientPublish,
+    pub rest: Vec<ClientPublish>,
+}
+
+impl ClientBatch {
+    /// In the order of their records.
+    pub fn publishes(&self) -> impl Iterator<Item = &ClientPublish> {
+        std::iter::once(&self.first).chain(&self.rest)
+    }
+}
+
+pub(crate) struct ClientPublish {
     pub owed: OwedId,
     /// The client wants an answer; without one a failure is counted only.
     pub is_acked: bool,
     pub records: u32,
-    pub bytes: u32,
-    pub taken_at: Instant,
 }
 
 /// A cache or counter request taken from a client and not answered yet.

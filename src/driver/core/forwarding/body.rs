@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::driver::core::context::{ClientCache, ClientPublish};
+use crate::driver::core::context::{ClientBatch, ClientCache};
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::limits::MAX_STR_BYTES;
@@ -29,7 +29,7 @@ pub(crate) struct ForwardBody {
 
 /// What the owner is to do, and the client's request that waits for it.
 pub(crate) enum ForwardWork {
-    Publish(Payloads, ClientPublish),
+    Publish(Payloads, ClientBatch),
     Cache(CacheRequest, Box<ClientCache>),
 }
 
@@ -38,6 +38,14 @@ impl ForwardBody {
         match &self.work {
             ForwardWork::Publish(..) => ForwardOp::Publish,
             ForwardWork::Cache(request, _) => request.forward_op(),
+        }
+    }
+
+    /// The requests of its client that it carries, which is what the metrics count.
+    pub(super) fn requests(&self) -> u64 {
+        match &self.work {
+            ForwardWork::Publish(_, batch) => batch.publishes().count() as u64,
+            ForwardWork::Cache(..) => 1,
         }
     }
 

@@ -90,6 +90,7 @@ impl Forwards {
         let (conn, stream) = body.origin;
         let is_ordered = matches!(body.work, ForwardWork::Publish(..));
         let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
+        cx.metrics.forwards_in_flight.add(body.requests());
         let id = self.pending.insert(Pending {
             machine,
             body,
@@ -98,7 +99,6 @@ impl Forwards {
             held: None,
             chain,
         });
-        cx.metrics.forwards_in_flight.add(1);
         self.step(cx, links, id, step);
         // At once: the next publish of the chain must see which stream this one took.
         self.run(cx, links, leader);
@@ -186,7 +186,7 @@ impl Forwards {
                 }
             }
             Turn::Hold => {
-                cx.metrics.forwards_held.inc();
+                cx.metrics.forwards_held.add(pending.body.requests());
                 pending.held = Some(kind);
             }
             Turn::GiveUp => {
@@ -220,7 +220,7 @@ impl Forwards {
                 let Pending { body, target, .. } = pending;
                 let frame = body.frame(&mut self.scratch, correlation, target, kind);
                 match &frame {
-                    Ok(_) => cx.metrics.forwards_sent.inc(),
+                    Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
                     Err(error) => {
                         tracing::warn!(peer = %target.node, %error, "a forward does not fit a frame")
                     }
@@ -266,15 +266,15 @@ impl Forwards {
         if let Some(chain) = pending.chain.filter(|_| !may_be_applied) {
             self.orders.on_refused(chain, id);
         }
-        let m = &cx.metrics;
+        let (m, n) = (&cx.metrics, pending.body.requests());
         match &result {
             SendResult::Ok(_) => m.forward_round_trip_us.record(cx.now - pending.sent_at),
-            SendResult::NotLeader(_) => m.forwards_redirected.inc(),
+            SendResult::NotLeader(_) => m.forwards_redirected.add(n),
             SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
-                m.forwards_fell_back.inc()
+                m.forwards_fell_back.add(n)
             }
-            SendResult::NotSent(NotSentCause::InFlightFull) => m.forwards_shed.inc(),
-            SendResult::NotSent(_) => m.forwards_unreachable.inc(),
+            SendResult::NotSent(NotSentCause::InFlightFull) => m.forwards_shed.add(n),
+            SendResult::NotSent(_) => m.forwards_unreachable.add(n),
             SendResult::Error(_) | SendResult::Unknown(_) => {}
         }
         let step = pending.machine.on_result(cx.mono, sent_as, result);
@@ -285,19 +285,22 @@ impl Forwards {
         let Some(pending) = self.pending.remove(id) else {
             return;
         };
-        m.forwards_in_flight.sub(1);
+        let n = pending.body.requests();
+        m.forwards_in_flight.sub(n);
         if let Some(chain) = pending.chain {
             let may_be_applied = !matches!(outcome, Outcome::Refused(_));
             self.orders.on_finished(chain, id, may_be_applied);
         }
         match &outcome {
-            Outcome::Done { .. } => m.forwards_acked.inc(),
-            Outcome::Refused(Refused::Peer(error)) => m.forwards_refused.inc(peer_code(error.code)),
+            Outcome::Done { .. } => m.forwards_acked.add(n),
+            Outcome::Refused(Refused::Peer(error)) => {
+                m.forwards_refused.add(peer_code(error.code), n)
+            }
             Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
-                m.forwards_refused.inc(metrics::PeerCode::NotLeader)
+                m.forwards_refused.add(metrics::PeerCode::NotLeader, n)
             }
             Outcome::Refused(Refused::NotSent(_)) => {}
-            Outcome::Indeterminate(cause) => m.forwards_unknown.inc(unknown_label(*cause)),
+            Outcome::Indeterminate(cause) => m.forwards_unknown.add(unknown_label(*cause), n),
         }
         self.finished.push_back((pending.body.work, outcome));
     }
@@ -360,7 +363,7 @@ impl Pending {
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
         let is_retry = self.machine.attempts() > 1;
         if is_retry {
-            cx.metrics.forwards_retried.inc();
+            cx.metrics.forwards_retried.add(self.body.requests());
         }
         self.sent_at = cx.now;
         let mut pin = self.chain.and_then(|chain| orders.pin(chain, id));

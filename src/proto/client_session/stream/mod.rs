@@ -20,11 +20,14 @@ mod frames;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::BytesMut;
+
 use super::classify::{PublishReply, Requested};
 use crate::ids::{CorrelationId, Offset};
 use crate::proto::client_code;
 use crate::proto::correlation::Slots;
 use crate::proto::MonoTime;
+use crate::wire::client::ack::put_accepted;
 use crate::wire::client::answers::{ErrorAnswer, NotLeader, PublishErrorAnswer, PublishOk};
 use crate::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, PublishAck, PublishOutcome, Refusal,
@@ -246,6 +249,39 @@ impl StreamSession {
         }
     }
 
+    /// [`Self::settle`] for a durable publish, without allocating: a binary ack is appended to `acks`
+    /// instead of becoming an action, and then this returns true. Write `acks` before the actions.
+    pub(crate) fn settle_into(
+        &mut self,
+        id: OwedId,
+        (first_offset, owner): (Option<Offset>, Option<&ShardOwner>),
+        acks: &mut BytesMut,
+    ) -> bool {
+        let is_written = match self.owed.take(id.0) {
+            None => return false,
+            Some(PublishReply::Binary { request_id }) => {
+                let offset = first_offset.map(|offset| offset.0);
+                if self.can_answer() {
+                    put_accepted(acks, &self.offer, request_id, offset, owner);
+                }
+                self.can_answer()
+            }
+            Some(reply @ (PublishReply::Json { .. } | PublishReply::Silent)) => {
+                let owner = None;
+                self.reply_to_publish(
+                    reply,
+                    Ok(Written {
+                        first_offset,
+                        owner,
+                    }),
+                );
+                false
+            }
+        };
+        self.finish_if_done();
+        is_written
+    }
+
     /// The answer of a request being served.
     pub fn answer(&mut self, answer: Answer) {
         if self.end_serving() {
@@ -374,10 +410,14 @@ impl StreamSession {
     }
 
     fn write(&mut self, reply: Reply) {
-        let can_answer = self.direction == StreamDirection::Bidirectional;
-        if can_answer && !self.client_deaf && self.state != State::Ended {
+        if self.can_answer() {
             self.actions.push_back(StreamAction::Write(reply));
         }
+    }
+
+    fn can_answer(&self) -> bool {
+        let has_way_back = self.direction == StreamDirection::Bidirectional;
+        has_way_back && !self.client_deaf && self.state != State::Ended
     }
 
     /// Takes one request off those being served; false when none is (a repeated answer, or the

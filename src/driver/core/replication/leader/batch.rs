@@ -19,7 +19,7 @@ pub(super) struct Batch {
 
 impl Batch {
     pub fn of(records: &[Bytes]) -> Result<Self, EncodeError> {
-        let payloads = Payloads::from_slices(records)?;
+        let payloads = Payloads::from_records(records)?;
         let checksum = payloads.batch_checksum();
         Ok(Self { payloads, checksum })
     }
