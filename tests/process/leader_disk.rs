@@ -7,7 +7,7 @@ use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::client::{refusal, Client, Stream};
-use crate::support::follower::{ScriptedFollower, RECORDS};
+use crate::support::follower::{ScriptedFollower, LOG_GAP, RECORDS};
 use crate::support::replica_set::{assign, replicated, wait_reach, Log};
 
 const COPIED: &str = "copied";
@@ -73,6 +73,33 @@ async fn n14_a_full_disk_of_a_leader_ships_and_shows_nothing() {
     let seen = events.take(2).await;
     assert_eq!(seen[0].1, "kept");
     assert_eq!(seen[1], (1, "next".into()));
+}
+
+/// After a restart no record is in memory, and each of these fills a batch.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
+    let (mut brokers, mut b, mut c) = opened("").await;
+    let (_client, mut stream) = client(&brokers).await;
+    for at in 0..6 {
+        confirmed(&mut stream, &mut b, at, &"x".repeat(700_000)).await;
+    }
+    let _ = brokers.cluster.node_mut(0).kill();
+    c.close_connections();
+    brokers.start_node(0);
+    let probe = b.next_of(RECORDS).await;
+    probe.ok(probe.offset).await;
+    // What the former process shipped comes before the probe.
+    let mut shipped = c.next_of(RECORDS).await;
+    while !shipped.payloads.is_empty() {
+        shipped = c.next_of(RECORDS).await;
+    }
+    shipped.refuse(LOG_GAP, 0).await;
+    let first = c.next_of(RECORDS).await;
+    assert_eq!((first.offset, first.payloads.len()), (0, 1));
+    first.ok(1).await;
+    for at in 1..4 {
+        assert_eq!(c.next_of(RECORDS).await.offset, at);
+    }
 }
 
 /// A failed flush is final: no acknowledgement follows, whatever the followers hold, and a later flush that

@@ -267,6 +267,9 @@ impl<H: Host> Leader<H> {
         self.shipping.wake(&node)?.queue.read_ended();
         // What an earlier machine read may have been replaced since: it must not be kept for others.
         self.machine(fetch.origin.led, fetch.origin.epoch)?;
+        // It left the queue while it waited. Without this the next fetch would wait for an answer.
+        let entry = (fetch.origin.led, fetch.origin.follower);
+        self.shipping.enqueue(&node, entry, || true);
         Some((node, self.send_read(cx, fetch, read)?))
     }
 
