@@ -31,15 +31,16 @@ pub struct Text(Bytes);
 
 impl Text {
     pub(super) fn from_bytes(field: &'static str, bytes: Bytes) -> Result<Text, BodyError> {
-        match std::str::from_utf8(&bytes) {
-            Ok(_) => Ok(Text(bytes)),
-            Err(_) => Err(BodyError::NotUtf8 { field }),
+        // Names are short and mostly ASCII, which is checked without a call.
+        match bytes.is_ascii() || std::str::from_utf8(&bytes).is_ok() {
+            true => Ok(Text(bytes)),
+            false => Err(BodyError::NotUtf8 { field }),
         }
     }
 
     /// The text.
     pub fn as_str(&self) -> &str {
-        // SAFETY: every constructor stores bytes of a `str` or bytes that `from_utf8` accepted,
+        // SAFETY: every constructor stores bytes of a `str` or bytes that were checked to be one,
         // and `Bytes` is immutable.
         unsafe { std::str::from_utf8_unchecked(&self.0) }
     }

@@ -60,6 +60,11 @@ impl<H: Host> Stream<'_, H> {
         match open.iter().position(|it| std::ptr::eq(it.shard, shard)) {
             Some(at) if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES => {
                 let batch = &mut open[at];
+                if batch.rest.is_empty() {
+                    let likely = (MAX_JOINED_BYTES / bytes).min(64);
+                    batch.rest.reserve(likely);
+                    batch.waiter.rest.reserve(likely);
+                }
                 batch.rest.push(payloads);
                 batch.waiter.rest.push(publish);
                 batch.waiter.bytes += bytes;

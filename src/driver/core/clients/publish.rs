@@ -35,7 +35,7 @@ impl<'a> Publish<'a> {
     }
 
     /// The JSON forms are copied once into the form the log and the wire use.
-    fn of(message: &'a ToBroker) -> Result<Self, Refusal> {
+    fn of(message: &'a mut ToBroker) -> Result<Self, Refusal> {
         match message {
             ToBroker::Publish(m) => Ok(Self {
                 tenant: &m.tenant_id,
@@ -43,7 +43,7 @@ impl<'a> Publish<'a> {
                 stream: &m.stream,
                 key: m.key.as_deref(),
                 shard: None,
-                payloads: m.payloads.clone(),
+                payloads: std::mem::replace(&mut m.payloads, Payloads::empty()),
             }),
             ToBroker::Request(Request::Publish(m)) => Ok(Self {
                 tenant: &m.tenant_id,
@@ -78,14 +78,14 @@ impl<H: Host> Stream<'_, H> {
         batches: &mut OpenBatches<'_>,
         identity: &Identity,
         owed: OwedId,
-        message: &ToBroker,
+        mut message: ToBroker,
     ) {
-        let is_acked = is_acked(message);
+        let is_acked = is_acked(&message);
         if !is_acked {
             self.cx.metrics.publishes_unacked.inc();
         }
         let widths = self.state.widths.as_deref();
-        let checked = Publish::of(message).and_then(|publish| {
+        let checked = Publish::of(&mut message).and_then(|publish| {
             let shard = check_publish(batches, identity, widths, &publish)?;
             Ok((shard, publish.payloads))
         });

@@ -160,7 +160,7 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
             (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
             (Verdict::Publish(owed), Some(it), Some(who)) => {
-                self.publish(router, batches, &who, owed, &it)
+                self.publish(router, batches, &who, owed, it)
             }
             (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
                 // A request must not overtake the publishes before it.
