@@ -80,8 +80,8 @@ async fn n14_a_full_disk_of_a_leader_ships_and_shows_nothing() {
 async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let (mut brokers, mut b, mut c) = opened("").await;
     let (_client, mut stream) = client(&brokers).await;
-    for at in 0..6 {
-        confirmed(&mut stream, &mut b, at, &"x".repeat(700_000)).await;
+    for at in 0..9 {
+        confirmed(&mut stream, &mut b, at, &"x".repeat(530_000)).await;
     }
     let _ = brokers.cluster.node_mut(0).kill();
     c.close_connections();
@@ -97,7 +97,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let first = c.next_of(RECORDS).await;
     assert_eq!((first.offset, first.payloads.len()), (0, 1));
     first.ok(1).await;
-    for at in 1..4 {
+    // More than the answers about companion logs would release.
+    for at in 1..9 {
         assert_eq!(c.next_of(RECORDS).await.offset, at);
     }
 }
