@@ -1,4 +1,4 @@
-//! `lose`: the owner of a shard is killed while forwards are on their way to it: how long until the broker that
+//! `lose`: the owner of a shard is killed while forwards are in flight to it: how long until the broker that
 //! forwards declares the connection lost, and how long from then until everything that waited is answered.
 
 use std::io::Write;
@@ -37,7 +37,7 @@ const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}"
 /// Flags of `lose`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
-    # Five kills with 256 forwards on their way\n  \
+    # Five kills with 256 forwards in flight\n  \
     felix-bench lose\n\n  \
     # A dead peer is noticed sooner\n  \
     felix-bench lose --connections 16 --in-flight 64 -- --peer-idle-timeout-ms 1000 --peer-keep-alive-ms 250\n\n\

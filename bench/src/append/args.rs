@@ -28,8 +28,8 @@ const COLD_BYTES: u64 = 512 << 20;
     felix-bench append --matrix --json append.json\n\n  \
     # One outstanding record: what one durable append costs\n  \
     felix-bench append --shards 1 --payload-bytes 1K --outstanding 1\n\n\
-    Each cell is set against raw O_DIRECT, O_DSYNC writes, as many at once as the storage has commits on\n\
-    their way, of the very sizes its commits had, in turns. The files of both were zeroed and synced before.\n\
+    Each cell is set against raw O_DIRECT, O_DSYNC writes, as many at once as the storage has commits in\n\
+    flight, of the very sizes its commits had, in turns. The files of both were zeroed and synced before.\n\
     `zeroing` says that segments were zeroed while they were needed, as in a log that grows for ever.")]
 pub struct AppendArgs {
     /// Numbers of shards that are written to
@@ -49,7 +49,7 @@ pub struct AppendArgs {
     /// Records not durable yet at most
     #[arg(long, default_value_t = 4096, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub outstanding: u32,
-    /// Commit groups on their way to the disk at once
+    /// Commit groups in flight to the disk at once
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4))]
     pub commits_in_flight: u16,
     /// Microseconds the core looks for outcomes before it sleeps; a broker's default

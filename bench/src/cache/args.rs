@@ -28,7 +28,7 @@ use crate::units::{parse_bytes, parse_duration};
     # Ten million keys on two cores, and their way back after a kill\n  \
     felix-bench cache --direct --brokers 1 --cores-per-broker 2 --shards 2 --keys 10000000 --value-bytes 20 \\\n    \
     --in-flight 512 --connections 8 --duration 1s --no-probe --read-back 100000 --reopen\n\n\
-    Each worker has one request on its way. A key is written by one worker, so what a read may see\n\
+    Each worker has one request in flight. A key is written by one worker, so what a read may see\n\
     is known. The ratio sets a lone get beside bare echoes over the same hops in the same run.")]
 pub struct CacheArgs {
     /// Brokers; the keys live on all but the first
@@ -55,7 +55,7 @@ pub struct CacheArgs {
     /// How unevenly keys are chosen (zipf); 0 is evenly
     #[arg(long, default_value_t = 0.99, value_name = "THETA")]
     pub theta: f64,
-    /// Workers, each with a stream and one request on its way
+    /// Workers, each with a stream and one request in flight
     #[arg(long, default_value_t = 64, value_name = "N")]
     pub in_flight: usize,
     /// Connections the workers share

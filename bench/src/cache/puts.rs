@@ -1,6 +1,6 @@
 //! `cache --beside-publishes`: forwarded puts and forwarded publishes of one size, in turn.
 //!
-//! Both are driven by one load loop with the same connections, the same number on their way and one
+//! Both are driven by one load loop with the same connections, the same number in flight and one
 //! record in each request, so that what differs is what the brokers and the protocol make of them.
 //! Every put is read back at the end.
 
@@ -237,7 +237,7 @@ impl PutsReport {
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "puts beside publishes, forwarded: {} bytes, {} connections, {} on their way, {} rounds of {} s",
+            "puts beside publishes, forwarded: {} bytes, {} connections, {} in flight, {} rounds of {} s",
             self.value_bytes, self.connections, self.in_flight, self.rounds, self.duration_s
         );
         for (name, kind) in [("puts", &self.puts), ("publishes", &self.publishes)] {

@@ -160,7 +160,7 @@ impl CacheReport {
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "cache    {} of {} keys of {} bytes, theta {}, {} on their way: {} operations/s",
+            "cache    {} of {} keys of {} bytes, theta {}, {} in flight: {} operations/s",
             w.mode,
             w.keys,
             w.value_bytes,

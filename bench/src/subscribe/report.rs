@@ -173,7 +173,7 @@ impl SubscribeReport {
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "fan-out  {} subscribers, {} x {} bytes, {} on their way: {} deliveries/s, {:.1} MB/s ({} to {})",
+            "fan-out  {} subscribers, {} x {} bytes, {} in flight: {} deliveries/s, {:.1} MB/s ({} to {})",
             w.subscribers,
             w.batch,
             w.payload_bytes,
