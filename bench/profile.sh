@@ -10,7 +10,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 rate=${RATE:-100000} bytes=${BYTES:-100} batch=${BATCH:-64} seconds=${SECONDS_SAMPLED:-10}
 if [ -z "${BENCH:-}" ]; then
-    cargo build --release -p felix-bench
+    CARGO_PROFILE_RELEASE_DEBUG=line-tables-only cargo build --release -p felix-bench
     BENCH=target/release/felix-bench
 fi
 command -v perf >/dev/null || { echo "profile.sh: perf is needed (linux-perf on Debian)" >&2; exit 1; }

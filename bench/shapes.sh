@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every shape of docs/benchmarks.md in one session, recorded under bench/runs. About 15 minutes on an
+# Many shapes of publishes in one go, recorded under bench/runs. About 15 minutes on an
 # otherwise idle machine: whatever else runs shows in the figures.
 #
 #   bench/shapes.sh                 all of them
