@@ -125,6 +125,8 @@ impl Logs {
 /// The reply to a read that went to the disk.
 pub(crate) fn disk_reply(read: ReadResult, end: u64, is_shared: bool) -> Reply {
     match read {
+        // The log was cut below the read meanwhile, which only another leader does.
+        Ok(batch) if is_shared && batch.records.is_empty() => Err(Failure::Moved),
         Ok(batch) => Ok(Response::Read(records(batch, end, is_shared))),
         Err(ReadError::Trimmed { base, .. }) => Ok(Response::Read(Read::Trimmed { base })),
         Err(_) => Err(Failure::ReadFailed),
