@@ -184,7 +184,17 @@ impl World {
                 halts.retain(|halt| has_lied && halt.reason == HaltReason::Diverged);
             }
             let with = |reason| halts.iter().find(|halt| halt.reason == reason);
-            if with(HaltReason::LeaderBehind).is_some() {
+            let is_whole = |world: &Self, node: usize| {
+                let journal = &world.nodes[node][shard % world.env.plan.cores].journal;
+                let keys = logs_of_shard(&world.env, shard);
+                !keys.iter().any(|key| journal.is_damaged(*key))
+            };
+            // A broker refuses to lead with a damaged log, and its status says to let a replica lead.
+            let is_stuck = !self.env.may_inject
+                && !self.env.etcd.is_on
+                && !is_whole(self, current.leader)
+                && current.replicas.iter().any(|node| is_whole(self, *node));
+            if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
                 // When leader after leader is refused, the damaged or restored replica has to go.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
@@ -199,10 +209,12 @@ impl World {
                         .history
                         .last()
                         .is_some_and(|entry| entry.leader == **node);
-                    let journal = &self.nodes[**node][shard % self.env.plan.cores].journal;
-                    let keys = logs_of_shard(&self.env, shard);
-                    let is_whole = !keys.iter().any(|key| journal.is_damaged(*key));
-                    (is_whole, **node != current.leader, main.rank(), led_it)
+                    (
+                        is_whole(self, **node),
+                        **node != current.leader,
+                        main.rank(),
+                        led_it,
+                    )
                 };
                 let best = current.replicas.iter().max_by_key(rank);
                 let best = *best.unwrap_or(&current.leader);

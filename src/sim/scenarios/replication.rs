@@ -26,6 +26,7 @@ scenarios! {
     followers_trim_compacted_positions: Setup::quorum(3),
     a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
     a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
+    a_report_of_a_restarted_leader: Setup::quorum(3),
 }
 
 impl World {
@@ -326,4 +327,24 @@ fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
         journal.finish_group(GroupEnd::Synced, choices);
     }
     journal.crash(choices);
+}
+
+/// It hears only the follower that lacks what was committed before the restart.
+fn a_report_of_a_restarted_leader(w: &mut World) {
+    w.kill(0);
+    w.env.reports.is_on = true;
+    w.boot(0);
+    w.until_open();
+    w.starve(2, Stream);
+    w.publish(0, 2);
+    w.kill(1);
+    w.kill(0);
+    w.boot(0);
+    w.until_open();
+    w.pass(4_000);
+    let report = w.env.reports.of(STREAM, 0).expect("a report is stored");
+    for node in report.named.clone() {
+        w.judge_promotion(STREAM, node);
+    }
+    w.pass(1_000);
 }
