@@ -148,7 +148,8 @@ fn simulated_clusters_keep_their_invariants() {
 fn clusters_on_etcd_keep_their_invariants() {
     keep_panics_for_reports();
     let mut seen = std::collections::BTreeSet::new();
-    for seed in 0..seeds() {
+    let kept = kept_seeds().unwrap();
+    for seed in kept.iter().map(|kept| kept.seed).chain(0..seeds()) {
         let report = run_etcd_seed(seed, false);
         assert_eq!(report.failure, None, "seed {seed}");
         assert!(

@@ -30,6 +30,8 @@ pub(super) struct Exchange {
     /// The question also displaces any other process of this leader.
     pub claims: bool,
     must_confirm: bool,
+    /// A conflict has raised the question once more.
+    has_asked_again: bool,
     /// The record to compare first, of a follower that takes its log for the leader's.
     pub compare_at: Option<u64>,
     /// It cannot be trimmed to the base: it is offered a bootstrap.
@@ -157,6 +159,19 @@ impl Cursor {
             (Sent::Status { .. }, _, Some(LogConflict)) => {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
+            }
+            // Nothing it said it holds can conflict with this batch. Retention may have emptied it
+            // since, and then it is rebuilt without a majority's agreement.
+            (Sent::Records { first, .. }, _, Some(LogConflict))
+                if self.position.is_none()
+                    && !exchange.has_asked_again
+                    && exchange
+                        .status()
+                        .is_some_and(|it| it.base < it.tail && it.tail <= first) =>
+            {
+                (exchange.must_ask, exchange.has_asked_again) = (true, true);
+                self.next = self.next.min(first);
+                self.discard();
             }
             (Sent::Trim, _, Some(LogConflict | UnsupportedKind | Malformed)) => {
                 exchange.trim_refused = true;
