@@ -362,7 +362,8 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
         for breaks in Breaks::ALL {
             let what = format!("{breaks:?}, {when:?}");
             for _ in 0..BATCHES {
-                publisher.start_publish(SECOND, &[b"one"]).await;
+                // Too large to be joined.
+                publisher.start_publish(SECOND, &[[1; 20_000]]).await;
             }
             let incoming = within(SOON, "a link", endpoint.accept()).await;
             let conn = incoming.expect("an attempt").await.expect("a link");

@@ -87,13 +87,16 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
 
     // The operator's choice: the copy that reaches furthest.
     let deadline = Instant::now() + LATER;
+    let mut before = None;
     let furthest = loop {
         let (b, c) = (reach(&brokers, 1, LOG), reach(&brokers, 2, LOG));
-        if Some(b.max(c)) > acked.keys().next_back().copied() {
+        // A status is up to a second old, and the shorter replica would be refused as the leader.
+        let is_final = before.replace((b, c)) == Some((b, c));
+        if is_final && Some(b.max(c)) > acked.keys().next_back().copied() {
             break if c > b { 2 } else { 1 };
         }
         assert!(Instant::now() < deadline, "{b} {c} {}", acked.len());
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        tokio::time::sleep(Duration::from_millis(1500)).await;
     };
     let others = [0, 1, 2].into_iter().filter(|node| *node != furthest);
     let nodes: Vec<usize> = std::iter::once(furthest).chain(others).collect();
