@@ -1,14 +1,17 @@
 //! The disk of a leader has no room, or fails, while followers play along: what is shipped, and what is
 //! acknowledged afterwards.
 
+use std::time::Duration;
+
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::client::{refusal, Client, Stream};
-use crate::support::follower::{ScriptedFollower, LOG_GAP, RECORDS};
+use crate::support::follower::{ScriptedFollower, RECORDS};
 use crate::support::replica_set::{assign, replicated, wait_reach, Log};
+use crate::support::within;
 
 const COPIED: &str = "copied";
 
@@ -86,21 +89,26 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let _ = brokers.cluster.node_mut(0).kill();
     c.close_connections();
     brokers.start_node(0);
-    let probe = b.next_of(RECORDS).await;
-    probe.ok(probe.offset).await;
-    // What the former process shipped comes before the probe.
+    // The other follower stays silent. What the former process shipped comes before the probe.
     let mut shipped = c.next_of(RECORDS).await;
     while !shipped.payloads.is_empty() {
         shipped = c.next_of(RECORDS).await;
     }
-    shipped.refuse(LOG_GAP, 0).await;
+    shipped.ok(0).await;
     let first = c.next_of(RECORDS).await;
     assert_eq!((first.offset, first.payloads.len()), (0, 1));
     first.ok(1).await;
-    // More than the answers about companion logs would release.
-    for at in 1..9 {
-        assert_eq!(c.next_of(RECORDS).await.offset, at);
-    }
+    // Any further answer would start a fetch, and so does the leader's housekeeping once a second.
+    let window = async {
+        for at in 1..9 {
+            let mut shipped = c.next().await;
+            while shipped.kind != RECORDS {
+                shipped = c.next().await;
+            }
+            assert_eq!(shipped.offset, at);
+        }
+    };
+    within(Duration::from_secs(2), "a full window", window).await;
 }
 
 /// A failed flush is final: no acknowledgement follows, whatever the followers hold, and a later flush that
