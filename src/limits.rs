@@ -27,6 +27,22 @@ pub const MAX_CACHE_KEY_BYTES: usize = 64 << 10;
 pub const CACHE_INDEX_BYTES_PER_CORE: usize = 1 << 30;
 /// Memory the values of one core's caches may take; older ones are read from the log.
 pub const CACHE_VALUE_BYTES_PER_CORE: usize = 64 << 20;
+/// Idempotent producers that one core remembers, each once for every shard it writes to; the longest silent
+/// are forgotten. One takes up to 1.7 KiB.
+pub const MAX_PRODUCERS_PER_CORE: usize = 65_536;
+
+/// Bytes of what earlier leaders wrote to a shard that are searched for a producer's first batch.
+pub const FIRST_BATCH_SEARCH_BYTES: u64 = 256 << 20;
+
+/// Memory the keys of one core's stream state may take; commits with further keys are refused.
+pub const STATE_INDEX_BYTES_PER_CORE: usize = 1 << 30;
+
+/// Current values that one watch may start with.
+pub const MAX_SNAPSHOT_KEYS: usize = 1 << 20;
+
+/// Current values that all watches of one core may still have to be sent, at 16 bytes each.
+pub const SNAPSHOT_KEYS_PER_CORE: usize = 8 << 20;
+
 /// Requests of a leader that wait to be decided at one follower's log; more are refused as overload.
 pub const FOLLOWER_WAITING_REQUESTS: usize = 64;
 /// Bytes of batches that wait to be decided at one follower's log; a single batch may be larger.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
-    keep_panics_for_reports, run_etcd_seed, run_seed, run_seed_with_unsafe_promotion,
+    keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
 };
 use storage_uring::sim::HistoryCounts;
 
@@ -15,6 +15,18 @@ const SEEDS: u64 = 100;
 fn seeds() -> u64 {
     let asked = std::env::var("SIM_SEEDS").ok();
     asked.and_then(|text| text.parse().ok()).unwrap_or(SEEDS)
+}
+
+#[test]
+fn histories_of_producers_locks_commits_and_watches_hold() {
+    keep_panics_for_reports();
+    for name in ["histories_on_etcd", "histories_on_a_file"] {
+        for seed in 1..=seeds() / 10 {
+            let report = run_scenario(name, seed, false).unwrap();
+            assert_eq!(report.failure, None, "{name}, seed {seed}");
+            assert!(report.readings["writes_stored"] > 50, "{name}, seed {seed}");
+        }
+    }
 }
 
 /// Every seed ends with nothing to object to, and together they did what they are for.

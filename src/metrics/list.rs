@@ -90,6 +90,11 @@ metrics! {
         counter publishes_unacked "publishes_unacked_total" "Publish batches taken that asked for no answer.";
         family publishes_dropped(UnackedDrop) "publishes_dropped_total" "Publish batches dropped that asked for no answer.";
         family requests_refused(ClientCode) "client_requests_refused_total" "Client requests other than publishes refused.";
+        gauge producers "producers" "Idempotent producers remembered, each once for every shard it writes to.";
+        counter producers_forgotten "producers_forgotten_total" "Producers forgotten to stay within the memory bound.";
+        counter producer_duplicates "producer_duplicates_total" "Resent batches that were answered without being stored again.";
+        gauge stream_state_bytes "stream_state_bytes" "Memory of the keys that commits have written.";
+        counter stream_index_records "stream_index_records_total" "Records read back to find producers and state.";
         counter cache_requests "cache_requests_total" "Cache and counter requests served.";
         gauge cache_keys "cache_keys" "Keys of caches and counters held in memory.";
         gauge_per_core cache_index_bytes "cache_index_bytes" "Memory the keys of caches and counters take; new keys are refused at 1 GiB a core.";

@@ -7,6 +7,7 @@
 use super::forward::ForwardOp;
 use super::outcome::{IndeterminateCause, NotSentCause, PeerCode, Refused, UnknownCause};
 use super::ownership::{RouteRefusal, Serving};
+use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
 /// How long a client is asked to wait when a bounded queue was full.
@@ -158,6 +159,26 @@ fn unavailable(message: &'static str, reason: &'static str) -> Refusal {
 
 fn overloaded(message: &'static str) -> Refusal {
     Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
+}
+
+/// What `publish_refused` says, as an ordinary refusal.
+pub(crate) fn of_refused_batch(reason: &RefusedReason) -> Refusal {
+    match reason {
+        RefusedReason::SequenceGap { expected } => {
+            invalid(format!("the producer's next sequence is {expected}"))
+        }
+        RefusedReason::UnknownProducer => {
+            invalid("the shard does not know the producer: make a new one")
+        }
+        RefusedReason::SequenceExpired => invalid("the batch is older than the producer's last 64"),
+        RefusedReason::SequenceReused => invalid("another batch is stored under that sequence"),
+        RefusedReason::OffsetMismatch { tail } => {
+            invalid(format!("the shard's next offset is {tail}"))
+        }
+        RefusedReason::NotLeader { node_id, .. } => {
+            Refusal::new(ErrorCode::NotLeader, format!("{node_id} leads the shard"))
+        }
+    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::cache::Versioned;
 use super::correlation::Family;
 use super::forward::ForwardOp;
 use super::handshake::Incoming;
@@ -28,6 +29,8 @@ pub enum PeerReply {
     Durable(Offset),
     /// What a follower holds of a log.
     Status(Box<internal::ReplicaStatus>),
+    /// The answer to a conditional cache operation.
+    Versioned(Versioned),
 }
 
 /// An answer as the link takes it; `None` for a request, which no peer may send here.
@@ -68,13 +71,23 @@ pub(crate) fn next_answer(
     reader: &mut internal::FrameReader,
 ) -> Option<Result<(CorrelationId, Answer<PeerReply>), internal::AnswerFault>> {
     let event = reader.next()?;
-    if let Some(Ok(internal::Extension::StatusOk {
-        correlation,
-        status,
-    })) = reader.take_extension()
-    {
-        let reply = PeerReply::Status(Box::new(status));
-        return Some(Ok((correlation, Answer::ReplicateOk(reply))));
+    match reader.take_extension() {
+        Some(Ok(internal::Extension::StatusOk {
+            correlation,
+            status,
+        })) => {
+            let reply = PeerReply::Status(Box::new(status));
+            return Some(Ok((correlation, Answer::ReplicateOk(reply))));
+        }
+        Some(Ok(internal::Extension::ConditionalOk(ok))) => {
+            let reply = PeerReply::Versioned(Versioned {
+                applied: ok.applied,
+                version: ok.version,
+                value: ok.value,
+            });
+            return Some(Ok((ok.correlation, Answer::CacheOk(reply))));
+        }
+        Some(_) | None => {}
     }
     Some(internal::on_answer_event(event).and_then(|message| {
         let kind = message.kind();

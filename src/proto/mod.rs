@@ -32,6 +32,7 @@ pub mod outcome;
 pub mod ownership;
 pub mod peer;
 pub mod replication;
+pub(crate) mod stream;
 pub mod subscription;
 mod time;
 

@@ -144,6 +144,22 @@ impl Default for SubscriptionLimits {
     }
 }
 
+impl SubscriptionLimits {
+    /// Batches that may be in flight.
+    pub(crate) fn capacity(&self) -> usize {
+        (self.in_flight_bytes / self.batch_bytes).max(1)
+    }
+
+    /// These limits with the capacity nearest to what a client asked for.
+    pub(crate) fn with_capacity(self, asked: u32) -> Self {
+        let in_flight_bytes = (asked as usize).clamp(1, self.capacity()) * self.batch_bytes;
+        Self {
+            in_flight_bytes,
+            ..self
+        }
+    }
+}
+
 /// The cursor of one subscriber.
 #[derive(Debug, Clone)]
 pub struct Subscription {
@@ -296,6 +312,15 @@ impl Subscription {
         self.next = offsets.end;
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
         Delivery::Send { skipped_before }
+    }
+
+    /// Bytes were handed over that are not records at the cursor.
+    pub(crate) fn on_sent(&mut self, bytes: usize) {
+        self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
+    }
+
+    pub(crate) fn limits(&self) -> SubscriptionLimits {
+        self.limits
     }
 
     /// The client's transport has taken so many of the bytes handed over.

@@ -30,6 +30,20 @@ struct Operation {
     key: LogKey,
     change: Change,
     token: u64,
+    /// Of an append: the index of a record, and its label. The images hold none.
+    labels: Vec<(usize, Vec<u8>)>,
+}
+
+impl Operation {
+    fn new(key: LogKey, change: Change, token: u64) -> Self {
+        let labels = Vec::new();
+        Self {
+            key,
+            change,
+            token,
+            labels,
+        }
+    }
 }
 
 /// An operation that is over.
@@ -106,7 +120,7 @@ impl Journal {
             image.apply(&Change::RaiseBase { base: image.base });
         }
         self.damaged.remove(&key);
-        self.storage.disk().restore(&self.disk, key);
+        self.storage.disk().restore(&self.disk, key, &self.damaged);
         for key in &self.damaged {
             self.storage.disk().corrupt(*key);
         }
@@ -166,7 +180,10 @@ impl Journal {
         disk_is_full: bool,
     ) -> Result<(), Refusal> {
         self.set_full(disk_is_full);
-        let queued = self.storage.disk().submit(Operation { key, change, token });
+        let queued = self
+            .storage
+            .disk()
+            .submit(Operation::new(key, change, token));
         self.replay(false);
         queued.map_err(|error| match error {
             AppendError::Failed => Refusal::Failed,
@@ -231,7 +248,7 @@ impl Journal {
             && self
                 .storage
                 .disk()
-                .submit(Operation { key, change, token })
+                .submit(Operation::new(key, change, token))
                 .is_ok()
     }
 

@@ -293,7 +293,7 @@ impl World {
         (node + 1 + self.env.random.faults.index(nodes - 1)) % nodes
     }
 
-    fn mend_later(&mut self, node: usize, after_us: u64) {
+    pub(super) fn mend_later(&mut self, node: usize, after_us: u64) {
         let at_us = self.env.now_us + after_us;
         self.env.queue.push(at_us, Event::Mend { node });
     }

@@ -172,7 +172,7 @@ impl World {
 
     /// Somebody writes to the shard at its leader.
     fn write_at(&mut self, shard: usize, node: usize) {
-        let Some(at) = self.core_at(node, 0) else {
+        let Some(at) = self.core_at(node, 0).filter(|_| self.has_bursts) else {
             return;
         };
         for request in self.extra_requests(shard) {

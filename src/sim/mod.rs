@@ -11,9 +11,11 @@
 //!   [`reports`], [`mistakes`]: what is asked, what goes wrong, who leads next.
 //! * [`check`]: the invariants. [`storage`]: those of what lies below a record.
 //! * `etcd`: runs with failover. `scenarios`: scripted runs.
+//! * [`applications`]: producers, locks, commits and a watcher, with the check of their history.
 //! * `administration`: an operator's edits and mix-ups against the real catalog rules.
 
 mod administration;
+pub mod applications;
 pub mod catalog;
 pub mod check;
 mod clones;

@@ -104,7 +104,7 @@ impl World {
                 self.env.cut(outside, *inside, for_us);
             }
         }
-        if let Some(at) = self.core_at(old, 0) {
+        if let Some(at) = self.core_at(old, 0).filter(|_| self.has_bursts) {
             for _ in 0..self.env.random.workload.between(1, 4) {
                 let after_us = self.env.random.workload.below(for_us);
                 for request in self.extra_requests(shard) {
@@ -122,7 +122,8 @@ impl World {
         if self.held[old] || !self.env.may_inject {
             return;
         }
-        if self.env.random.faults.chance(300) {
+        // The check of a history needs the whole stream.
+        if self.env.random.faults.chance(300) && !self.env.judge.has_resends {
             self.trim_a_log(shard);
         }
         self.held[old] = true;

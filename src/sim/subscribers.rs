@@ -40,6 +40,8 @@ struct Subscriber {
 pub struct Subscribers {
     all: Vec<Subscriber>,
     connections: u32,
+    /// What came on the connections of a script.
+    unclaimed: Vec<(u32, ToClient)>,
 }
 
 impl World {
@@ -125,11 +127,25 @@ impl World {
         }
     }
 
+    /// The number of a connection for a script, in a world without subscribers.
+    pub(super) fn new_connection(&mut self) -> u32 {
+        self.subscribers.connections += 1;
+        self.subscribers.connections
+    }
+
+    pub(super) fn take_unclaimed_frames(&mut self) -> Vec<(u32, ToClient)> {
+        std::mem::take(&mut self.subscribers.unclaimed)
+    }
+
     /// Delivers what a core has sent to subscribers.
     pub(super) fn step_subscribers(&mut self, node: usize, core: usize) {
         for (conn, bytes, frame) in self.nodes[node][core].take_subscriber_frames() {
             let (all, on) = (&self.subscribers.all, (self.nodes[node][core].at, conn));
             let Some(number) = all.iter().position(|it| it.connection == Some(on)) else {
+                if all.is_empty() {
+                    self.nodes[node][core].take_events(&mut self.env, conn, bytes);
+                    self.subscribers.unclaimed.push((conn, frame));
+                }
                 continue;
             };
             let (is_slow, life) = (all[number].is_slow && self.env.may_inject, conn.into());

@@ -13,6 +13,7 @@ use super::random::Choices;
 use crate::auth::{mint, MintRequest, SigningKey};
 use crate::proto::cache::{CacheRequest, Operation};
 use crate::proto::forward::ForwardOp;
+use crate::proto::stream::COMMIT_VERSION;
 use crate::wire::internal::{Credential, Payloads};
 
 pub const GOOD_CREDENTIAL: &str = "good";
@@ -91,8 +92,11 @@ impl RecordMark {
         Bytes::from(out)
     }
 
-    /// `None` for a record that carries none: an empty value.
+    /// `None` for a record that carries none: an empty value, a short record or a commit.
     pub fn read(record: &[u8]) -> Option<Self> {
+        if record.first() == Some(&COMMIT_VERSION) {
+            return None;
+        }
         let (request, rest) = record.split_first_chunk::<8>()?;
         let (place, rest) = rest.split_first_chunk::<2>()?;
         let (shard, _) = rest.split_first_chunk::<2>()?;

@@ -57,7 +57,9 @@ pub struct World {
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
     /// The operator goes by the newest generation alone; a mistake the checkers must notice.
     pub unsafe_promotion: bool,
-    last_words: u32,
+    /// Whether faults and moves bring requests of their own.
+    pub(super) has_bursts: bool,
+    pub(super) last_words: u32,
     /// Brokers whose disk has failed and who wait for a restart.
     pub(super) failed: Vec<bool>,
     requests_made: u64,
@@ -163,6 +165,7 @@ impl World {
             incidents: Incidents::new(seed),
             mending: BTreeMap::new(),
             unsafe_promotion: false,
+            has_bursts: true,
             last_words: 0,
             failed: vec![false; nodes],
             requests_made: 0,
@@ -515,6 +518,12 @@ impl World {
 
     /// Nothing goes wrong from here on: the cluster has to come to rest.
     fn heal(&mut self) {
+        self.stop_faults();
+        let at_us = self.env.now_us + self.round_us();
+        self.env.queue.push(at_us, Event::LastWords);
+    }
+
+    pub(super) fn stop_faults(&mut self) {
         self.env.note(|| "healing".to_string());
         self.env.may_inject = false;
         self.env.heal_cuts();
@@ -525,8 +534,15 @@ impl World {
             self.mend(node);
             self.resume(node);
         }
-        let at_us = self.env.now_us + self.round_us();
-        self.env.queue.push(at_us, Event::LastWords);
+    }
+
+    /// The operator has every broker read its file again, which ends halts of no reason.
+    pub(super) fn read_files_again(&mut self) {
+        for node in 0..self.env.plan.nodes {
+            if let Some(incarnation) = self.env.incarnation[node].filter(|_| !self.env.etcd.is_on) {
+                self.read_file_soon(node, incarnation);
+            }
+        }
     }
 
     fn round_us(&self) -> u64 {
@@ -567,12 +583,7 @@ impl World {
 
     fn last_words(&mut self) {
         self.last_words += 1;
-        // The operator has every broker read its file again, which ends halts of no reason.
-        for node in 0..self.env.plan.nodes {
-            if let Some(incarnation) = self.env.incarnation[node].filter(|_| !self.env.etcd.is_on) {
-                self.read_file_soon(node, incarnation);
-            }
-        }
+        self.read_files_again();
         self.drain_groups();
         for shard in 0..self.env.catalog.shards.len() {
             let leader = self.env.catalog.current(shard).leader;
@@ -600,6 +611,9 @@ impl World {
     }
 
     fn send_extra(&mut self, shard: usize, at: CoreAt, after_us: u64) {
+        if !self.has_bursts {
+            return;
+        }
         let request = self
             .env
             .request_to(EXTRA_REQUESTS + self.extra_requests_made, shard);

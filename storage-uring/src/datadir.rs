@@ -26,7 +26,7 @@ use std::sync::{Mutex, PoisonError};
 use crate::error::StorageError;
 use crate::format::segment::SegmentHeader;
 use crate::format::{
-    get_u32, get_u64, is_known_version, put_u32, put_u64, DataUuid, ALIGN, FORMAT_VERSION,
+    get_u32, get_u64, is_known_version, put_u32, put_u64, DataUuid, ALIGN, DIRECTORY_VERSION,
 };
 
 const META_MAGIC: u64 = u64::from_le_bytes(*b"FXLMETA1");
@@ -332,7 +332,7 @@ impl Meta {
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![0u8; ALIGN];
         put_u64(&mut out, 0, META_MAGIC);
-        put_u32(&mut out, 8, FORMAT_VERSION);
+        put_u32(&mut out, 8, DIRECTORY_VERSION);
         out[16..32].copy_from_slice(&self.uuid);
         put_u64(&mut out, 32, self.boot_epoch);
         self.cores.encode(&mut out);
@@ -356,11 +356,11 @@ impl Meta {
             return Err(damaged("its checksum does not match"));
         }
         let found = get_u32(bytes, 8);
-        if !is_known_version(found) {
+        if !is_known_version(found) && found != DIRECTORY_VERSION {
             return Err(StorageError::UnknownVersion {
                 file: file.to_owned(),
                 found,
-                known: FORMAT_VERSION,
+                known: DIRECTORY_VERSION,
             });
         }
         let mut uuid = [0u8; 16];

@@ -94,11 +94,7 @@ impl ReadWalk {
             near_bytes: 0,
             at_once: None,
             forward: false,
-            batch: ReadBatch {
-                first_offset: from,
-                records: Vec::new(),
-                next_offset: from,
-            },
+            batch: ReadBatch::empty_at(from),
             payload_bytes: 0,
         }
     }
@@ -286,6 +282,9 @@ impl ReadWalk {
             ));
         }
         let mut offset = found.header.first_offset;
+        // The last record that stores a label: its position, offset and label.
+        let mut holder = (usize::MAX, 0, 0..0);
+        let mut is_holder_checked = false;
         while offset < end {
             let wanted = offset >= self.batch.next_offset;
             let span = if wanted {
@@ -295,14 +294,34 @@ impl ReadWalk {
             };
             let span =
                 span.map_err(|_| damaged(found.place, "a record does not match its checksum"))?;
+            let holder_at = record::label_holder(bytes, at);
+            if holder_at == Some(at) {
+                (holder, is_holder_checked) = ((at, offset, record::own_label(at, &span)), wanted);
+            }
             if wanted {
+                let label = match holder_at {
+                    None => 0..0,
+                    Some(holder_at) => {
+                        let is_whole =
+                            || record::decode(bytes, holder_at, self.log, holder.1).is_ok();
+                        is_holder_checked =
+                            holder_at == holder.0 && (is_holder_checked || is_whole());
+                        if !is_holder_checked {
+                            return Err(damaged(found.place, "a record's label is not readable"));
+                        }
+                        holder.2.clone()
+                    }
+                };
                 let len = span.end - span.start;
                 if self.payload_bytes + len > self.max_bytes && !self.batch.records.is_empty() {
                     return Ok(false);
                 }
                 self.payload_bytes += len;
-                self.batch.records.push(bytes.slice(span.start..span.end));
-                self.batch.next_offset = offset + 1;
+                let time_us = found
+                    .header
+                    .time_us
+                    .saturating_add(span.time_delta_us.into());
+                self.batch.push(bytes, span.start..span.end, time_us, label);
             }
             at = span.end;
             offset += 1;

@@ -86,17 +86,9 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
-    let scope = |kind: &str| {
-        json!({"type": kind, "tenant_id": TENANT, "namespace": NAMESPACE, "stream": FIRST,
-            "request_id": 5})
-    };
-    let mut read = scope("stream_read");
-    read["shard"] = json!(0);
-    read["from"] = json!(0);
     let extension = json!({"type": "extension", "name": "x.y", "request_id": 7});
     let unknown = json!({"type": "made_up", "request_id": 9});
     for (message, request_type, extension) in [
-        (&read, "stream_read", None),
         (&extension, "extension", Some("x.y")),
         (&unknown, "made_up", None),
     ] {
@@ -104,6 +96,7 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
             Answer::Unsupported(answer) => {
                 assert_eq!(answer.request_type, request_type);
                 assert_eq!(answer.extension.as_deref(), extension);
+                assert_eq!(answer.request_id, message["request_id"].as_u64());
             }
             other => panic!("{request_type}: {other:?}"),
         }
@@ -197,29 +190,4 @@ async fn nothing_of_another_tenant_is_read_written_or_told() {
         other => panic!("{other:?}"),
     }
     assert_eq!(brokers.metric(0, "felix_internal_faults_total"), 0.0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unsupported_repeats_the_id_of_the_request() {
-    let brokers = Brokers::start(1);
-    let client = Client::connect(&brokers, 0).await;
-    let mut stream = client.stream(&brokers.token()).await;
-    for kind in [
-        "producer_init",
-        "cache_put_if",
-        "cache_delete_if",
-        "commit",
-        "state_get",
-        "stream_read",
-        "offset_for_time",
-    ] {
-        let message = json!({"type": kind, "request_id": 77, "tenant_id": TENANT,
-            "namespace": NAMESPACE, "stream": FIRST, "cache": "primary", "key": "k", "value": "",
-            "condition": "absent", "version": 1, "entity_key": "", "event": "", "changes": [],
-            "shard": 0, "from": 0, "at_micros": 0});
-        match ask(&mut stream, &message).await {
-            Answer::Unsupported(answer) => assert_eq!(answer.request_id, Some(77), "{kind}"),
-            other => panic!("{kind}: {other:?}"),
-        }
-    }
 }

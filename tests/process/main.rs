@@ -8,6 +8,7 @@ mod certificates;
 mod client_input;
 mod client_protocol;
 mod companions;
+mod conditional;
 mod connection_ends;
 mod damaged_copy;
 mod data_dir;

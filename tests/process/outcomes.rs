@@ -256,7 +256,7 @@ async fn past_the_in_flight_bound_requests_are_shed_at_once() {
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
-    let mut stream = client.stream(&token).await;
+    let mut stream = client.stream_without_window(&token).await;
     let mut held = Vec::new();
     for _ in 0..BOUND {
         stream.start_publish(SECOND, &[b"held"]).await;

@@ -174,7 +174,8 @@ async fn unknown_kinds_are_answered_and_answers_are_dropped() {
     stream.send(hello(1, "node-2")).await;
     assert!(matches!(stream.message().await, Message::HelloOk(_)));
 
-    for kind in (27..=44).chain([0, 25, 45, 46, 1000, u16::MAX]) {
+    let unknown = (27..=44).filter(|kind| ![32, 34, 35, 36].contains(kind));
+    for kind in unknown.chain([0, 45, 46, 1000, u16::MAX]) {
         let mut body = u64::from(kind).to_be_bytes().to_vec();
         body.extend(vec![0xAB; usize::from(kind) * 3]);
         stream
@@ -186,11 +187,11 @@ async fn unknown_kinds_are_answered_and_answers_are_dropped() {
         let code = answer.error_code();
         assert_eq!(code, Some(ErrorCode::UnsupportedKind), "kind {kind}");
     }
-    stream.send(raw_frame(MAGIC, 1, 26, 24, &[0; 24])).await;
-    assert_eq!(
-        stream.message().await.error_code(),
-        Some(ErrorCode::Malformed)
-    );
+    for kind in [25, 26, 32, 34, 35, 36] {
+        stream.send(raw_frame(MAGIC, 1, kind, 24, &[0; 24])).await;
+        let code = stream.message().await.error_code();
+        assert_eq!(code, Some(ErrorCode::Malformed), "kind {kind}");
+    }
     // Answers have no place here; the request behind them is the next thing answered.
     for kind in [2u16, 3, 4, 6, 8, 9, 12, 13] {
         stream.send(raw_frame(MAGIC, 1, kind, 24, &[0; 24])).await;
@@ -202,9 +203,9 @@ async fn unknown_kinds_are_answered_and_answers_are_dropped() {
     );
     let dropped = "felix_frames_refused_total{reason=\"peer_unexpected_answer\"}";
     brokers.wait_metric(0, dropped, 8.0);
-    // Kind 27 before the greeting and the 24 behind it.
+    // Kind 27 before the greeting and the 19 behind it.
     let unknown = "felix_frames_refused_total{reason=\"peer_unknown_kind\"}";
-    brokers.wait_metric(0, unknown, 25.0);
+    brokers.wait_metric(0, unknown, 20.0);
     assert_serves(&mut brokers).await;
 }
 

@@ -168,7 +168,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
-    let mut stream = client.stream(&token).await;
+    let mut stream = client.stream_without_window(&token).await;
     stream.start_publish(SECOND, &[b"held"]).await;
     let held = owner.next().await;
     brokers

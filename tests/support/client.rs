@@ -12,6 +12,7 @@ use felix_uring::wire::client::{
     encode_message, AckGranularity, AckRequest, Answer, FrameReader, Payloads, PublishAck,
     PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient,
 };
+use serde_json::Value;
 
 use super::brokers::Brokers;
 use super::transport::{dial, Dial};
@@ -21,6 +22,7 @@ use super::{within, SOON};
 const FLAGS: u16 = 0x1FFF;
 const FEATURES: u32 = 0xFB77_FFFF;
 const FEATURES_HI: u32 = 0xF;
+const PUBLISH_PIPELINE: u32 = 0x8000;
 
 /// A connection to one broker.
 pub struct Client {
@@ -79,6 +81,15 @@ impl Client {
         opened.unwrap_or_else(|answer| panic!("refused: {answer:?}"))
     }
 
+    /// The same for a client that takes the answers to its publishes in any order.
+    pub async fn stream_without_window(&self, token: &str) -> Stream {
+        let mut stream = self.open().await;
+        let features = FEATURES & !PUBLISH_PIPELINE;
+        stream.send(auth_offering(TENANT, token, features)).await;
+        assert!(matches!(stream.answers.answer().await, Answer::AuthOk(_)));
+        stream
+    }
+
     /// Subscribes to shard 0 of a stream.
     pub async fn subscribe(&self, token: &str, stream: &str, start: StartAt) -> Events {
         let mut request = self.stream(token).await;
@@ -98,14 +109,28 @@ impl Client {
 
 /// The first frame of a stream.
 pub fn auth(tenant: &str, token: &str) -> Bytes {
+    auth_offering(tenant, token, FEATURES)
+}
+
+fn auth_offering(tenant: &str, token: &str, features: u32) -> Bytes {
     encode_message(&Auth {
         tenant_id: tenant.into(),
         token: token.into(),
         client_flags: Some(FLAGS),
-        client_features: Some(FEATURES),
+        client_features: Some(features),
         client_features_hi: Some(FEATURES_HI),
     })
     .expect("a frame")
+}
+
+/// A JSON request for the cluster's tenant and its stream or cache `name`.
+pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
+    let is_cached = request["type"].to_string().contains("cache");
+    request[if is_cached { "cache" } else { "stream" }] = name.into();
+    (request["tenant_id"], request["namespace"]) = (TENANT.into(), NAMESPACE.into());
+    let body = request.to_string();
+    let length = (body.len() as u32).to_be_bytes();
+    [b"FLX1\0\x01\0\0", &length[..], body.as_bytes()].concat()
 }
 
 /// Asks for shard 0 of a stream of the cluster's tenant.
@@ -273,6 +298,12 @@ impl Answers {
             Ok(ToClient::Answer(answer)) => answer,
             other => panic!("not an answer: {other:?}"),
         }
+    }
+
+    /// The next frame, which must be a JSON message, as it was sent.
+    pub async fn json(&mut self) -> Value {
+        let frame = self.answer().await.encode().expect("a frame");
+        serde_json::from_slice(&frame[12..]).expect("JSON")
     }
 
     /// The next frame, which must be the answer to a publish.

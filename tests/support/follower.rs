@@ -157,6 +157,15 @@ fn golden(name: &str) -> Vec<u8> {
         .collect()
 }
 
+/// The answer to an unknown kind: kind 3 with id, code and no detail.
+pub fn unsupported(correlation: u64) -> Vec<u8> {
+    let mut refusal = b"FLXI\x00\x01\x00\x03\x00\x00\x00\x0e".to_vec();
+    refusal.extend(correlation.to_be_bytes());
+    refusal.extend(UNSUPPORTED_KIND.to_be_bytes());
+    refusal.extend([0; 4]);
+    refusal
+}
+
 async fn serve(
     send: quinn::SendStream,
     mut recv: quinn::RecvStream,
@@ -189,12 +198,7 @@ async fn serve(
             continue;
         }
         if kind > REBUILD {
-            // Kind 3 with a body of 14 bytes: id, code, no detail.
-            let mut refusal = b"FLXI\x00\x01\x00\x03\x00\x00\x00\x0e".to_vec();
-            refusal.extend(correlation.to_be_bytes());
-            refusal.extend(UNSUPPORTED_KIND.to_be_bytes());
-            refusal.extend([0; 4]);
-            let _ = send.lock().await.write_all(&refusal).await;
+            let _ = send.lock().await.write_all(&unsupported(correlation)).await;
             continue;
         }
         let shipped = take_apart(kind, correlation, lane, rest, send.clone());

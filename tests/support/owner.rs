@@ -15,6 +15,7 @@ use felix_uring::wire::internal::{
 use tokio::sync::mpsc;
 
 use super::brokers::Brokers;
+use super::follower::unsupported;
 use super::transport::{listen_as_peer, Identity};
 use super::{within, SOON};
 
@@ -160,8 +161,18 @@ async fn serve(
     while let Ok(Some(chunk)) = recv.read_chunk(1 << 20, true).await {
         reader.push(chunk.bytes);
         for event in reader.by_ref() {
-            let ReadEvent::Frame { kind, body } = event else {
-                panic!("the broker sent {event:?}");
+            let (kind, body) = match event {
+                ReadEvent::Frame { kind, body } => (kind, body),
+                // It is a peer that knows only kinds 1 to 24.
+                ReadEvent::Unknown { correlation, .. } => {
+                    let _ = send
+                        .lock()
+                        .await
+                        .write_all(&unsupported(correlation.0))
+                        .await;
+                    continue;
+                }
+                other => panic!("the broker sent {other:?}"),
             };
             match decode_body(kind, body).expect("a readable request") {
                 Message::Hello(hello) => {

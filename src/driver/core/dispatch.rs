@@ -5,6 +5,7 @@ use storage_uring::Completion;
 use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
 use super::groups::GroupRequest;
 use super::host::{Host, Storage};
+use super::logs::StreamRequest;
 use super::replication::LinkState;
 use super::{logs, EventLoop};
 use crate::proto::group::GroupRefusal;
@@ -51,7 +52,25 @@ impl<H: Host> EventLoop<H> {
         let (logs, caches) = (&mut self.logs, &mut self.caches);
         let cx = &mut self.leader.with(&mut self.cx);
         let accepted = match request.work {
-            Work::Append(payloads) => logs.handle_append(cx, ticket, &shard, generation, payloads),
+            Work::Append(payloads, grant) => {
+                logs.handle_append(cx, ticket, &shard, generation, (payloads, grant))
+            }
+            Work::Stream(op, grant) => {
+                let request = StreamRequest {
+                    ticket,
+                    shard,
+                    generation,
+                    op,
+                    grant,
+                    since: cx.now,
+                };
+                return logs.handle_stream_request(cx, request);
+            }
+            Work::Watch(read) => logs.handle_watch_read(cx, ticket, &shard, read),
+            Work::Inspect(mut inspection) => {
+                self.inspect(&shard, &mut inspection);
+                return self.cx.reply(ticket, Ok(Response::Inspected(inspection)));
+            }
             Work::Read(read) => logs.handle_read(cx, ticket, &shard, read),
             Work::Cache(op) => {
                 caches.handle_request(cx, ticket, &(shard, op.log()), generation, op)
@@ -113,6 +132,15 @@ impl<H: Host> EventLoop<H> {
                 let result = reply!(Appended);
                 self.clients.handle_appended(cx, publish, result);
             }
+            Waiter::Produce(batch) => {
+                let result = reply!(Stream);
+                self.clients.handle_produced(cx, batch, result);
+            }
+            Waiter::Query(request) => self.clients.handle_query_reply(cx, request, reply),
+            Waiter::Watch(request) => {
+                let opened = reply!(Cache);
+                self.clients.handle_watch_opened(cx, *request, opened);
+            }
             Waiter::Cache(request) => {
                 let result = reply!(Cache);
                 self.clients.handle_cache_reply(cx, *request, result);
@@ -172,6 +200,7 @@ impl<H: Host> EventLoop<H> {
             Writer::Publish(ticket, first) => {
                 logs::handle_appended(&mut leader.with(cx), ticket, first, done)
             }
+            Writer::Stream(write) => logs::handle_stream_write(&mut leader.with(cx), *write, done),
             Writer::Piece { batch } => self.logs.handle_piece(cx, batch, done),
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)
@@ -195,6 +224,19 @@ impl<H: Host> EventLoop<H> {
                     end,
                     is_shared,
                 } => cx.reply(ticket, logs::disk_reply(read, end, is_shared)),
+                Reader::Watcher {
+                    ticket,
+                    request,
+                    end,
+                } => cx.reply(ticket, logs::watch_reply(&request, read, end)),
+                Reader::Watchers { log, from, end } => {
+                    self.logs
+                        .handle_watchers_read(&mut leader.with(cx), log, (from, end), read)
+                }
+                Reader::Index { log, serial } => {
+                    self.logs
+                        .handle_index_read(&mut leader.with(cx), log, serial, read)
+                }
                 Reader::Cache { read: id } => {
                     self.caches.handle_read(&mut leader.with(cx), id, read)
                 }

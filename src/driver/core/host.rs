@@ -27,6 +27,7 @@ use crate::proto::group::{GroupAction, GroupLimits, Restored};
 use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
 use crate::proto::replication::leader::{Answered, ReportGate, ReportId, ShardEvent, ShardLeader};
 use crate::proto::replication::ReplicaLogKey;
+use crate::proto::stream::IndexLimits;
 use crate::proto::subscription::SubscriptionLimits;
 
 /// The endpoint clients connect to. Whoever is accepted on another one is a peer.
@@ -138,6 +139,9 @@ pub(crate) struct Limits {
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
     pub groups: GroupLimits,
+    pub stream_index: IndexLimits,
+    /// Whether compaction may keep the versions of cache keys, which older brokers cannot read.
+    pub copies_keep_versions: bool,
     pub value_compaction: CompactionLimits,
     /// Also for cursors and dead letters.
     pub counter_compaction: CompactionLimits,
@@ -169,6 +173,8 @@ impl Default for Limits {
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
             groups: GroupLimits::default(),
+            stream_index: IndexLimits::default(),
+            copies_keep_versions: true,
             value_compaction: CompactionLimits::VALUES,
             counter_compaction: CompactionLimits::COUNTERS,
             expire_quantum: 1024,
@@ -239,6 +245,7 @@ pub(crate) trait Storage {
         generation: u64,
         now_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         token: u64,
     ) -> Result<Range<u64>, AppendError>;
     fn control(
@@ -268,6 +275,7 @@ pub(crate) trait Storage {
     fn state(&self, log: LogRef) -> LogView;
     fn queue_depth(&self) -> usize;
     fn queued_bytes(&self) -> usize;
+    fn undos(&self) -> u64;
     fn stats(&self) -> StorageStats;
 
     fn damage(&self, log: LogRef) -> Option<String>;

@@ -16,6 +16,7 @@ mod events;
 mod forwarding;
 mod groups;
 pub(crate) mod host;
+mod inspect;
 mod links;
 mod logs;
 mod peers;

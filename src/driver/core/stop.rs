@@ -31,7 +31,7 @@ impl<H: Host> EventLoop<H> {
                 "batches of leaders without an answer",
             ),
             (
-                self.leader.held_requests(),
+                self.leader.held_requests() + self.logs.waiting_stream_requests(),
                 "requests that wait for their shard",
             ),
             (self.leader.uncommitted(), "writes without a majority"),

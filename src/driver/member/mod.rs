@@ -116,6 +116,10 @@ impl Membership {
             std::thread::sleep(WAIT_STEP);
         };
         state.release(HOLD);
+        tracing::info!(
+            took_ms = started.elapsed().as_millis() as u64,
+            "catalog read"
+        );
         let mut membership = Self {
             dir: dir.clone(),
             state: Arc::clone(state),

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
+use super::watch::{WatchFilter, WatchOpened, WatchStart};
 use super::{
     Applied, CacheFailure, CacheIndex, CacheLog, CacheRequest, CounterIndex, Lookup, Operation,
     RecordFault, StagedAdd, StagedWrite,
 };
+use crate::limits::MAX_SNAPSHOT_KEYS;
+use crate::wire::client::messages::CacheCondition;
 
 /// The state of one log.
 #[derive(Debug)]
@@ -38,6 +41,10 @@ pub enum Served {
     Absent,
     /// A record to append.
     Write(Staged),
+    /// A condition does not hold; this is the key's version.
+    Unmet(Option<u64>),
+    /// Where a watch starts.
+    Watch(WatchOpened),
 }
 
 /// What a durable record came to.
@@ -150,7 +157,8 @@ impl LogIndex {
     }
 
     /// Answers from the durable state, or stages a record. A request that is not for this log is
-    /// refused as not ready. With `is_full` nothing new is taken in.
+    /// refused as not ready. So is a conditional write while a write to its key is in flight. With `is_full`
+    /// nothing new is taken in.
     pub fn serve(
         &mut self,
         request: &CacheRequest,
@@ -158,16 +166,47 @@ impl LogIndex {
         is_full: bool,
     ) -> Result<Served, CacheFailure> {
         let key = &request.key;
+        if let (Some(index), Some(condition)) = (self.values(), request.condition()) {
+            let version = index.version(key, now_ms);
+            match version.map_or(CacheCondition::Absent, CacheCondition::Version) {
+                _ if index.is_staged(key) => return Err(CacheFailure::NotReady),
+                found if found != condition => return Ok(Served::Unmet(version)),
+                _ => {}
+            }
+        }
         match (self, &request.operation) {
-            (Self::Values(index), Operation::Get) => Ok(Served::Found(index.get(key, now_ms))),
+            (Self::Values(index), &Operation::Watch { is_prefix, start }) => {
+                let key = Arc::clone(key);
+                let snapshot = match start {
+                    WatchStart::Latest | WatchStart::At(_) => None,
+                    WatchStart::Retained => {
+                        let held = index.snapshot(
+                            &WatchFilter { key, is_prefix },
+                            now_ms,
+                            MAX_SNAPSHOT_KEYS,
+                        );
+                        Some(held.ok_or(CacheFailure::SnapshotTooLarge)?.into())
+                    }
+                };
+                let end = index.next_offset();
+                Ok(Served::Watch(WatchOpened { end, snapshot }))
+            }
+            (Self::Values(index), Operation::Get | Operation::GetVersioned) => {
+                Ok(Served::Found(index.get(key, now_ms)))
+            }
             (Self::Counters(index), Operation::CounterGet) => Ok(Served::Sum(index.get(key))),
-            (Self::Values(index), Operation::Delete) => Ok(index
+            (Self::Values(index), Operation::Delete | Operation::DeleteIf { .. }) => Ok(index
                 .stage_delete(key, now_ms)
                 .map_or(Served::Absent, |write| Served::Write(Staged::Value(write)))),
-            (Self::Values(index), Operation::Put { .. }) if is_full && !index.contains(key) => {
+            (Self::Values(index), Operation::Put { .. } | Operation::PutIf { .. })
+                if is_full && !index.contains(key) =>
+            {
                 Err(CacheFailure::IndexFull)
             }
-            (Self::Values(index), Operation::Put { value, ttl_ms }) => {
+            (
+                Self::Values(index),
+                Operation::Put { value, ttl_ms } | Operation::PutIf { value, ttl_ms, .. },
+            ) => {
                 let write = index.stage_put(key, value, *ttl_ms, now_ms);
                 Ok(Served::Write(Staged::Value(write)))
             }
@@ -181,9 +220,7 @@ impl LogIndex {
                 .map(|add| Served::Write(Staged::Add(add)))
                 .map_err(|_| CacheFailure::Overflow),
             (Self::Values(_), Operation::CounterAdd { .. } | Operation::CounterGet)
-            | (Self::Counters(_), Operation::Put { .. } | Operation::Get | Operation::Delete) => {
-                Err(CacheFailure::NotReady)
-            }
+            | (Self::Counters(_), _) => Err(CacheFailure::NotReady),
         }
     }
 

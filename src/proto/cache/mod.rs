@@ -29,6 +29,7 @@ mod key_map;
 pub mod record;
 mod refusal;
 mod values;
+pub(crate) mod watch;
 mod write;
 
 use std::num::NonZeroU64;
@@ -37,15 +38,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::forward::ForwardOp;
+use crate::wire::client::messages::CacheCondition;
 use crate::wire::internal::{CacheOp, CacheOpKind};
 
 pub use clock::OwnerClock;
 pub use compact::{Compaction, CompactionLimits, CompactionStep, Copy, LogUse};
 pub use counters::{CounterIndex, Overflow, StagedAdd};
 pub use index::{LogIndex, Served, Staged, Written};
+pub(crate) use key_map::KeyMap;
 pub use record::RecordFault;
 pub use refusal::CacheFailure;
 pub use values::CacheIndex;
+pub(crate) use values::NO_OP_KEY;
+pub use watch::{WatchOpened, WatchStart};
 pub use write::{Applied, Lookup, StagedWrite};
 
 /// Which of the logs whose state is kept in memory. A cache shard has the first two, a stream
@@ -79,6 +84,34 @@ pub enum Operation {
         delta: i64,
     },
     CounterGet,
+    /// A get that also tells the version.
+    GetVersioned,
+    /// A put that is applied only if the condition holds.
+    PutIf {
+        value: Bytes,
+        ttl_ms: Option<NonZeroU64>,
+        condition: CacheCondition,
+    },
+    /// A delete that is applied only if the key has this version.
+    DeleteIf {
+        version: u64,
+    },
+    /// Finds where a watch of the key, or of all keys with it as their prefix, starts. Never forwarded.
+    Watch {
+        is_prefix: bool,
+        start: WatchStart,
+    },
+}
+
+/// What an operation that deals in versions came to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Versioned {
+    /// False if its condition did not hold.
+    pub applied: bool,
+    /// Of the key afterwards; `None` if it has no live value.
+    pub version: Option<u64>,
+    /// What a get found.
+    pub value: Option<Bytes>,
 }
 
 /// What an operation came to.
@@ -90,6 +123,8 @@ pub enum CacheReply {
     Value(Option<Bytes>),
     /// A counter's sum; `None` was never written.
     Sum(Option<i64>),
+    Versioned(Versioned),
+    Watch(WatchOpened),
 }
 
 impl CacheRequest {
@@ -116,11 +151,61 @@ impl CacheRequest {
         })
     }
 
+    /// The request a peer forwarded with a condition, or to learn a version.
+    pub(crate) fn of_conditional(
+        op: &CacheOp,
+        condition: Option<CacheCondition>,
+    ) -> Result<Self, CacheFailure> {
+        let Self { key, operation } = Self::of_forward(op)?;
+        let operation = match (operation, condition) {
+            (Operation::Get, None) => Operation::GetVersioned,
+            (Operation::Put { value, ttl_ms }, Some(condition)) => Operation::PutIf {
+                value,
+                ttl_ms,
+                condition,
+            },
+            (Operation::Delete, Some(CacheCondition::Version(version))) => {
+                Operation::DeleteIf { version }
+            }
+            (operation, None) => operation,
+            (_, Some(_)) => return Err(CacheFailure::BadCondition),
+        };
+        Ok(Self { key, operation })
+    }
+
+    /// What must hold for it to be applied.
+    pub(crate) fn condition(&self) -> Option<CacheCondition> {
+        match self.operation {
+            Operation::PutIf { condition, .. } => Some(condition),
+            Operation::DeleteIf { version } => Some(CacheCondition::Version(version)),
+            _ => None,
+        }
+    }
+
+    /// A watch from below the start of the log begins with the current values instead.
+    pub(crate) fn limit_to_log(&mut self, base: impl Fn() -> u64) {
+        if let Operation::Watch { start, .. } = &mut self.operation {
+            if matches!(*start, WatchStart::At(offset) if offset < base()) {
+                *start = WatchStart::Retained;
+            }
+        }
+    }
+
+    /// Whether its reply is [`CacheReply::Versioned`].
+    pub(crate) fn is_versioned(&self) -> bool {
+        self.operation == Operation::GetVersioned || self.condition().is_some()
+    }
+
     /// What may be done about a lost answer.
     pub fn forward_op(&self) -> ForwardOp {
         match self.operation {
-            Operation::Put { .. } => ForwardOp::CachePut,
-            Operation::Get => ForwardOp::CacheGet,
+            // Sent again, a conditional write would be refused by its own effect.
+            Operation::Put { .. } | Operation::PutIf { .. } | Operation::DeleteIf { .. } => {
+                ForwardOp::CachePut
+            }
+            Operation::Get | Operation::GetVersioned | Operation::Watch { .. } => {
+                ForwardOp::CacheGet
+            }
             Operation::Delete => ForwardOp::CacheDelete,
             Operation::CounterAdd { .. } => ForwardOp::CounterAdd,
             Operation::CounterGet => ForwardOp::CounterGet,
@@ -130,12 +215,16 @@ impl CacheRequest {
     /// The operation as it is forwarded: kind, time to live (0 is none), value.
     pub fn wire_parts(&self) -> (CacheOpKind, u64, Bytes) {
         match &self.operation {
-            Operation::Put { value, ttl_ms } => {
+            Operation::Put { value, ttl_ms } | Operation::PutIf { value, ttl_ms, .. } => {
                 let ttl_ms = ttl_ms.map_or(0, NonZeroU64::get);
                 (CacheOpKind::Put, ttl_ms, value.clone())
             }
-            Operation::Get => (CacheOpKind::Get, 0, Bytes::new()),
-            Operation::Delete => (CacheOpKind::Delete, 0, Bytes::new()),
+            Operation::Get | Operation::GetVersioned | Operation::Watch { .. } => {
+                (CacheOpKind::Get, 0, Bytes::new())
+            }
+            Operation::Delete | Operation::DeleteIf { .. } => {
+                (CacheOpKind::Delete, 0, Bytes::new())
+            }
             Operation::CounterAdd { delta } => {
                 let delta = Bytes::copy_from_slice(&delta.to_be_bytes());
                 (CacheOpKind::CounterAdd, 0, delta)
@@ -147,19 +236,16 @@ impl CacheRequest {
     /// The log that holds the key.
     pub fn log(&self) -> CacheLog {
         match self.operation {
-            Operation::Put { .. } | Operation::Get | Operation::Delete => CacheLog::Values,
             Operation::CounterAdd { .. } | Operation::CounterGet => CacheLog::Counters,
+            _ => CacheLog::Values,
         }
     }
 
     /// Bytes the request holds on to while it waits.
     pub fn held_bytes(&self) -> usize {
         let value = match &self.operation {
-            Operation::Put { value, .. } => value.len(),
-            Operation::Get
-            | Operation::Delete
-            | Operation::CounterAdd { .. }
-            | Operation::CounterGet => 0,
+            Operation::Put { value, .. } | Operation::PutIf { value, .. } => value.len(),
+            _ => 0,
         };
         self.key.len() + value
     }
@@ -169,7 +255,8 @@ impl CacheReply {
     /// The value field of a `ForwardCacheOk`; `None` is not present.
     pub fn to_wire(&self) -> Option<Bytes> {
         match self {
-            Self::Stored => None,
+            Self::Stored | Self::Watch(_) => None,
+            Self::Versioned(it) => it.value.clone(),
             Self::Value(value) => value.clone(),
             Self::Sum(sum) => sum.map(|sum| Bytes::copy_from_slice(&sum.to_be_bytes())),
         }

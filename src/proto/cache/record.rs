@@ -6,7 +6,8 @@
 //! version u8 = 1 | op u8 (0 put, 1 delete) | expires_at_ms u64 (0 never) | key length u32 | key | value
 //! ```
 //!
-//! The value is the rest; a delete has none and its expiry is 0. A record of the counter log:
+//! The value is the rest; a delete has none and its expiry is 0. Operation 2 is a put that compaction has
+//! copied: behind its value stands its version, the u64 offset of the original. A record of the counter log:
 //!
 //! ```text
 //! version u8 = 1 | op u8 (0 delta, 1 checkpoint) | amount i64 | key length u32 | key
@@ -20,6 +21,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 const VERSION: u8 = 1;
 const OP_PUT: u8 = 0;
 const OP_DELETE: u8 = 1;
+const OP_COPY: u8 = 2;
 const OP_DELTA: u8 = 0;
 const OP_CHECKPOINT: u8 = 1;
 /// Version, operation, one number, key length.
@@ -128,12 +130,38 @@ impl<'a> ValueRecord<'a> {
                 expires_at_ms: parts.number,
                 value: parts.rest,
             }),
+            OP_COPY => Ok(Self::Put {
+                key: parts.key,
+                expires_at_ms: parts.number,
+                value: parts
+                    .rest
+                    .split_last_chunk::<8>()
+                    .ok_or(RecordFault::Short)?
+                    .0,
+            }),
             OP_DELETE if !parts.rest.is_empty() => Err(RecordFault::Trailing),
             OP_DELETE if parts.number != 0 => Err(RecordFault::ExpiryOfDelete),
             OP_DELETE => Ok(Self::Delete { key: parts.key }),
             op => Err(RecordFault::Operation(op)),
         }
     }
+}
+
+/// The version of a record of the cache log that is a copy. Any other's is its own offset.
+pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
+    let version = record.strip_prefix(&[VERSION, OP_COPY])?.last_chunk()?;
+    Some(u64::from_le_bytes(*version))
+}
+
+/// The copy of a put. Without a version it is a put like any other, which older brokers can read.
+pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
+    if copied_version(put) == version {
+        return put.clone();
+    }
+    let mut copy = put[..put.len() - copied_version(put).map_or(0, |_| 8)].to_vec();
+    copy[1] = version.map_or(OP_PUT, |_| OP_COPY);
+    copy.extend(version.into_iter().flat_map(u64::to_le_bytes));
+    copy.into()
 }
 
 impl<'a> CounterRecord<'a> {
@@ -215,7 +243,7 @@ mod tests {
         };
         let fault = |bytes: &[u8]| ValueRecord::decode(bytes).unwrap_err();
         assert_eq!(fault(&with(0, 2)), RecordFault::Version(2));
-        assert_eq!(fault(&with(1, 2)), RecordFault::Operation(2));
+        assert_eq!(fault(&with(1, 3)), RecordFault::Operation(3));
         assert_eq!(fault(&with(14, 0xff)), RecordFault::KeyNotUtf8);
         assert_eq!(fault(&with(1, 1)), RecordFault::ExpiryOfDelete);
         let mut delete = ValueRecord::Delete { key: "a" }.encode().to_vec();

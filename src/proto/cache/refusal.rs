@@ -34,12 +34,22 @@ pub enum CacheFailure {
     LeadershipLost,
     /// The value cannot be read back. Nothing was changed, unless it was being deleted.
     ReadFailed,
+    /// A forwarded condition that its operation cannot have.
+    BadCondition,
+    /// A watch would start with more values than it may.
+    SnapshotTooLarge,
+    /// A follower runs a version that could not keep what is asked for.
+    OldFollower,
 }
 
 const OVERFLOW: &str = "the counter's sum would leave the range of a signed 64-bit number";
-const INDEX_FULL: &str = "this broker holds as many cache keys as it may";
+const INDEX_FULL: &str = "this broker holds as many keys as it may";
 const QUORUM_TIMEOUT: &str = "no majority of the replicas held it in time";
 const LEADERSHIP_LOST: &str = "the leader of the shard changed meanwhile";
+const BAD_CONDITION: &str = "only a put, or a delete by version, can have a condition";
+const SNAPSHOT_TOO_LARGE: &str = "too many keys match the watch: use a longer prefix";
+const OLD_FOLLOWER: &str =
+    "a replica of the shard runs a version that cannot store this: upgrade every broker";
 const READ_FAILED: &str = "the value cannot be read";
 
 impl CacheFailure {
@@ -60,6 +70,11 @@ impl CacheFailure {
             Self::StorageFailed => of_append_failure(AppendFailure::FlushFailed),
             Self::QuorumTimeout => Refusal::new(ErrorCode::QuorumTimeout, QUORUM_TIMEOUT),
             Self::LeadershipLost => Refusal::new(ErrorCode::LeadershipLost, LEADERSHIP_LOST),
+            Self::BadCondition => invalid(BAD_CONDITION),
+            Self::SnapshotTooLarge => Refusal::new(ErrorCode::LimitExceeded, SNAPSHOT_TOO_LARGE),
+            Self::OldFollower => {
+                Refusal::new(ErrorCode::Internal, OLD_FOLLOWER).with_class(RetryClass::Fatal)
+            }
             Self::ReadFailed => {
                 let class = match is_write {
                     true => RetryClass::OutcomeUnknown,
@@ -86,6 +101,9 @@ impl CacheFailure {
             // The one code that is neither retried nor read as "nothing was written".
             Self::QuorumTimeout => (PeerCode::StorageFailed, QUORUM_TIMEOUT),
             Self::LeadershipLost => (PeerCode::StorageFailed, LEADERSHIP_LOST),
+            Self::BadCondition => (PeerCode::Malformed, BAD_CONDITION),
+            Self::SnapshotTooLarge => (PeerCode::Malformed, SNAPSHOT_TOO_LARGE),
+            Self::OldFollower => (PeerCode::Unavailable, OLD_FOLLOWER),
             Self::ReadFailed => (PeerCode::StorageFailed, READ_FAILED),
         }
     }

@@ -14,8 +14,12 @@ use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
 use super::key_map::{Key, KeyMap};
-use super::record::{RecordFault, ValueRecord, HEAD_BYTES};
+use super::record::{copied_version, copy_of, RecordFault, ValueRecord, HEAD_BYTES};
+use super::watch::{Held, WatchFilter};
 use super::write::{Applied, Change, Lookup, StagedWrite};
+
+/// How the keys of [`CacheIndex::stage_nothing`] begin.
+pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
 /// Slack before a queue with outdated places is swept; keeps sweeps of small queues rare.
 const SWEEP_SLACK: usize = 64;
@@ -26,6 +30,8 @@ const RESIDENT_OVERHEAD_BYTES: usize = 160;
 #[derive(Debug)]
 struct Entry {
     offset: u64,
+    /// The offset of the put before compaction copied it.
+    version: u64,
     /// 0 is never.
     expires_at_ms: u64,
     value_bytes: u32,
@@ -78,6 +84,7 @@ pub struct CacheIndex {
     /// Expiries, next first; a place whose offset is outdated means nothing.
     expiries: BinaryHeap<Reverse<(u64, u64, Key)>>,
     sweep_expiries_at: usize,
+    copies_keep_versions: bool,
 }
 
 impl CacheIndex {
@@ -137,15 +144,55 @@ impl CacheIndex {
             return Ok(Copy::Dead);
         };
         let entry = self.entries.get(key);
-        if entry.is_none_or(|entry| entry.offset != offset) {
+        let Some(entry) = entry.filter(|entry| entry.offset == offset) else {
             return Ok(Copy::Dead);
-        }
+        };
         if self.staged.contains_key(key) {
             return Ok(Copy::Busy);
         }
         let key: Arc<str> = Arc::from(key);
-        let write = self.stage(&key, record.clone(), Change::Copy { from: offset });
+        let copy = copy_of(record, self.copies_keep_versions.then_some(entry.version));
+        let write = self.stage(&key, copy, Change::Copy { from: offset });
         Ok(Copy::Staged(write))
+    }
+
+    /// Whether a key keeps its version when compaction copies it. If not, it gets a new one.
+    pub(crate) fn set_copies_keep_versions(&mut self, keep: bool) {
+        self.copies_keep_versions = keep;
+    }
+
+    /// Whether a write to the key is in flight.
+    pub(crate) fn is_staged(&self, key: &str) -> bool {
+        self.staged.contains_key(key)
+    }
+
+    /// The version of what a get finds.
+    pub(crate) fn version(&self, key: &str, now_ms: u64) -> Option<u64> {
+        let entry = self.entries.get(key)?;
+        (!entry.is_expired(now_ms)).then_some(entry.version)
+    }
+
+    /// The live values that a watch follows, oldest first; `None` if there are more than `most`. For a
+    /// prefix it looks at every key.
+    pub(super) fn snapshot(
+        &self,
+        filter: &WatchFilter,
+        now_ms: u64,
+        most: usize,
+    ) -> Option<Vec<Held>> {
+        let held = |it: &Entry| (!it.is_expired(now_ms)).then_some((it.version, it.offset));
+        if !filter.is_prefix {
+            return Some(Vec::from_iter(self.entries.get(&filter.key).and_then(held)));
+        }
+        let matching = self.entries.iter().filter(|(key, _)| filter.matches(key));
+        let mut all: Vec<_> = matching
+            .filter_map(|(_, it)| held(it))
+            .take(most + 1)
+            .collect();
+        (all.len() <= most).then(|| {
+            all.sort_unstable();
+            all
+        })
     }
 
     /// Memory the values take.
@@ -223,7 +270,7 @@ impl CacheIndex {
     /// Makes a record that changes nothing, the delete of a key nobody has: for an owner that needs a
     /// record of its own in the log.
     pub fn stage_nothing(&mut self) -> StagedWrite {
-        let mut key = String::new();
+        let mut key = NO_OP_KEY.to_owned();
         while self.entries.contains_key(&key) || self.staged.contains_key(&*key) {
             key.push('\0');
         }
@@ -275,7 +322,7 @@ impl CacheIndex {
         let applied = match write.change {
             Change::Put { expires_at_ms } => {
                 let value = write.record.slice(HEAD_BYTES + write.key.len()..);
-                self.insert(&write.key, offset, expires_at_ms, value);
+                self.insert(&write.key, (offset, offset), expires_at_ms, value);
                 Applied::Stored
             }
             Change::Delete => {
@@ -288,7 +335,8 @@ impl CacheIndex {
                 Applied::Expired
             }
             Change::Copy { from } => {
-                self.move_entry(&write.key, from, offset);
+                let version = copied_version(&write.record).unwrap_or(offset);
+                self.move_entry(&write.key, from, (version, offset));
                 Applied::Copied
             }
         };
@@ -319,7 +367,8 @@ impl CacheIndex {
                 value,
             } => {
                 let value = Bytes::copy_from_slice(value);
-                self.insert(key, offset, expires_at_ms, value);
+                let version = copied_version(record).unwrap_or(offset);
+                self.insert(key, (version, offset), expires_at_ms, value);
             }
             ValueRecord::Delete { key } => self.remove(key),
         }
@@ -363,9 +412,10 @@ impl CacheIndex {
         Some(value)
     }
 
-    fn insert(&mut self, key: &str, offset: u64, expires_at_ms: u64, value: Bytes) {
+    fn insert(&mut self, key: &str, (version, offset): Held, expires_at_ms: u64, value: Bytes) {
         let entry = Entry {
             offset,
+            version,
             expires_at_ms,
             value_bytes: value.len() as u32,
         };
@@ -389,12 +439,13 @@ impl CacheIndex {
 
     /// An entry stands at `to` now. No write to its key came between its copy's making and here:
     /// one before the copy forbids it, one after it is applied after it.
-    fn move_entry(&mut self, key: &Arc<str>, from: u64, to: u64) {
+    fn move_entry(&mut self, key: &Arc<str>, from: u64, (version, to): Held) {
         let entry = self.entries.get_mut(key);
         let entry = entry.filter(|entry| entry.offset == from);
         assert!(entry.is_some(), "CACHE-5: a copied entry changed under way");
         let Some(entry) = entry else { return };
         entry.offset = to;
+        entry.version = version;
         let expires_at_ms = entry.expires_at_ms;
         self.log_use.moved(from);
         if let Some(value) = self.let_go(from) {

@@ -1,7 +1,6 @@
 //! From typed frames to what a stream machine has to know of them.
 //!
-//! A closed table over all requests of the client protocol. A request this broker does not serve
-//! is treated exactly like one it has never heard of.
+//! A closed table over all requests of the client protocol.
 
 use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
 
@@ -73,12 +72,9 @@ pub fn classify(frame: &ToBroker) -> Incoming {
                 why: "an idempotent publish must be acked".into(),
             },
             // Every idempotent publish is answered in JSON.
-            (Some(_), Some(ack)) => Incoming::BadPublish {
-                reply: PublishReply::Json {
-                    request_id: ack.request_id,
-                },
-                why: "idempotent publishes are not served".into(),
-            },
+            (Some(_), Some(ack)) => Incoming::Publish(PublishReply::Json {
+                request_id: ack.request_id,
+            }),
         },
         ToBroker::Request(request) => classify_request(request),
     }
@@ -89,16 +85,30 @@ fn classify_request(request: &Request) -> Incoming {
         Request::Auth(auth) => Incoming::Auth(ClientOffer::from_auth(auth)),
         Request::Publish(publish) => json_publish(publish.acked_id()),
         Request::PublishJsonBatch(batch) => json_publish(batch.acked_id()),
+        Request::PublishIdempotent(batch) => Incoming::Publish(PublishReply::Json {
+            request_id: batch.request_id,
+        }),
         Request::CachePut(_)
+        | Request::CachePutIf(_)
+        | Request::CacheDeleteIf(_)
         | Request::CacheGet(_)
         | Request::CacheDelete(_)
         | Request::CounterAdd(_)
         | Request::CounterGet(_)
         | Request::StreamShards(_) => Incoming::Request(Requested::Repeated),
-        Request::Topology(_) | Request::CacheShards(_) | Request::ShardOwners(_) => {
-            Incoming::Request(Requested::OneShot)
-        }
+        Request::ProducerInit(_)
+        | Request::ShardInspect(_)
+        | Request::SubscriptionsList(_)
+        | Request::Topology(_)
+        | Request::CacheShards(_)
+        | Request::ShardOwners(_) => Incoming::Request(Requested::OneShot),
         Request::Subscribe(_)
+        | Request::CacheWatch(_)
+        | Request::PublishIf(_)
+        | Request::Commit(_)
+        | Request::StateGet(_)
+        | Request::StreamRead(_)
+        | Request::OffsetForTime(_)
         | Request::GroupPoll(_)
         | Request::GroupAck(_)
         | Request::GroupNack(_)
@@ -119,19 +129,11 @@ fn classify_request(request: &Request) -> Incoming {
         Request::Unknown {
             type_name,
             request_id,
-        } => unserved(type_name, *request_id),
-        Request::PublishIdempotent(publish) => {
-            unserved(request.type_name(), Some(publish.request_id))
-        }
-        Request::PublishIf(publish) => unserved(request.type_name(), Some(publish.request_id)),
-        Request::ProducerInit(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::CachePutIf(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::CacheDeleteIf(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::Commit(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::StateGet(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::StreamRead(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::OffsetForTime(m) => unserved(request.type_name(), Some(m.request_id)),
-        Request::CacheWatch(_) => unserved(request.type_name(), None),
+        } => Incoming::Unserved {
+            request_type: type_name.clone(),
+            extension: None,
+            request_id: *request_id,
+        },
     }
 }
 
@@ -142,14 +144,6 @@ fn json_publish<E: std::fmt::Display>(acked_id: Result<Option<u64>, E>) -> Incom
         Err(error) => Incoming::Unreadable {
             why: error.to_string(),
         },
-    }
-}
-
-fn unserved(type_name: &str, request_id: Option<u64>) -> Incoming {
-    Incoming::Unserved {
-        request_type: type_name.to_owned(),
-        extension: None,
-        request_id,
     }
 }
 

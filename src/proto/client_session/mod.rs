@@ -20,5 +20,6 @@ pub use stream::{
     OwedId, RefusedFrame, Reply, StreamAction, StreamDirection, StreamLimits, StreamSession,
     Verdict, Written,
 };
+pub(crate) use subscribe_frames::watch_end;
 pub use subscribe_frames::{cursor_error, event_stream_end, subscribed, EventStreamEnd};
 pub use widths::{DeclaredWidths, TooManyWidths, Width, MAX_DECLARED_WIDTHS};

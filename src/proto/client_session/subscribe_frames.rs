@@ -6,8 +6,8 @@
 
 use crate::proto::subscription::{EndReason, Ended, Opened, StartRefusal};
 use crate::wire::client::answers::{
-    CursorErrorReason, ErrorAnswer, ShardMoved, StreamDeleted, SubscribeCursorError, Subscribed,
-    SubscriptionLagged,
+    CacheWatchLagged, CursorErrorReason, ErrorAnswer, ShardMoved, StreamDeleted,
+    SubscribeCursorError, Subscribed, SubscriptionLagged,
 };
 use crate::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, Refusal, RetryClass, ShardOwner,
@@ -107,6 +107,22 @@ pub fn event_stream_end(
         }
     };
     EventStreamEnd::Message(message)
+}
+
+/// [`event_stream_end`] for the watch of a cache.
+pub(crate) fn watch_end(
+    subscription_id: u64,
+    ended: &Ended,
+    owner: Option<ShardOwner>,
+    generation: u64,
+    offer: &ClientOffer,
+) -> EventStreamEnd {
+    let resume_from = ended.resume_from.0;
+    EventStreamEnd::Message(match ended.reason {
+        EndReason::Lagged => CacheWatchLagged { resume_from }.into(),
+        EndReason::StreamDeleted => error(ErrorCode::NotFound, "the cache was deleted", offer),
+        _ => return event_stream_end(subscription_id, ended, owner, generation, offer),
+    })
 }
 
 fn error(code: ErrorCode, message: &'static str, offer: &ClientOffer) -> Answer {

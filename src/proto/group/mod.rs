@@ -162,6 +162,9 @@ pub struct Delivered {
     pub attempts: u32,
     /// Offsets just below this one that were trimmed before the group came to them.
     pub skipped_before: u64,
+    /// When it was appended, in microseconds since 1970, and by whom; if the driver said.
+    pub time_us: Option<u64>,
+    pub publisher: Option<String>,
 }
 
 /// Where a group stands.

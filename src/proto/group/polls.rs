@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::machine::{Delivery, DeliveryState, Group};
 use super::{Delivered, GroupAction, GroupRefusal, GroupReply, Member, Poll};
+use crate::proto::stream::Label;
 use crate::proto::MonoTime;
 
 /// Bytes of one read of a poll.
@@ -193,12 +194,24 @@ impl Group {
 
     /// What a read brought: records from `first_offset` on.
     pub fn on_records(&mut self, now: MonoTime, first_offset: u64, records: Vec<Bytes>) {
+        self.on_labelled(now, first_offset, records, std::iter::empty());
+    }
+
+    /// [`Self::on_records`] with the records' labels.
+    pub(crate) fn on_labelled<'a>(
+        &mut self,
+        now: MonoTime,
+        first_offset: u64,
+        records: Vec<Bytes>,
+        mut labels: impl Iterator<Item = Label<'a>>,
+    ) {
         let Some(mut active) = self.active.take() else {
             return;
         };
         let before = active.taken.len();
         let mut is_full = false;
         for (offset, payload) in (first_offset..).zip(records) {
+            let label = labels.next();
             if !self.may_take(offset) {
                 continue;
             }
@@ -209,7 +222,9 @@ impl Group {
                 break;
             }
             active.bytes += payload.len();
-            let delivered = self.take(offset, payload);
+            let mut delivered = self.take(offset, payload);
+            delivered.time_us = label.map(|it| it.time_us);
+            delivered.publisher = label.and_then(|it| it.publisher_name());
             active.taken.push(delivered);
         }
         is_full |= active.taken.len() >= active.poll.max_records
@@ -315,6 +330,8 @@ impl Group {
             attempts = delivery.attempts;
         }
         Delivered {
+            time_us: None,
+            publisher: None,
             offset,
             payload,
             attempts,

@@ -10,7 +10,7 @@ use crate::proto::correlation::Family;
 use crate::proto::outcome::SendResult;
 use crate::wire::internal::{
     encode, records_parts, refusal, replicate_ok_frame, Bootstrap, EncodeError, Extension, Kind,
-    Message, Rebuild, Records, ReplicaLog, ShardRef,
+    MarkedRecords, Message, Rebuild, Records, ReplicaLog, ShardRef,
 };
 
 /// A leader's request with the names it travels under.
@@ -58,10 +58,10 @@ impl RequestFrame {
         Self::new(m.correlation, m.shard, m.log, body)
     }
 
-    /// `None` for an answer.
+    /// `None` for what is no leader's request.
     pub fn of_extension(extension: Extension) -> Option<Self> {
         Some(match extension {
-            Extension::Committed { records, commit } => Self::of_records(records, Some(commit)),
+            Extension::Records(m) => Self::of_records(m.records, m.commit),
             Extension::Status {
                 correlation,
                 shard,
@@ -73,7 +73,9 @@ impl RequestFrame {
                 let body = ReplicateBody::Trim { base_offset };
                 Self::new(m.correlation, m.shard, m.log, body)
             }
-            Extension::StatusOk { .. } => return None,
+            Extension::StatusOk { .. }
+            | Extension::ConditionalOp(..)
+            | Extension::ConditionalOk(_) => return None,
         })
     }
 
@@ -113,9 +115,15 @@ impl RequestFrame {
                     checksum,
                     payloads,
                 };
-                match commit {
-                    Some(commit) => Extension::Committed { records, commit }.parts(),
-                    None => records_parts(&records).map(|[head, rest]| [head, rest, Bytes::new()]),
+                let generations = None;
+                match commit.is_some() || records.payloads.marks().is_some() {
+                    true => Extension::Records(MarkedRecords {
+                        records,
+                        commit,
+                        generations,
+                    })
+                    .parts(),
+                    false => records_parts(&records).map(|[head, rest]| [head, rest, Bytes::new()]),
                 }
             }
             ReplicateBody::Bootstrap { base_offset } => {
@@ -193,7 +201,9 @@ impl Answered {
             },
             SendResult::NotSent(_) => Self::NotSent,
             // No other answer is of this request's family; the link has seen to that.
-            SendResult::Ok(PeerReply::Appended(_) | PeerReply::Cached(_))
+            SendResult::Ok(
+                PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
+            )
             | SendResult::NotLeader(_)
             | SendResult::Unknown(_) => Self::Unknown,
         }

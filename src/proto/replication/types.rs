@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId, ShardKind};
 use crate::proto::outcome::PeerCode;
-use crate::wire::internal::Payloads;
+use crate::wire::internal::{Marks, Payloads};
 
 use super::history::History;
 
@@ -227,8 +227,9 @@ impl ReplicateBody {
 
     /// Bytes of its records as they travel.
     pub(crate) fn wire_bytes(&self) -> usize {
-        self.batch()
-            .map_or(0, |(.., payloads)| payloads.as_wire().len())
+        self.batch().map_or(0, |(.., it)| {
+            it.as_wire().len() + it.marks().map_or(0, Marks::wire_bytes)
+        })
     }
 
     pub(crate) fn fails_checksum(&self) -> bool {

@@ -123,7 +123,7 @@ impl Judge {
             let record = image.record(first);
             (record.is_some() && record == committed.get(first)).then_some(first)
         });
-        if let Some(offset) = dropped {
+        if let Some(offset) = dropped.filter(|_| !self.has_resends) {
             let seen = format!("n{node} cuts {key:?} to {to}: {offset} is committed");
             self.fail(3, seen);
         }

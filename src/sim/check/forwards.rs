@@ -107,7 +107,7 @@ impl Judge {
         let leaves_a_mark = match &op.operation {
             Operation::Put { value, .. } => !value.is_empty(),
             Operation::CounterAdd { .. } => true,
-            Operation::Get | Operation::Delete | Operation::CounterGet => false,
+            _ => false,
         };
         if leaves_a_mark && nothing_durable {
             let seen = format!("request {id} is Ok and durable nowhere");

@@ -110,6 +110,8 @@ pub struct Judge {
     pub acked_quorum: u64,
     /// Brokers from before credentials: they check none.
     pub legacy_nodes: Vec<bool>,
+    /// A producer's resend has the bytes of the uncommitted records that it replaces, and other marks.
+    pub has_resends: bool,
     pub refused: u64,
     pub indeterminate: u64,
     pub gone: u64,

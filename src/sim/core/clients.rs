@@ -12,7 +12,7 @@ use serde_json::{json, Value};
 use super::host::{conn_id, event_stream, CLIENT};
 use super::{Core, Work};
 use crate::driver::quic::{ConnId, PumpEvent, StreamId};
-use crate::ids::{Offset, ShardId};
+use crate::ids::{Offset, ShardId, ShardKind};
 use crate::proto::cache::{CacheFailure, CacheReply, Operation};
 use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
 use crate::proto::outcome::Appended;
@@ -67,7 +67,7 @@ impl Core {
             .receive(conn_id(conn, CLIENT), stream, frame);
     }
 
-    fn authenticate(&self, conn: u32, stream: usize, is_allowed: bool) {
+    pub(in crate::sim) fn authenticate(&self, conn: u32, stream: usize, is_allowed: bool) {
         if stream == 0 {
             self.io.borrow_mut().connect(conn_id(conn, CLIENT), "");
         }
@@ -123,7 +123,19 @@ impl Core {
                     Operation::Put { value, ttl_ms } => {
                         ("cache_put", json!({"value": Blob(value), "ttl_ms": ttl_ms}))
                     }
-                    Operation::Get => ("cache_get", json!({})),
+                    Operation::PutIf {
+                        value,
+                        ttl_ms,
+                        condition,
+                    } => (
+                        "cache_put_if",
+                        json!({"value": Blob(value), "ttl_ms": ttl_ms, "condition": condition}),
+                    ),
+                    Operation::DeleteIf { version } => {
+                        ("cache_delete_if", json!({"version": version}))
+                    }
+                    Operation::Watch { .. } => unreachable!("a watch has a connection of its own"),
+                    Operation::Get | Operation::GetVersioned => ("cache_get", json!({})),
                     Operation::Delete => ("cache_delete", json!({})),
                     Operation::CounterAdd { delta } => ("counter_add", json!({"delta": delta})),
                     Operation::CounterGet => ("counter_get", json!({})),
@@ -192,6 +204,29 @@ impl Core {
             .insert(stream, Pending::Group(at, ticket, now_us));
     }
 
+    /// Sends a request about a shard on a connection's first stream.
+    pub(in crate::sim) fn send_json(
+        &mut self,
+        env: &mut Env,
+        conn: u32,
+        shard: usize,
+        mut request: Value,
+    ) {
+        let (shard, kind) = (&self.shards[shard], request["type"].take());
+        let field = if shard.kind == ShardKind::Cache {
+            "cache"
+        } else {
+            "stream"
+        };
+        request[field] = shard.name.as_str().into();
+        self.write(
+            conn,
+            0,
+            scoped(shard, kind.as_str().unwrap_or_default(), request),
+        );
+        self.wake_in(env, 1);
+    }
+
     /// Subscribes on a new connection, numbered from 1.
     pub(in crate::sim) fn subscribe(
         &mut self,
@@ -200,11 +235,8 @@ impl Core {
         shard: usize,
         at: StartAt,
     ) {
-        let shard = &self.shards[shard];
-        let message = json!({"stream": shard.name.as_str(), "start": at});
         self.authenticate(conn, 0, true);
-        self.write(conn, 0, scoped(shard, "subscribe", message));
-        self.wake_in(env, 1);
+        self.send_json(env, conn, shard, json!({"type": "subscribe", "start": at}));
     }
 
     pub(in crate::sim) fn take_events(&mut self, env: &mut Env, conn: u32, bytes: usize) {
@@ -235,12 +267,12 @@ impl Core {
         id: StreamId,
         frame: Bytes,
     ) {
-        let untaken = usize::from(id == event_stream()) * frame.len();
+        let mut untaken = usize::from(id == event_stream()) * frame.len();
         let mut reader = FrameReader::new(ReadLimits::AUTHENTICATED);
         reader.push(frame);
         while let Some(ReadEvent::Frame(frame)) = reader.next() {
             let frame = ToClient::decode(frame).expect("I41: an unreadable answer");
-            self.on_answer(env, (conn, id), untaken, frame);
+            self.on_answer(env, (conn, id), std::mem::take(&mut untaken), frame);
         }
         if reader.finish().is_err() {
             env.judge.fail(41, "a client is sent no frame".into());
@@ -351,6 +383,8 @@ fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
                 payload: it.payload.0,
                 attempts: it.attempts,
                 skipped_before: it.skipped_before,
+                time_us: it.timestamp_micros,
+                publisher: it.publisher,
             });
             GroupReply::Records(records.collect())
         }

@@ -260,7 +260,11 @@ impl Core {
             storage: storage.clone(),
             shards: self.shards.clone(),
             epoch,
-            limits: settings::limits(&mut choices, env.etcd.is_hurried),
+            limits: settings::limits(
+                &mut choices,
+                env.etcd.is_hurried,
+                env.plan.legacy_nodes.contains(&true),
+            ),
             choices,
         };
         let mut event_loop = Box::new(EventLoop::new(

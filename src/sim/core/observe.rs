@@ -9,7 +9,7 @@ use super::{logs_of_shard, stream_of, Core, GroupLife};
 use crate::driver::core::host::Decision;
 use crate::ids::ShardId;
 use crate::proto::cache::record::ValueRecord;
-use crate::proto::cache::{CacheLog, CompactionStep, Lookup, Served};
+use crate::proto::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
 use crate::proto::group::{GroupAction, GroupReply};
 use crate::proto::replication::follower::{
     DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
@@ -119,7 +119,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
             let served = match served {
                 Served::Found(found) => Ok(found.clone()),
                 Served::Sum(sum) => Err(*sum),
-                Served::Absent | Served::Write(_) => return,
+                Served::Absent | Served::Write(_) | Served::Unmet(_) | Served::Watch(_) => return,
             };
             host.after_turn(move |core, env| {
                 let effect = match served.map(|found| core.value_of(at, found)) {
@@ -393,6 +393,8 @@ impl Core {
                 .on_follower_change(&env.catalog, node, key, by, change, journal);
         }
         match *change {
+            // It only waits for the appends before it.
+            Change::Append { ref records, .. } if records.is_empty() => {}
             Change::Append {
                 generation,
                 first,
@@ -410,7 +412,7 @@ impl Core {
                 }
                 let is_no_op = matches!(
                     ValueRecord::decode(&records[0]),
-                    Ok(ValueRecord::Delete { key: "" })
+                    Ok(ValueRecord::Delete { key: NO_OP_KEY })
                 );
                 env.judge.count("first_records", is_no_op.into());
                 if let (SimLog::GroupCursors, Some(led)) = (key.log, seen.led.get_mut(&key.shard)) {
@@ -477,7 +479,7 @@ impl Core {
             env.judge.promises.changes += 1;
             return;
         };
-        if env.catalog.leader_of(key.shard, *generation) != Some(node) {
+        if records.is_empty() || env.catalog.leader_of(key.shard, *generation) != Some(node) {
             return;
         }
         if done.is_ok {

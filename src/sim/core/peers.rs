@@ -20,8 +20,8 @@ use crate::sim::network::{Arrival, ConnId, Side};
 use crate::sim::scenarios::Tamper;
 use crate::sim::workload::{token, RecordMark};
 use crate::wire::internal::{
-    decode_body, encode, refusal, Credential, FrameReader, Message, NotLeader, Payloads, ReadEvent,
-    Text,
+    decode_body, encode, refusal, Credential, Extension, FrameReader, Message, NotLeader, Payloads,
+    ReadEvent, Text,
 };
 
 /// Of an injected request: nobody waits for its answer.
@@ -99,6 +99,9 @@ impl Core {
         reader.push(frame.clone());
         let request = match (reader.next(), reader.take_extension()) {
             (_, Some(_)) if wire.is_legacy() => return wire.send(of_unknown_kind(&frame)),
+            (_, Some(Ok(Extension::ConditionalOp(op, _)))) => {
+                return self.on_forward(wire, Message::CacheOp(op), frame)
+            }
             (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
             (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
                 Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
@@ -329,5 +332,5 @@ fn damaged(payloads: &Payloads, draw: u64) -> Payloads {
         }
         [] => {}
     }
-    batch(records)
+    batch(records).with_marks(payloads.marks().cloned())
 }

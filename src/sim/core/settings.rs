@@ -12,6 +12,7 @@ use crate::proto::client_session::StreamLimits;
 use crate::proto::group::GroupLimits;
 use crate::proto::peer::LinkLimits;
 use crate::proto::replication::leader::ShipLimits;
+use crate::proto::stream::IndexLimits;
 use crate::proto::subscription::SubscriptionLimits;
 use crate::sim::random::Choices;
 
@@ -41,8 +42,14 @@ const COMPACTION: CompactionLimits = CompactionLimits {
     failures: 40,
 };
 
-pub(super) fn limits(choices: &mut Choices, is_hurried: bool) -> Limits {
+pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
+        // The brokers that stand for old ones are never upgraded, and could not follow.
+        copies_keep_versions: !has_old_nodes,
+        stream_index: IndexLimits {
+            first_range: 2,
+            ..IndexLimits::default()
+        },
         lease: Limits::default().lease / if is_hurried { 8 } else { 1 },
         housekeeping_period: Duration::from_millis(choices.between(200, 600)),
         subscriptions: SubscriptionLimits {

@@ -1,7 +1,7 @@
 //! The real commit machine and recovery over the device in memory.
 
 use std::cell::{RefCell, RefMut};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::rc::Rc;
 
@@ -166,12 +166,23 @@ impl Disk {
         if self.is_full && !self.has_failed() && matches!(operation.change, Change::Append { .. }) {
             return Err(AppendError::DiskFull);
         }
-        self.queue(operation.key, &operation.change, operation.token)?;
+        let labels: Vec<_> = operation
+            .labels
+            .iter()
+            .map(|(at, it)| (*at, &it[..]))
+            .collect();
+        self.queue(operation.key, &operation.change, &labels, operation.token)?;
         self.observed.push_back(Observed::Queued(operation));
         Ok(())
     }
 
-    fn queue(&mut self, key: LogKey, change: &Change, token: u64) -> Result<(), AppendError> {
+    fn queue(
+        &mut self,
+        key: LogKey,
+        change: &Change,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError> {
         let log = self.sim.log(number(key));
         let (machine, now_us) = (&mut self.sim.machine, self.sim.now_us);
         let name;
@@ -183,7 +194,7 @@ impl Disk {
             } => {
                 let payloads = records.iter().map(Bytes::as_ref);
                 return machine
-                    .append(log, generation, now_us, now_us, payloads, token)
+                    .append_labelled(log, generation, (now_us, now_us), payloads, labels, token)
                     .map(drop);
             }
             Change::Truncate { to } => ControlEvent::Truncate(to),
@@ -287,7 +298,7 @@ impl Disk {
             first: 0,
             records: vec![ROTTING.into()],
         };
-        if self.queue(key, &record, 0) == Err(AppendError::Damaged) {
+        if self.queue(key, &record, &[], 0) == Err(AppendError::Damaged) {
             return;
         }
         self.sim.settle();
@@ -306,13 +317,35 @@ impl Disk {
         }
     }
 
-    /// Writes `logs` to an empty device. All but `replaced` keep their commit offsets.
-    pub fn restore(&mut self, logs: &BTreeMap<LogKey, LogImage>, replaced: LogKey) {
-        let old = std::mem::replace(self, Self::new());
+    /// The labels of the records that a change appends.
+    fn labels_of(&mut self, key: LogKey, change: &Change) -> Vec<Bytes> {
+        let Change::Append { first, records, .. } = change else {
+            return Vec::new();
+        };
+        self.sim.log(number(key));
+        let read = |at| self.sim.read_device(number(key), at, 1)?.stamps.pop();
+        let stamps = (*first..).take(records.len()).map_while(read);
+        stamps.map(|it| it.label).collect()
+    }
+
+    /// Writes `logs` to an empty device. All but `replaced` keep their commit offsets, and unless they are
+    /// damaged their labels.
+    pub fn restore(
+        &mut self,
+        logs: &BTreeMap<LogKey, LogImage>,
+        replaced: LogKey,
+        damaged: &BTreeSet<LogKey>,
+    ) {
+        let mut old = std::mem::replace(self, Self::new());
         let mut logs: Vec<_> = logs.iter().filter(|(_, image)| image.exists).collect();
         for (key, image) in &logs {
             for change in image.changes() {
-                self.queue(**key, &change, 0)
+                let labels = match **key == replaced || damaged.contains(key) {
+                    true => Vec::new(),
+                    false => old.labels_of(**key, &change),
+                };
+                let labels: Vec<_> = labels.iter().map(Bytes::as_ref).enumerate().collect();
+                self.queue(**key, &change, &labels, 0)
                     .expect("an image is a valid log");
             }
             self.sim.settle();

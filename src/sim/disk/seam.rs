@@ -66,11 +66,7 @@ impl Disk {
             return Err(ReadError::Trimmed { offset, base });
         }
         let batch = self.sim.read_device(number(key), offset, max_bytes);
-        let batch = batch.unwrap_or(ReadBatch {
-            first_offset: offset,
-            records: Vec::new(),
-            next_offset: offset,
-        });
+        let batch = batch.unwrap_or(ReadBatch::empty_at(offset));
         self.observed.push_back(Observed::Read(key, batch.clone()));
         Ok(batch)
     }
@@ -100,6 +96,7 @@ impl Storage for SimStorage {
         generation: u64,
         _now_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         token: u64,
     ) -> Result<Range<u64>, AppendError> {
         let (key, first) = (self.key(log), self.tail(log));
@@ -109,7 +106,13 @@ impl Storage for SimStorage {
             first,
             records,
         };
-        self.disk().submit(Operation { key, change, token })?;
+        let labels = labels.iter().map(|(at, it)| (*at, it.to_vec())).collect();
+        self.disk().submit(Operation {
+            key,
+            change,
+            token,
+            labels,
+        })?;
         Ok(first..self.tail(log))
     }
 
@@ -131,7 +134,7 @@ impl Storage for SimStorage {
             },
         };
         let key = self.key(log);
-        self.disk().submit(Operation { key, change, token })
+        self.disk().submit(Operation::new(key, change, token))
     }
 
     fn note_commit(&self, log: LogRef, offset: u64) {
@@ -202,6 +205,10 @@ impl Storage for SimStorage {
 
     fn queued_bytes(&self) -> usize {
         self.disk().sim.machine.queued_bytes()
+    }
+
+    fn undos(&self) -> u64 {
+        self.disk().sim.machine.stats().undos
     }
 
     fn stats(&self) -> StorageStats {

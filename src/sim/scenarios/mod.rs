@@ -23,11 +23,15 @@ macro_rules! scenarios {
 }
 
 mod failover;
+mod histories;
 mod replication;
 mod script;
 
 pub(super) use script::{Tamper, Wiretap};
 
 pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
-    replication::ALL.iter().chain(failover::ALL)
+    replication::ALL
+        .iter()
+        .chain(failover::ALL)
+        .chain(histories::ALL)
 }

@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::body::{BodyError, Fields};
 use super::features::ClientOffer;
 use super::flags::{AckShape, Flags};
-use super::frame::{EncodeError, FrameBuilder, FrameHeader};
+use super::frame::{EncodeError, FrameBuilder, FrameHeader, HEADER_BYTES};
 use super::refusal::{ErrorDetail, Refusal, RetryClass, WireCode};
 
 const STATUS_OK: u8 = 0;
@@ -172,6 +172,33 @@ fn cut(text: &str) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+/// Appends the frame of a `publish_ok`, with the offset for a client that reads it.
+pub(crate) fn put_publish_ok(
+    out: &mut BytesMut,
+    offer: &ClientOffer,
+    request_id: u64,
+    offset: Option<u64>,
+) {
+    let (at, offset) = (
+        out.len(),
+        offset.filter(|_| offer.may_send(Flags::ACK_OFFSET)),
+    );
+    out.put_bytes(0, HEADER_BYTES);
+    // By hand, since every idempotent publish is answered so.
+    out.put_slice(br#"{"type":"publish_ok","request_id":"#);
+    out.put_slice(itoa::Buffer::new().format(request_id).as_bytes());
+    if let Some(offset) = offset {
+        out.put_slice(br#","offset":"#);
+        out.put_slice(itoa::Buffer::new().format(offset).as_bytes());
+    }
+    out.put_u8(b'}');
+    let header = FrameHeader {
+        flags: Flags::JSON,
+        body_bytes: (out.len() - at - HEADER_BYTES) as u32,
+    };
+    out[at..at + HEADER_BYTES].copy_from_slice(&header.encode());
 }
 
 /// Appends the frame that [`PublishAck::for_client`] and [`PublishAck::encode`] make of an accepted

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
+use super::inspect::{ShardInspectInfo, SubscriptionsListInfo};
 use super::messages::{message, message_enum};
 use super::refusal::{ErrorDetail, Refusal, RetryClass, WireCode};
 use super::requests::RoutingMode;
@@ -368,6 +369,8 @@ message_enum! {
         GroupDeleted,
         StreamRecords,
         OffsetValue,
+        ShardInspectInfo,
+        SubscriptionsListInfo,
     }
 }
 

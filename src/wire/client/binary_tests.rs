@@ -158,7 +158,13 @@ fn an_ack_put_behind_others_is_the_one_that_is_encoded_alone() {
                 offset,
                 ack.owner.as_ref(),
             );
+            super::ack::put_publish_ok(&mut together, &offer, ack.request_id, offset);
+            let in_json = super::messages::PublishOk {
+                request_id: ack.request_id,
+                offset: offset.filter(|_| offer.may_send(Flags::ACK_OFFSET)),
+            };
             alone.extend(ack.for_client(&offer).encode().unwrap());
+            alone.extend(super::encode_message(&in_json).unwrap());
         }
     }
     assert_eq!(together, alone);

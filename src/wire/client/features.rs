@@ -18,6 +18,8 @@ macro_rules! features {
         impl Features {
             $($(#[$doc])* pub const $name: Features = Features(1 << $bit);)*
 
+            /// Every feature that is named here.
+            pub(crate) const ALL: Features = Features(0 $(| 1 << $bit)*);
             const NAMES: &'static [(&'static str, Features)] =
                 &[$((stringify!($name), Features::$name)),*];
         }

@@ -17,6 +17,7 @@ use super::flags::Flags;
 use super::frame::{body_length, EncodeError, FrameHeader, HEADER_BYTES};
 
 pub use super::answers::*;
+pub use super::inspect::*;
 pub use super::requests::*;
 
 /// The longest `type` that is looked at; it may be repeated in an answer.
@@ -216,7 +217,9 @@ fn short(mut why: String) -> String {
 
 /// Writes one message as a frame without flags.
 pub fn encode_message<M: Message>(message: &M) -> Result<Bytes, EncodeError> {
-    let mut frame = vec![0; HEADER_BYTES];
+    // Most answers fit.
+    let mut frame = Vec::with_capacity(128);
+    frame.extend([0; HEADER_BYTES]);
     serde_json::to_writer(&mut frame, message)
         .map_err(|error| EncodeError::Json(error.to_string()))?;
     let header = FrameHeader {

@@ -14,6 +14,7 @@ pub mod event;
 pub mod features;
 pub mod flags;
 pub mod frame;
+mod inspect;
 pub mod json;
 pub mod messages;
 pub mod publish;

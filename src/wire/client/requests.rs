@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::blob::Blob;
+use super::inspect::{ShardInspect, SubscriptionsList};
 use super::messages::{message, message_enum};
 use crate::wire::routing::Routing;
 
@@ -422,6 +423,8 @@ message_enum! {
         GroupDelete,
         StreamRead,
         OffsetForTime,
+        ShardInspect,
+        SubscriptionsList,
     }
 }
 

@@ -198,15 +198,25 @@ impl Fields {
         correlation: CorrelationId,
         authorized: bool,
     ) -> Result<Message, BodyError> {
-        Ok(Message::CacheOp(CacheOp {
+        let mut op = self.bare_cache_op(correlation)?;
+        op.credential = authorized.then(|| self.credential()).transpose()?;
+        Ok(Message::CacheOp(op))
+    }
+
+    /// The fields before the credential.
+    pub(super) fn bare_cache_op(
+        &mut self,
+        correlation: CorrelationId,
+    ) -> Result<CacheOp, BodyError> {
+        Ok(CacheOp {
             correlation,
             shard: self.shard_ref()?,
             op: CacheOpKind::decode(self.u8("op")?)?,
             key: self.text("key")?,
             ttl_ms: self.u64("ttl_ms")?,
             value: self.prefixed("value")?,
-            credential: authorized.then(|| self.credential()).transpose()?,
-        }))
+            credential: None,
+        })
     }
 
     fn cache_ok(&mut self, correlation: CorrelationId) -> Result<Message, BodyError> {
@@ -248,7 +258,11 @@ impl Fields {
         Ok(payloads)
     }
 
-    fn credential(&mut self) -> Result<Credential, BodyError> {
+    pub(super) fn rest(&self) -> &[u8] {
+        &self.body[self.at..]
+    }
+
+    pub(super) fn credential(&mut self) -> Result<Credential, BodyError> {
         let start = self.at;
         self.prefixed("credential")?;
         Credential::from_wire(self.body.slice(start..self.at))
@@ -258,7 +272,7 @@ impl Fields {
         Text::from_wire(self.prefixed(field)?, field)
     }
 
-    fn prefixed(&mut self, field: &'static str) -> Result<Bytes, BodyError> {
+    pub(super) fn prefixed(&mut self, field: &'static str) -> Result<Bytes, BodyError> {
         let need = self.u32(field)? as usize;
         self.take(need, field)
     }
@@ -297,11 +311,11 @@ impl Fields {
         self.array(field).map(u64::from_be_bytes)
     }
 
-    fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
+    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
         self.array(field).map(u32::from_be_bytes)
     }
 
-    fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
+    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
         self.array(field).map(u8::from_be_bytes)
     }
 

@@ -238,7 +238,7 @@ fn put_fields(message: &Message, out: &mut BytesMut) {
     }
 }
 
-fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
+pub(super) fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
     put_shard_ref(&m.shard, out);
     out.put_u8(m.op.code());
     put_text(&m.key, out);
@@ -289,7 +289,7 @@ fn credential_bytes(credential: Option<&Credential>) -> usize {
 }
 
 /// The body bound, checked before, keeps every length within its prefix.
-fn put_prefixed(bytes: &[u8], out: &mut BytesMut) {
+pub(super) fn put_prefixed(bytes: &[u8], out: &mut BytesMut) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);
 }

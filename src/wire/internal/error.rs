@@ -92,6 +92,10 @@ pub enum BodyError {
     BadPresence { value: u8 },
     #[error("{extra} bytes follow the last field")]
     TrailingBytes { extra: usize },
+    #[error("unknown mark {code}")]
+    UnknownMark { code: u8 },
+    #[error("{field} has a value that is not allowed")]
+    BadValue { field: &'static str },
 }
 
 impl BodyError {
@@ -110,6 +114,8 @@ impl BodyError {
             Self::UnknownErrorCode { .. } => "unknown-error-code",
             Self::BadPresence { .. } => "bad-presence-byte",
             Self::TrailingBytes { .. } => "trailing-bytes",
+            Self::UnknownMark { .. } => "unknown-mark",
+            Self::BadValue { .. } => "bad-value",
         }
     }
 }

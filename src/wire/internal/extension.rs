@@ -1,4 +1,4 @@
-//! Kinds beyond 24: the protocol's kind 26, and three of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and three of this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
@@ -7,13 +7,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::ReplicaLog;
 use super::decode::Fields;
-use super::encode::{header_of_code, put_records_head, put_shard_ref};
+use super::encode::{header_of_code, put_cache_op, put_prefixed, put_records_head, put_shard_ref};
 use super::error::{BodyError, EncodeError};
 use super::header::HEADER_BYTES;
-use super::message::{Bootstrap, Records, ShardRef};
+use super::marks::Marks;
+use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use crate::ids::{CorrelationId, Generation};
+use crate::wire::client::messages::CacheCondition;
 
+const MARKED_RECORDS: u16 = 25;
 const COMMITTED_RECORDS: u16 = 26;
+const LABELLED_RECORDS: u16 = 32;
+pub(super) const CONDITIONAL_OP: u16 = 34;
+const CONDITIONAL_OK: u16 = 35;
+const TIMED_RECORDS: u16 = 36;
+const MAX_GENERATIONS: u32 = 512;
 // Far from the protocol's own numbers, which count up from 1.
 const STATUS: u16 = 0x4601;
 const STATUS_OK: u16 = 0x4602;
@@ -24,7 +32,7 @@ const HEAD_CAPACITY: usize = 128;
 
 /// Whether the kind is one of this module's.
 pub(super) const fn is_extension(kind: u16) -> bool {
-    matches!(kind, COMMITTED_RECORDS | STATUS | STATUS_OK | TRIM)
+    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=TRIM)
 }
 
 /// What a replica holds of one log, all of it synced.
@@ -42,11 +50,111 @@ pub struct ReplicaStatus {
     pub generation_start: u64,
 }
 
+/// Kinds 25, 26, 32 and 36. The marks and times are those of the payloads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MarkedRecords {
+    pub records: Records,
+    pub commit: Option<u64>,
+    /// Generations and their starts. This broker compares records instead, and sends none.
+    pub generations: Option<Vec<(u64, u64)>>,
+}
+
+/// Kind 35.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ConditionalOk {
+    pub correlation: CorrelationId,
+    pub applied: bool,
+    pub version: Option<u64>,
+    pub value: Option<Bytes>,
+}
+
+impl MarkedRecords {
+    fn decode(
+        kind: u16,
+        correlation: CorrelationId,
+        fields: &mut Fields,
+    ) -> Result<Self, BodyError> {
+        let mut records = fields.batch(correlation, ReplicaLog::Stream)?;
+        let count = records.payloads.len();
+        let section = fields.take(Marks::measure(fields.rest(), count)?, "marks")?;
+        let (mut commit, mut generations, mut times) = (None, None, None);
+        if kind != MARKED_RECORDS {
+            records.log = fields.log()?;
+            let is_present = kind == COMMITTED_RECORDS || fields.flag("commit_present")?;
+            commit = match (is_present, fields.u64("commit_offset")?) {
+                (true, offset) => Some(offset),
+                (false, 0) => None,
+                (false, _) => {
+                    return Err(BodyError::BadValue {
+                        field: "commit_offset",
+                    })
+                }
+            };
+        }
+        if kind >= LABELLED_RECORDS {
+            let count = fields.u32("labels")?;
+            if count > MAX_GENERATIONS {
+                return Err(BodyError::BadValue { field: "labels" });
+            }
+            let label = |_| Ok((fields.u64("generation")?, fields.u64("start_offset")?));
+            generations = Some((0..count).map(label).collect::<Result<_, BodyError>>()?);
+        }
+        if kind == TIMED_RECORDS {
+            times = Some(fields.take(8 * count, "times")?);
+        }
+        let is_hashed = kind == MARKED_RECORDS || section.iter().any(|byte| *byte != 0);
+        let marks = (is_hashed || times.is_some()).then_some(Marks {
+            section,
+            is_hashed,
+            times,
+        });
+        records.payloads = records.payloads.with_marks(marks);
+        Ok(Self {
+            records,
+            commit,
+            generations,
+        })
+    }
+
+    /// Writes what follows the payloads, and returns the kind.
+    fn put_trailer(&self, out: &mut BytesMut) -> u16 {
+        let (payloads, log) = (&self.records.payloads, self.records.log.code());
+        let marks = payloads.marks();
+        out.reserve(marks.map_or(payloads.len(), Marks::wire_bytes) + 14);
+        match marks {
+            Some(marks) => out.put_slice(&marks.section),
+            None => out.put_bytes(0, payloads.len()),
+        }
+        let times = marks.and_then(|marks| marks.times.as_ref());
+        if times.is_none() && self.generations.is_none() {
+            return self.commit.map_or(MARKED_RECORDS, |commit| {
+                out.put_u8(log);
+                out.put_u64(commit);
+                COMMITTED_RECORDS
+            });
+        }
+        let generations = self.generations.as_deref().unwrap_or_default();
+        out.put_slice(&[log, self.commit.is_some().into()]);
+        out.put_u64(self.commit.unwrap_or(0));
+        out.put_u32(generations.len() as u32);
+        for (generation, start) in generations {
+            out.put_u64(*generation);
+            out.put_u64(*start);
+        }
+        times.map_or(LABELLED_RECORDS, |times| {
+            out.put_slice(times);
+            TIMED_RECORDS
+        })
+    }
+}
+
 /// A message of a kind beyond 24.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// Records without marks, and the leader's commit offset.
-    Committed { records: Records, commit: u64 },
+    Records(MarkedRecords),
+    /// A cache operation that is answered with a version, and applied only if the condition holds.
+    ConditionalOp(CacheOp, Option<CacheCondition>),
+    ConditionalOk(ConditionalOk),
     /// Asks what a replica holds; `confirm` is set by a leader that is open.
     Status {
         correlation: CorrelationId,
@@ -63,22 +171,40 @@ pub(crate) enum Extension {
 }
 
 impl Extension {
-    /// `None` for records with marks: this broker could not store those, so the kind stays
-    /// unsupported for them.
+    /// `None` for any other kind.
     pub(super) fn decode(kind: u16, body: Bytes) -> Result<Option<Self>, BodyError> {
         let mut fields = Fields::new(body);
         let correlation = CorrelationId(fields.u64("correlation_id")?);
         let message = match kind {
-            COMMITTED_RECORDS => {
-                let mut records = fields.batch(correlation, ReplicaLog::Stream)?;
-                let marks = fields.take(records.payloads.len(), "marks")?;
-                if marks.iter().any(|mark| *mark != 0) {
-                    return Ok(None);
-                }
-                records.log = fields.log()?;
-                let commit = fields.u64("commit_offset")?;
-                Self::Committed { records, commit }
+            MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | TIMED_RECORDS => {
+                Self::Records(MarkedRecords::decode(kind, correlation, &mut fields)?)
             }
+            CONDITIONAL_OP => {
+                let mut op = fields.bare_cache_op(correlation)?;
+                match fields.rest().starts_with(&[0; 4]) {
+                    true => _ = fields.u32("credential")?,
+                    false => op.credential = Some(fields.credential()?),
+                }
+                let condition = match fields.u8("condition")? {
+                    0 => None,
+                    1 => Some(CacheCondition::Absent),
+                    2 => Some(CacheCondition::Version(fields.u64("version")?)),
+                    _ => return Err(BodyError::BadValue { field: "condition" }),
+                };
+                Self::ConditionalOp(op, condition)
+            }
+            CONDITIONAL_OK => Self::ConditionalOk(ConditionalOk {
+                correlation,
+                applied: fields.flag("applied")?,
+                version: fields
+                    .flag("version_present")?
+                    .then(|| fields.u64("version"))
+                    .transpose()?,
+                value: fields
+                    .flag("present")?
+                    .then(|| fields.prefixed("value"))
+                    .transpose()?,
+            }),
             STATUS => Self::Status {
                 correlation,
                 shard: fields.shard_ref()?,
@@ -112,19 +238,48 @@ impl Extension {
     /// The frame in pieces that are sent in order; payloads are not copied. A message without
     /// records is whole in the first.
     pub(crate) fn parts(&self) -> Result<[Bytes; 3], EncodeError> {
-        let mut head = BytesMut::with_capacity(HEAD_CAPACITY);
+        self.parts_in(&mut BytesMut::with_capacity(HEAD_CAPACITY))
+    }
+
+    /// [`Self::parts`] with the first piece split off a buffer that serves many frames.
+    pub(crate) fn parts_in(&self, head: &mut BytesMut) -> Result<[Bytes; 3], EncodeError> {
+        head.clear();
         head.put_bytes(0, HEADER_BYTES);
         let (mut section, mut trailer) = (Bytes::new(), BytesMut::new());
         let kind = match self {
-            Self::Committed { records, commit } => {
-                head.put_u64(records.correlation.0);
-                put_records_head(records, &mut head);
-                section = records.payloads.as_wire().clone();
-                trailer.reserve(records.payloads.len() + 1 + 8);
-                trailer.put_bytes(0, records.payloads.len());
-                trailer.put_u8(records.log.code());
-                trailer.put_u64(*commit);
-                COMMITTED_RECORDS
+            Self::Records(marked) => {
+                head.put_u64(marked.records.correlation.0);
+                put_records_head(&marked.records, head);
+                section = marked.records.payloads.as_wire().clone();
+                marked.put_trailer(&mut trailer)
+            }
+            Self::ConditionalOp(op, condition) => {
+                head.put_u64(op.correlation.0);
+                put_cache_op(op, head);
+                if op.credential.is_none() {
+                    head.put_u32(0);
+                }
+                match condition {
+                    None => head.put_u8(0),
+                    Some(CacheCondition::Absent) => head.put_u8(1),
+                    Some(CacheCondition::Version(version)) => {
+                        head.put_u8(2);
+                        head.put_u64(*version);
+                    }
+                }
+                CONDITIONAL_OP
+            }
+            Self::ConditionalOk(ok) => {
+                head.put_u64(ok.correlation.0);
+                head.put_slice(&[ok.applied.into(), ok.version.is_some().into()]);
+                if let Some(version) = ok.version {
+                    head.put_u64(version);
+                }
+                head.put_u8(ok.value.is_some().into());
+                if let Some(value) = &ok.value {
+                    put_prefixed(value, head);
+                }
+                CONDITIONAL_OK
             }
             Self::Status {
                 correlation,
@@ -133,7 +288,7 @@ impl Extension {
                 confirm,
             } => {
                 head.put_u64(correlation.0);
-                put_shard_ref(shard, &mut head);
+                put_shard_ref(shard, head);
                 head.put_slice(&[log.code(), u8::from(*confirm)]);
                 STATUS
             }
@@ -158,7 +313,7 @@ impl Extension {
             }
             Self::Trim(trim) => {
                 head.put_u64(trim.correlation.0);
-                put_shard_ref(&trim.shard, &mut head);
+                put_shard_ref(&trim.shard, head);
                 head.put_u8(trim.log.code());
                 head.put_u64(trim.base_offset.0);
                 TRIM
@@ -166,13 +321,12 @@ impl Extension {
         };
         let body_bytes = head.len() - HEADER_BYTES + section.len() + trailer.len();
         head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind, body_bytes)?);
-        Ok([head.freeze(), section, trailer.freeze()])
+        Ok([head.split().freeze(), section, trailer.freeze()])
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::hex::from_hex;
     use super::super::{FrameReader, Text};
     use super::*;
     use crate::ids::Offset;
@@ -184,33 +338,6 @@ mod tests {
         }
         reader.next().expect("a whole frame");
         reader.take_extension()
-    }
-
-    #[test]
-    fn vectors_of_kind_26_decode_and_encode_unless_they_carry_marks() {
-        let path = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/vectors/internal-valid-later.jsonl"
-        );
-        let (mut plain, mut marked) = (0, 0);
-        for line in std::fs::read_to_string(path).unwrap().lines() {
-            let vector: serde_json::Value = serde_json::from_str(line).unwrap();
-            let Some(hex) = vector["frame_hex"]
-                .as_str()
-                .filter(|_| vector["kind"] == 26)
-            else {
-                continue;
-            };
-            let frame = from_hex(hex).unwrap();
-            match read(&frame) {
-                Some(message) => {
-                    assert_eq!(message.unwrap().parts().unwrap().concat(), frame);
-                    plain += 1;
-                }
-                None => marked += 1,
-            }
-        }
-        assert!(plain > 0 && marked > 0, "{plain} plain, {marked} marked");
     }
 
     #[test]
@@ -261,3 +388,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "extension_tests.rs"]
+mod vector_tests;

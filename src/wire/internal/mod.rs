@@ -22,6 +22,7 @@ mod header;
 pub mod hex;
 pub mod json;
 mod kind;
+mod marks;
 mod message;
 mod payloads;
 mod reader;
@@ -35,10 +36,11 @@ pub use encode::{
     records_parts, replicate_ok_frame,
 };
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
-pub(crate) use extension::Extension;
 pub use extension::ReplicaStatus;
+pub(crate) use extension::{ConditionalOk, Extension, MarkedRecords};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
+pub(crate) use marks::{Mark, Marks, RecordRole};
 pub use message::{
     Bootstrap, CacheOk, CacheOp, ForwardPublish, Hello, Message, NotLeader, Rebuild, Records,
     Refusal, ReplicateRefusal, ShardRef,

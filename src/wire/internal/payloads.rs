@@ -6,10 +6,12 @@
 //! [`Payloads::iter`] yields exactly [`Payloads::len`] slices.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::error::{BodyError, EncodeError};
+use super::marks::Marks;
 use crate::limits::{MAX_INTERNAL_BODY_BYTES, MAX_PAYLOADS};
 
 const COUNT_BYTES: usize = 4;
@@ -21,6 +23,8 @@ const FIELD: &str = "payloads";
 pub struct Payloads {
     section: Bytes,
     count: u32,
+    /// Of a replicated batch.
+    marks: Option<Arc<Marks>>,
 }
 
 impl Payloads {
@@ -29,6 +33,7 @@ impl Payloads {
         Self {
             section: Bytes::from_static(&[0; COUNT_BYTES]),
             count: 0,
+            marks: None,
         }
     }
 
@@ -70,6 +75,7 @@ impl Payloads {
         Ok(Self {
             section: section.freeze(),
             count: count as u32,
+            marks: None,
         })
     }
 
@@ -114,7 +120,15 @@ impl Payloads {
         }
         let end = body.len() - rest.len();
         let section = body.slice(start..end);
-        Ok((Self { section, count }, end))
+        let marks = None;
+        Ok((
+            Self {
+                section,
+                count,
+                marks,
+            },
+            end,
+        ))
     }
 
     /// One section of these payloads and those of `rest`, which the caller keeps within the limits
@@ -128,8 +142,22 @@ impl Payloads {
         let mut section = Vec::with_capacity(all().map(|it| it.section.len()).sum());
         section.put_u32(count);
         all().for_each(|it| section.extend_from_slice(&it.section[COUNT_BYTES..]));
-        let section = section.into();
-        Self { section, count }
+        let (section, marks) = (section.into(), None);
+        Self {
+            section,
+            count,
+            marks,
+        }
+    }
+
+    /// The same payloads with these marks, which are as many.
+    pub(crate) fn with_marks(self, marks: Option<Marks>) -> Self {
+        let marks = marks.map(Arc::new);
+        Self { marks, ..self }
+    }
+
+    pub(crate) fn marks(&self) -> Option<&Marks> {
+        self.marks.as_deref()
     }
 
     /// How many payloads there are.
@@ -166,9 +194,14 @@ impl Payloads {
     }
 
     /// The batch checksum. The protocol hashes every payload behind its length prefix, which is
-    /// the section without its count: one pass over contiguous bytes.
+    /// the section without its count: one pass over contiguous bytes. Marks, if any, follow.
     pub fn batch_checksum(&self) -> u64 {
-        u64::from(crc32fast::hash(&self.section[COUNT_BYTES..]))
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(&self.section[COUNT_BYTES..]);
+        if let Some(marks) = self.marks().filter(|marks| marks.is_hashed) {
+            hasher.update(&marks.section);
+        }
+        u64::from(hasher.finalize())
     }
 
     /// A copy that does not keep the frame alive.
@@ -176,6 +209,7 @@ impl Payloads {
         Self {
             section: Bytes::copy_from_slice(&self.section),
             count: self.count,
+            marks: self.marks.clone(),
         }
     }
 }

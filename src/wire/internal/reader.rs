@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use bytes::{Buf, Bytes};
 
 use super::error::{BodyError, FatalReason};
-use super::extension::{is_extension, Extension};
+use super::extension::{is_extension, Extension, CONDITIONAL_OP};
 use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::Kind;
 use crate::ids::CorrelationId;
@@ -111,6 +111,14 @@ impl FrameReader {
         Self {
             reads_extensions: true,
             ..Self::new()
+        }
+    }
+
+    /// A kind whose refusals have the shape that the last event's extension needs.
+    pub(crate) fn extension_family(&self) -> Kind {
+        match self.extension {
+            Some((CONDITIONAL_OP, _)) => Kind::AuthorizedForwardCacheOp,
+            _ => Kind::ReplicateRecords,
         }
     }
 

@@ -133,6 +133,7 @@ impl ReadsAhead {
             first_offset: from,
             records: kept.records[(from - kept.first_offset) as usize..].to_vec(),
             next_offset: kept.next_offset,
+            stamps: kept.stamps_from(from),
         };
         split_off(&mut rest, max_bytes);
         Some(rest)
@@ -246,7 +247,11 @@ pub(super) fn split_off(batch: &mut ReadBatch, max_bytes: usize) -> Option<ReadB
         first_offset: batch.first_offset + kept as u64,
         records,
         next_offset: batch.next_offset,
+        stamps: batch.stamps_from(batch.first_offset + kept as u64),
     };
+    batch
+        .stamps
+        .retain(|it| it.first_offset < rest.first_offset);
     batch.next_offset = rest.first_offset;
     Some(rest)
 }
@@ -355,6 +360,7 @@ mod tests {
             first_offset: 7,
             records: [10, 20, 30, 40].map(|len| vec![0u8; len].into()).into(),
             next_offset: 11,
+            stamps: Vec::new(),
         };
         let split = |max_bytes| {
             let mut first = batch();

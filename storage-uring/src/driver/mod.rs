@@ -145,11 +145,27 @@ impl Storage {
     where
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
     {
+        self.append_labelled(log, generation, now_us, payloads, &[], token)
+    }
+
+    /// [`Self::append`] with labels, as [`crate::machine::CommitMachine::append_labelled`] takes them. Reads
+    /// return them in [`ReadBatch::stamps`].
+    pub fn append_labelled<'a, I>(
+        &self,
+        log: LogRef,
+        generation: u64,
+        now_us: u64,
+        payloads: I,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
         let mut core = self.shared.core.borrow_mut();
-        let now = core.append_time_us();
-        let range = core
-            .machine
-            .append(log, generation, now_us, now, payloads, token)?;
+        let times = (now_us, core.append_time_us());
+        let machine = &mut core.machine;
+        let range = machine.append_labelled(log, generation, times, payloads, labels, token)?;
         if core.has_early_commit() {
             drop(core);
             self.turn();
@@ -303,6 +319,11 @@ impl Storage {
     /// Counters and gauges.
     pub fn stats(&self) -> StorageStats {
         self.shared.core.borrow().stats()
+    }
+
+    /// [`MachineStats::undos`](crate::MachineStats::undos); cheaper than all the counters.
+    pub fn undos(&self) -> u64 {
+        self.shared.core.borrow().machine.stats().undos
     }
 
     /// Bytes queued and on their way to the disk.

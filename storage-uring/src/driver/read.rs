@@ -156,11 +156,7 @@ fn suspect(shared: &Shared, core: u16, segment: u64) {
 fn from_memory(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) -> ReadBatch {
     let core = shared.core.borrow();
     let batch = core.machine.read_recent(log, from, max_bytes);
-    batch.unwrap_or(ReadBatch {
-        first_offset: from,
-        records: Vec::new(),
-        next_offset: from,
-    })
+    batch.unwrap_or(ReadBatch::empty_at(from))
 }
 
 /// The log as it is now.

@@ -24,6 +24,10 @@ pub const ALIGN: usize = 4096;
 pub const SECTOR: usize = 512;
 /// Version of the layouts in this module, and the one that is written.
 pub const FORMAT_VERSION: u32 = 2;
+/// Version of a data directory as a whole. From 4 on its records may have labels, which earlier builds would take
+/// for damage: they refuse the directory instead.
+pub const DIRECTORY_VERSION: u32 = 4;
+
 /// Oldest version that is still read. Version 1 lacks the log state (extents *accept* and *begin*, and the
 /// number of changes in extent headers); what it has lies where version 2 has it.
 pub const OLDEST_VERSION: u32 = 1;

@@ -1,12 +1,31 @@
-//! One record: a 16-byte header and the payload.
+//! One record: a 16-byte header, perhaps a label, and the payload.
+//!
+//! A label is a few bytes of the log's owner about a record. Records of an extent that follow one another
+//! under the same label store it once: the later ones point back to the first.
 
-use super::{crc, get_u32, put_u32, put_u64};
+use std::ops::Range;
+
+use super::{crc, get_u16, get_u32, put_u32, put_u64};
 use crate::name::LogId;
 
 /// Bytes before the payload.
 pub const RECORD_HEADER_BYTES: usize = 16;
-/// The only kind of record written by this version: a payload of the log's owner.
+/// A record without a label.
 pub const RECORD_KIND_PAYLOAD: u8 = 0;
+const KIND_OWN_LABEL: u8 = 1;
+const KIND_SHARED_LABEL: u8 = 2;
+
+/// Longest label, in bytes.
+pub const MAX_LABEL_BYTES: usize = 512;
+
+/// How a record that is written gets its label.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Label<'a> {
+    None,
+    Own(&'a [u8]),
+    /// That of the record which starts so many bytes before this one.
+    Shared(u16),
+}
 
 /// Why a record was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,12 +46,33 @@ pub fn encode(
     time_delta_us: u32,
     payload: &[u8],
 ) -> usize {
-    let total = RECORD_HEADER_BYTES + payload.len();
-    put_u32(out, 0, payload.len() as u32);
+    encode_labelled(out, log, offset, time_delta_us, Label::None, payload)
+}
+
+#[inline]
+pub(crate) fn encode_labelled(
+    out: &mut [u8],
+    log: LogId,
+    offset: u64,
+    time_delta_us: u32,
+    label: Label<'_>,
+    payload: &[u8],
+) -> usize {
+    let (kind, number, start) = match label {
+        Label::None => (RECORD_KIND_PAYLOAD, 0, RECORD_HEADER_BYTES),
+        Label::Shared(back) => (KIND_SHARED_LABEL, back, RECORD_HEADER_BYTES),
+        Label::Own(label) => {
+            let start = RECORD_HEADER_BYTES + label.len();
+            out[RECORD_HEADER_BYTES..start].copy_from_slice(label);
+            (KIND_OWN_LABEL, label.len() as u16, start)
+        }
+    };
+    let total = start + payload.len();
+    put_u32(out, 0, (total - RECORD_HEADER_BYTES) as u32);
     // One store for the eight bytes that the checksum reads as one.
-    let kind_and_time = u64::from(RECORD_KIND_PAYLOAD) | u64::from(time_delta_us) << 32;
-    put_u64(out, 8, kind_and_time);
-    out[RECORD_HEADER_BYTES..total].copy_from_slice(payload);
+    let word = u64::from(kind) | u64::from(number) << 16 | u64::from(time_delta_us) << 32;
+    put_u64(out, 8, word);
+    out[start..total].copy_from_slice(payload);
     let crc = checksum(&out[..total], log, offset);
     put_u32(out, 4, crc);
     total
@@ -56,7 +96,7 @@ pub fn decode(bytes: &[u8], at: usize, log: LogId, offset: u64) -> Result<Record
     if checksum(record, log, offset) != get_u32(record, 4) {
         return Err(RecordFault::Checksum);
     }
-    if record[8] != RECORD_KIND_PAYLOAD {
+    if record[8] > KIND_SHARED_LABEL {
         return Err(RecordFault::Kind(record[8]));
     }
     Ok(span)
@@ -70,7 +110,11 @@ pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
     let len = get_u32(header, 0) as usize;
     let start = at + RECORD_HEADER_BYTES;
     let end = start.checked_add(len).ok_or(RecordFault::Short)?;
-    if end > bytes.len() {
+    let start = match header[8] {
+        KIND_OWN_LABEL => start + usize::from(get_u16(header, 10)),
+        _ => start,
+    };
+    if end > bytes.len() || start > end {
         return Err(RecordFault::Short);
     }
     Ok(RecordSpan {
@@ -78,6 +122,22 @@ pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
         end,
         time_delta_us: get_u32(header, 12),
     })
+}
+
+/// Where the record starts that stores the label of the one at `at`, which has passed [`skip`].
+#[inline]
+pub(crate) fn label_holder(bytes: &[u8], at: usize) -> Option<usize> {
+    match bytes[at + 8] {
+        KIND_OWN_LABEL => Some(at),
+        KIND_SHARED_LABEL => Some(at.wrapping_sub(get_u16(bytes, at + 10).into())),
+        _ => None,
+    }
+}
+
+/// The label that the record at `at`, with this span, stores itself.
+#[inline]
+pub(crate) fn own_label(at: usize, span: &RecordSpan) -> Range<usize> {
+    at + RECORD_HEADER_BYTES..span.start
 }
 
 /// Binds a record to its log and offset, so that one read from the wrong place is never accepted.

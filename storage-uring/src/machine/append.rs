@@ -3,14 +3,14 @@
 use std::ops::Range;
 
 use super::control::{Change, ControlEvent};
-use super::group::{GroupLists, OpenGroup, Waiter};
+use super::group::{GroupLists, NewRecord, OpenGroup, Waiter};
 use super::logs::LogRef;
 use super::{CommitMachine, Completion, Health};
 use crate::error::AppendError;
 use crate::format::body::MAX_LEADER_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::group::{GROUP_FLAG_CLOSE, GROUP_HEADER_BYTES};
-use crate::format::record::RECORD_HEADER_BYTES;
+use crate::format::record::{MAX_LABEL_BYTES, RECORD_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{align_up, ALIGN};
 use crate::slab::SlabWriter;
@@ -30,16 +30,44 @@ impl CommitMachine {
     where
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
     {
+        self.append_labelled(log, generation, (time_us, now_us), payloads, &[], token)
+    }
+
+    /// [`Self::append`] with `(time_us, now_us)` and labels: ascending indexes into `payloads`, each with the
+    /// label of the records from there on. An empty label is none; one of more than [`MAX_LABEL_BYTES`] is
+    /// [`AppendError::TooLarge`].
+    pub fn append_labelled<'a, I>(
+        &mut self,
+        log: LogRef,
+        generation: u64,
+        (time_us, now_us): (u64, u64),
+        payloads: I,
+        mut labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
         self.check_usable(log)?;
-        self.check_fits(log, payloads.clone())?;
+        self.check_fits(log, payloads.clone(), labels)?;
         let first = self.logs.get(log).tail;
         let mut first_group = None;
-        for payload in payloads {
-            self.ensure_room(log, generation, now_us, RECORD_HEADER_BYTES + payload.len());
+        let mut label = &[][..];
+        for (index, payload) in payloads.enumerate() {
+            let next = labels.split_first().filter(|((at, _), _)| *at == index);
+            if let Some(((_, next), rest)) = next {
+                (label, labels) = (next, rest);
+            }
+            let record = NewRecord {
+                payload,
+                label,
+                has_same_label: next.is_none(),
+            };
+            self.ensure_room(log, generation, now_us, record.len());
             if let Some(open) = self.open.as_mut() {
                 first_group = first_group.or(Some((open.ordinal, open.position)));
                 let bytes = self.writer.tail();
-                open.push_record(bytes, &mut self.logs, log, generation, time_us, payload);
+                open.push_record(bytes, &mut self.logs, log, generation, time_us, record);
             }
         }
         let range = first..self.logs.get(log).tail;
@@ -167,12 +195,23 @@ impl CommitMachine {
         Ok(())
     }
 
-    fn check_fits<'a, I>(&mut self, log: LogRef, payloads: I) -> Result<(), AppendError>
+    fn check_fits<'a, I>(
+        &mut self,
+        log: LogRef,
+        payloads: I,
+        labels: &[(usize, &[u8])],
+    ) -> Result<(), AppendError>
     where
         I: ExactSizeIterator<Item = &'a [u8]>,
     {
-        let limit = self.largest_payload(log);
-        let mut total = 0usize;
+        let lengths = labels.iter().map(|(_, label)| label.len());
+        let longest = lengths.clone().max().unwrap_or(0);
+        if longest > MAX_LABEL_BYTES {
+            let (bytes, limit) = (longest as u64, MAX_LABEL_BYTES as u64);
+            return Err(AppendError::TooLarge { bytes, limit });
+        }
+        let limit = self.largest_payload(log).saturating_sub(longest);
+        let mut total: usize = lengths.sum();
         for payload in payloads {
             if payload.len() > limit {
                 return Err(AppendError::TooLarge {

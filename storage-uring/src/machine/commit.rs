@@ -515,6 +515,7 @@ impl CommitMachine {
     /// The positions of undone flights are given up (INV-S3): the next group goes to the next segment, and
     /// its header says where the log really ended.
     fn undo_from(&mut self, at: usize) {
+        self.stats.undos += 1;
         let current_ordinal = self.current.as_ref().map_or(0, |current| current.ordinal);
         if let Some(flight) = self.flights.get(at) {
             self.sealed_end = flight.prev_end;

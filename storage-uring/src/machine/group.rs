@@ -15,7 +15,7 @@ use crate::format::body;
 use crate::format::crc::BodyCrc;
 use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::record;
+use crate::format::record::{self, Label};
 use crate::format::{align_up, Place};
 use crate::slab::{Draft, Region, SlabWriter};
 
@@ -127,6 +127,25 @@ pub(crate) struct OpenGroup {
     pub opened_us: u64,
     pub flags: u16,
     pub lists: GroupLists,
+    /// The label of the last record, which follows the header of the record that stores it. Empty if
+    /// that record has none.
+    label: Range<usize>,
+}
+
+/// A record to append.
+#[derive(Clone, Copy)]
+pub(crate) struct NewRecord<'a> {
+    pub payload: &'a [u8],
+    pub label: &'a [u8],
+    /// The record before it is of the same append and has the same label.
+    pub has_same_label: bool,
+}
+
+impl NewRecord<'_> {
+    /// The most bytes it takes.
+    pub fn len(&self) -> usize {
+        record::RECORD_HEADER_BYTES + self.label.len() + self.payload.len()
+    }
 }
 
 /// A group that takes no more appends and has no headers yet.
@@ -159,6 +178,7 @@ impl OpenGroup {
             opened_us,
             flags: 0,
             lists,
+            label: 0..0,
         }
     }
 
@@ -308,9 +328,9 @@ impl OpenGroup {
         log: LogRef,
         generation: u64,
         time_us: u64,
-        payload: &[u8],
+        new: NewRecord<'_>,
     ) {
-        let record_len = record::RECORD_HEADER_BYTES + payload.len();
+        let (payload, record_len) = (new.payload, new.len());
         let offset = logs.get(log).tail;
         if !self.continues(log, generation, record_len) {
             let kind = ExtentKind::Records;
@@ -322,7 +342,20 @@ impl OpenGroup {
                 time_us,
             };
             self.start_extent(bytes, logs, start);
+            self.label = 0..0;
         }
+        let label_at = self.used + record::RECORD_HEADER_BYTES;
+        let is_stored = || new.has_same_label || bytes[self.label.clone()] == *new.label;
+        let label = if new.label.is_empty() {
+            self.label = 0..0;
+            Label::None
+        } else if !self.label.is_empty() && is_stored() {
+            // An extent of several records is no longer than `EXTENT_SOFT_BYTES`.
+            Label::Shared((label_at - self.label.start) as u16)
+        } else {
+            self.label = label_at..label_at + new.label.len();
+            Label::Own(new.label)
+        };
         let state = logs.get_mut(log);
         let Some(extent) = self.lists.extents.last_mut() else {
             return;
@@ -332,7 +365,9 @@ impl OpenGroup {
         for at in (0..(EXTENT_HEADER_BYTES + record_len).min(PREFETCH_BYTES)).step_by(64) {
             prefetch(bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES + at));
         }
-        self.used += record::encode(&mut bytes[self.used..], state.id, offset, delta, payload);
+        let out = &mut bytes[self.used..];
+        let record_len = record::encode_labelled(out, state.id, offset, delta, label, payload);
+        self.used += record_len;
         extent.record_count += 1;
         extent.records_len += record_len as u32;
         self.records += 1;

@@ -12,6 +12,7 @@
 
 mod anew;
 mod append;
+mod batch;
 mod commit;
 mod commit_offsets;
 pub(crate) mod control;
@@ -29,8 +30,7 @@ mod writes;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use bytes::Bytes;
-
+pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
 pub use logs::{Intact, LogRef, LogSeed, Retention};
 
@@ -146,17 +146,6 @@ pub struct Completion {
     pub result: Result<(), CommitError>,
 }
 
-/// Records read from one log.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReadBatch {
-    /// Offset of the first record.
-    pub first_offset: u64,
-    /// Payloads in offset order.
-    pub records: Vec<Bytes>,
-    /// Where to read on.
-    pub next_offset: u64,
-}
-
 /// Counters of one core log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MachineStats {
@@ -178,6 +167,8 @@ pub struct MachineStats {
     pub short_writes: u64,
     /// Appends refused because the queue was full.
     pub refused_overloaded: u64,
+    /// Times that queued appends were undone for want of space. It rises before their completions come.
+    pub undos: u64,
     /// Appends refused or undone because the disk was full.
     pub refused_disk_full: u64,
     /// Times a group had to wait for a segment.

@@ -26,6 +26,7 @@ struct RecentExtent {
     /// First record's position in the group.
     records_at: u32,
     records_len: u32,
+    time_us: u64,
 }
 
 /// The extents of one log that are in memory, ascending by offset.
@@ -157,6 +158,7 @@ impl RecentRing {
             group: self.first.wrapping_add(newest as u32),
             records_at: extent.at + EXTENT_HEADER_BYTES as u32 + u32::from(extent.name_len),
             records_len: extent.records_len,
+            time_us: extent.time_us,
         });
     }
 
@@ -179,11 +181,7 @@ impl RecentRing {
         let first = extents
             .partition_point(|extent| extent.first_offset <= from)
             .checked_sub(1)?;
-        let mut batch = ReadBatch {
-            first_offset: from,
-            records: Vec::new(),
-            next_offset: from,
-        };
+        let mut batch = ReadBatch::empty_at(from);
         let mut taken_bytes = 0;
         let mut held: Option<(u32, Bytes)> = None;
         for extent in extents.range(first..) {
@@ -223,18 +221,24 @@ fn take_records(
     let records_end = (extent.records_at + extent.records_len) as usize;
     let mut at = extent.records_at as usize;
     let mut offset = extent.first_offset;
+    let mut label = 0..0;
     while offset < end {
         let Ok(span) = record::skip(&group[..records_end], at) else {
             return false;
         };
+        match record::label_holder(group, at) {
+            Some(holder) if holder == at => label = record::own_label(at, &span),
+            Some(_) => {}
+            None => label = 0..0,
+        }
         if offset >= batch.next_offset {
             let len = span.end - span.start;
             if *taken_bytes + len > max_bytes && !batch.records.is_empty() {
                 return false;
             }
             *taken_bytes += len;
-            batch.records.push(group.slice(span.start..span.end));
-            batch.next_offset = offset + 1;
+            let time_us = extent.time_us.saturating_add(span.time_delta_us.into());
+            batch.push(group, span.start..span.end, time_us, label.clone());
         }
         at = span.end;
         offset += 1;

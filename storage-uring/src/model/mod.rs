@@ -10,6 +10,7 @@ mod faults;
 mod forged;
 mod histories;
 mod indexes;
+mod labels;
 mod log_state;
 mod lost_ends;
 mod power_cut;

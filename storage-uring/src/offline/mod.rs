@@ -213,11 +213,7 @@ impl Reader {
 
     /// Records of a log from `from` on; empty at the tail. Reads damaged logs as far as they are whole.
     pub fn read(&mut self, id: u64, from: u64, max_bytes: usize) -> Result<ReadBatch, ReadError> {
-        let empty = ReadBatch {
-            first_offset: from,
-            records: Vec::new(),
-            next_offset: from,
-        };
+        let empty = ReadBatch::empty_at(from);
         let Some((_, seed)) = self.logs.get(&LogId(id)) else {
             return Ok(empty);
         };

@@ -120,11 +120,7 @@ impl ImageRecovery {
         from: u64,
         max_bytes: usize,
     ) -> Result<ReadBatch, ReadError> {
-        let nothing = ReadBatch {
-            first_offset: from,
-            records: Vec::new(),
-            next_offset: from,
-        };
+        let nothing = ReadBatch::empty_at(from);
         let Some((_, seed)) = self.logs.get(&LogId(id)) else {
             return Ok(nothing);
         };

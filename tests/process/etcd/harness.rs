@@ -162,8 +162,12 @@ impl Brokers {
 
     /// Shard 0 of a stream.
     pub fn shard(&self, stream: &str) -> Shard {
+        self.shard_of("stream", stream)
+    }
+
+    pub fn shard_of(&self, kind: &str, name: &str) -> Shard {
         let state = &self.etcd().keys().unwrap()
-            [&format!("shard/stream/{TENANT}/{NAMESPACE}/{stream}/00000")];
+            [&format!("shard/{kind}/{TENANT}/{NAMESPACE}/{name}/00000")];
         let index = |it: &Value| {
             let id = it.get("node").unwrap_or(it);
             self.cluster

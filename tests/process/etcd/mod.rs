@@ -1,5 +1,6 @@
 //! Real brokers with their catalog on real members of etcd.
 
+mod applications;
 mod chaos;
 mod credentials;
 mod directories;

@@ -14,10 +14,10 @@ use crate::support::replica_set::LATER;
 const S0: &str = "stream/t1/default/s0";
 
 /// Runs commands against the catalog at this URL.
-struct Operator(String);
+pub struct Operator(String);
 
 impl Operator {
-    fn of(brokers: &Brokers) -> Self {
+    pub fn of(brokers: &Brokers) -> Self {
         Self(brokers.etcd().url())
     }
 
@@ -45,7 +45,7 @@ impl Operator {
     }
 
     #[track_caller]
-    fn change(&self, line: &str) {
+    pub fn change(&self, line: &str) {
         assert_eq!(
             self.json(&format!("{line} --yes --wait --timeout 60s"))["outcome"],
             "done"

@@ -11,7 +11,7 @@ use crate::driver::core::context::{Context, ReadResult, Reader, Timer, Waiter, W
 use crate::driver::core::host::{Decision, Host, Storage};
 use crate::driver::core::replication::Leading;
 use crate::ids::Generation;
-use crate::proto::cache::{Compaction, CompactionStep};
+use crate::proto::cache::{CacheLog, Compaction, CompactionStep};
 
 /// Records the followers may lag by when a pass starts.
 const MAX_LAG: u64 = 16 << 10;
@@ -70,6 +70,11 @@ impl Caches {
                 return self.end_compaction(cx, false);
             };
             let (shard, index) = (&cache.shard, &mut cache.index);
+            if let (CacheLog::Values, Some(values)) = (cache.kind, index.values_mut()) {
+                values.set_copies_keep_versions(
+                    cx.limits.copies_keep_versions && !cx.has_old_follower(log),
+                );
+            }
             let (live, applied) = (index.log_use().live_below_cut(), index.next_offset());
             let step = pass.machine.poll(cx.mono, live, applied, |offset, record| {
                 index.stage_copy(offset, record)
@@ -89,7 +94,7 @@ impl Caches {
                 Ok(CompactionStep::Append(copies)) => {
                     for copy in copies {
                         let ticket = cx.ticket(Waiter::Compaction(serial));
-                        self.write(cx, log, generation, copy, Some(ticket));
+                        self.write(cx, log, generation, copy, Some((ticket, false)));
                     }
                 }
                 // Whoever may lead next must hold the copies before the originals go.

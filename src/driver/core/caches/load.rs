@@ -150,6 +150,7 @@ impl Caches {
                 index: LogIndex::new(*kind, cx.storage.base(log)),
                 loading: None,
                 is_stale: false,
+                queues: Default::default(),
                 memory: Memory::default(),
             }
         });

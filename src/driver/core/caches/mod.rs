@@ -10,6 +10,7 @@
 //! overload; at the second, old values leave memory and are read from the log.
 
 mod compact;
+mod conditional;
 mod load;
 
 use std::sync::Arc;
@@ -17,14 +18,14 @@ use std::sync::Arc;
 use storage_uring::{Completion, LogRef};
 
 use super::context::{Context, Failure, Response, Slots, Ticket, Writer};
-use super::host::{Decision, Host};
+use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
 use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
 use crate::proto::cache::{
     Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, OwnerClock, Served, Staged,
-    Written,
+    Versioned, Written,
 };
 
 /// One log of one shard.
@@ -37,7 +38,7 @@ pub(crate) struct Caches {
     clock: OwnerClock,
     memory: Memory,
     /// Writes in flight. Nobody waits for the delete of an expired key.
-    writes: Slots<(Staged, Option<Ticket>)>,
+    writes: Slots<(Staged, Option<Asker>)>,
     reads: Slots<(LogRef, load::Purpose)>,
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
@@ -54,6 +55,7 @@ struct Cache {
     loading: Option<load::Loading>,
     /// The shard was led elsewhere meanwhile: the log may have been truncated and rewritten.
     is_stale: bool,
+    queues: conditional::KeyQueues,
     /// Its share of the core's total.
     memory: Memory,
 }
@@ -71,7 +73,12 @@ struct Done {
     log: LogRef,
     end: u64,
     is_write: bool,
+    /// The version to answer with, if the request deals in them.
+    version: Option<Option<u64>>,
 }
+
+/// Who waits for a write, and whether it is conditional.
+type Asker = (Ticket, bool);
 
 impl Memory {
     fn replace(&mut self, old: Self, new: Self) {
@@ -118,7 +125,7 @@ impl Caches {
         ticket: Ticket,
         key: &CacheKey,
         generation: Generation,
-        request: CacheRequest,
+        mut request: CacheRequest,
     ) -> Result<(), Failure> {
         cx.check_leads(&key.0, generation)?;
         let is_full = self.memory.index_bytes >= CACHE_INDEX_BYTES_PER_CORE;
@@ -127,11 +134,20 @@ impl Caches {
         if let Some(loading) = &mut cache.loading {
             return loading.hold(cx.now, ticket, generation, request);
         }
+        if cache.must_queue(&request) {
+            let queue = cache.queues.entry(Arc::clone(&request.key)).or_default();
+            queue.push_back((ticket, generation, request));
+            return Ok(());
+        }
+        request.limit_to_log(|| cx.storage.base(log));
+        let is_versioned = request.is_versioned();
+        let values = cache.index.values().filter(|_| is_versioned);
         let done = Done {
             ticket,
             log,
             end: cache.index.next_offset(),
             is_write: false,
+            version: values.map(|index| index.version(&request.key, now_ms)),
         };
         let served = cache.index.serve(&request, now_ms, is_full)?;
         cx.host.observe(Decision::CacheServed {
@@ -146,7 +162,22 @@ impl Caches {
             Served::Absent => self.answer(cx, done, CacheReply::Value(None)),
             Served::Sum(sum) if cx.is_on_etcd() => self.answer(cx, done, CacheReply::Sum(sum)),
             Served::Sum(sum) => cx.reply(ticket, Ok(Response::Cache(CacheReply::Sum(sum)))),
-            Served::Write(staged) => self.write(cx, log, generation, staged, Some(ticket)),
+            Served::Write(staged) => {
+                self.write(cx, log, generation, staged, Some((ticket, is_versioned)))
+            }
+            Served::Unmet(version) => {
+                let (applied, value) = (false, None);
+                self.answer(
+                    cx,
+                    done,
+                    CacheReply::Versioned(Versioned {
+                        applied,
+                        version,
+                        value,
+                    }),
+                )
+            }
+            Served::Watch(opened) => self.answer(cx, done, CacheReply::Watch(opened)),
         }
         Ok(())
     }
@@ -157,12 +188,12 @@ impl Caches {
         log: LogRef,
         generation: Generation,
         staged: Staged,
-        ticket: Option<Ticket>,
+        asker: Option<Asker>,
     ) {
         let record = staged.record().clone();
-        let write = self.writes.insert((staged, ticket));
+        let write = self.writes.insert((staged, asker));
         let records = std::iter::once(record.as_ref());
-        if let Err(failure) = cx.append(log, generation, records, Writer::Cache { write }) {
+        if let Err(failure) = cx.append(log, generation, records, &[], Writer::Cache { write }) {
             self.finish_write(cx, log, write, Err(failure));
         }
     }
@@ -179,14 +210,26 @@ impl Caches {
         write: u64,
         stored: Result<u64, Failure>,
     ) {
-        let Some((staged, ticket)) = self.writes.remove(write) else {
+        let Some((staged, asker)) = self.writes.remove(write) else {
             return;
         };
         let key = staged.key();
         let applied = self.apply(cx, log, staged, stored);
-        let (ticket, (offset, written)) = match (ticket, applied) {
-            (Some(ticket), Ok(applied)) => (ticket, applied),
-            (Some(ticket), Err(failure)) => return cx.reply(ticket, Err(failure)),
+        self.answer_write(cx, log, &key, asker, applied);
+        self.release(cx, log, &key);
+    }
+
+    fn answer_write(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        key: &Arc<str>,
+        asker: Option<Asker>,
+        applied: Result<(u64, Written), Failure>,
+    ) {
+        let ((ticket, is_conditional), (offset, written)) = match (asker, applied) {
+            (Some(asker), Ok(applied)) => (asker, applied),
+            (Some((ticket, _)), Err(failure)) => return cx.reply(ticket, Err(failure)),
             (None, Ok((_, Written::Value(Applied::Expired)))) => {
                 return cx.metrics.cache_expired.inc()
             }
@@ -197,10 +240,13 @@ impl Caches {
             log,
             end: offset + 1,
             is_write: true,
+            version: is_conditional
+                .then(|| (written == Written::Value(Applied::Stored)).then_some(offset)),
         };
         match written {
+            _ if is_conditional => self.answer(cx, done, CacheReply::Value(None)),
             Written::Sum(sum) => self.answer(cx, done, CacheReply::Sum(Some(sum))),
-            Written::Value(Applied::Removed(found)) => self.answer_lookup(cx, done, &key, found),
+            Written::Value(Applied::Removed(found)) => self.answer_lookup(cx, done, key, found),
             Written::Value(Applied::Stored | Applied::Copied | Applied::Expired) => {
                 self.answer(cx, done, CacheReply::Stored)
             }
@@ -250,7 +296,14 @@ impl Caches {
         if !done.is_write && cx.lacks_own_record(done.log) {
             self.write_no_op(cx, done.log);
         }
-        let response = Response::Cache(reply);
+        let response = Response::Cache(match (reply, done.version) {
+            (CacheReply::Value(value), Some(version)) => CacheReply::Versioned(Versioned {
+                applied: true,
+                version,
+                value,
+            }),
+            (reply, _) => reply,
+        });
         cx.acknowledge(done.log, done.end, done.ticket, response, done.is_write);
     }
 

@@ -5,14 +5,16 @@ use bytes::BytesMut;
 use super::requests::forwarded;
 use super::stream::{client_code, send_frames, Stream};
 use super::Clients;
-use crate::driver::core::context::{ClientBatch, Context, Failure};
+use crate::driver::core::context::{ClientBatch, Context, Failure, StreamReply};
 use crate::driver::core::host::Host;
 use crate::ids::Offset;
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
-use crate::proto::client_session::{RefusedFrame, Written};
+use crate::proto::client_code::of_refused_batch;
+use crate::proto::client_session::{OwedId, RefusedFrame, Written};
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{Appended, Outcome};
+use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
 /// Enough for most acks that name an owner.
@@ -32,6 +34,50 @@ impl Clients {
             owner: None,
         });
         self.settle_batch(cx, batch, AckOutcome::Local, result);
+    }
+
+    /// The reply to batches of a producer, each of which has an outcome of its own.
+    pub fn handle_produced(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: ClientBatch,
+        result: Result<StreamReply, Failure>,
+    ) {
+        let outcomes = match result {
+            Ok(StreamReply::Produced(outcomes)) => outcomes,
+            Ok(_) => return self.handle_appended(cx, batch, Err(Failure::StorageFailed)),
+            Err(failure) => return self.handle_appended(cx, batch, Err(failure)),
+        };
+        count_settled(cx, &batch);
+        let stored = batch
+            .publishes()
+            .zip(&outcomes)
+            .filter(|(_, it)| it.is_ok());
+        let (count, records) = stored.fold((0, 0), |(count, sum), (it, _)| {
+            (count + 1, sum + u64::from(it.records))
+        });
+        cx.metrics.publishes_acked.add(AckOutcome::Local, count);
+        cx.metrics.published_records.add(records);
+        cx.metrics
+            .published_bytes
+            .add(batch.bytes as u64 * count / outcomes.len().max(1) as u64);
+        self.respond(cx, batch.origin, batch.bytes, |stream| {
+            let (mut acks, mut frames) = (BytesMut::with_capacity(outcomes.len() * ACK_BYTES), 0);
+            for (publish, outcome) in batch.publishes().zip(outcomes) {
+                match outcome {
+                    Ok(offset) => {
+                        let at = (offset.map(Offset), None);
+                        frames += u64::from(stream.state.session.settle_into(
+                            publish.owed,
+                            at,
+                            &mut acks,
+                        ));
+                    }
+                    Err(reason) => stream.refuse_batch(publish.owed, reason),
+                }
+            }
+            stream.send_acks(acks, frames);
+        });
     }
 
     pub(super) fn publish_forwarded(
@@ -65,10 +111,7 @@ impl Clients {
         result: Result<Written, Refusal>,
     ) {
         let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
-        m.publishes_in_flight.sub(publishes);
-        m.publish_in_flight_bytes.sub(batch.bytes as u64);
-        let took_us = cx.elapsed_us(batch.taken_at);
-        m.publish_ack_us.record_many_us(took_us, publishes);
+        count_settled(cx, &batch);
         match &result {
             Ok(_) => {
                 let records = batch.publishes().map(|it| u64::from(it.records));
@@ -101,10 +144,27 @@ impl<H: Host> Stream<'_, H> {
             let session = &mut self.state.session;
             frames += u64::from(session.settle_into(publish.owed, at, &mut acks));
         }
+        self.send_acks(acks, frames);
+    }
+
+    fn send_acks(&mut self, acks: BytesMut, frames: u64) {
         if frames > 0 {
             send_frames(self.cx, self.id, acks.freeze(), frames);
         }
     }
+
+    pub(super) fn refuse_batch(&mut self, owed: OwedId, reason: RefusedReason) {
+        count_failed(&self.cx.metrics, true, &of_refused_batch(&reason));
+        self.state.session.settle_refused(owed, reason);
+    }
+}
+
+fn count_settled(cx: &Context<impl Host>, batch: &ClientBatch) {
+    let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
+    m.publishes_in_flight.sub(publishes);
+    m.publish_in_flight_bytes.sub(batch.bytes as u64);
+    m.publish_ack_us
+        .record_many_us(cx.elapsed_us(batch.taken_at), publishes);
 }
 
 pub(super) fn count_failed(m: &CoreMetrics, is_acked: bool, refusal: &Refusal) {

@@ -28,44 +28,14 @@ impl Identity {
     }
 }
 
-/// What this broker serves. A bit stands here only if all it promises works.
-fn server_offer() -> ServerOffer {
-    let flags = Flags::PUBLISH_BATCH
-        | Flags::EVENT_BATCH_SHARED
-        | Flags::PUBLISH_ACKED
-        | Flags::PUBLISH_ACK
-        | Flags::EVENT_OFFSETS
-        | Flags::PUBLISH_KEYED
-        | Flags::ACK_OWNER
-        | Flags::ACK_CODE
-        | Flags::ACK_DETAIL
-        | Flags::ACK_OFFSET;
-    let features = Features::TOPOLOGY
-        | Features::REDIRECT
-        | Features::CACHE_DELETE
-        | Features::CONSUMER_GROUP
-        | Features::GROUP_DEAD_LETTERS
-        | Features::STREAM_SHARDS
-        | Features::COUNTERS
-        | Features::CACHE_SHARDS
-        | Features::ERROR_CODES
-        | Features::SHARD_MOVED
-        | Features::UNSUPPORTED
-        | Features::SHARD_OWNERS
-        | Features::ACK_ON_COMMIT
-        | Features::GROUP_CONSUMER
-        | Features::SUBSCRIPTION_LAGGED
-        | Features::GROUP_SKIPPED
-        | Features::GROUP_ADMIN
-        | Features::GROUP_CLAIM_CONTROL
-        | Features::STREAM_DELETED
-        | Features::PUBLISH_WIDTH
-        | Features::EXPLICIT_SHARD;
+/// What this broker serves. A bit may stand here only if all it promises works.
+fn server_offer(publish_window: usize) -> ServerOffer {
     ServerOffer {
-        flags: flags.bits(),
-        features,
+        // It sends neither event batches that name their subscription, nor offsets without an event.
+        flags: Flags::ALL.bits() & !(Flags::EVENT_BATCH | Flags::EVENT_SKIPPED).bits(),
+        features: Features::ALL,
         listener_ports: Vec::new(),
-        publish_window: None,
+        publish_window: u32::try_from(publish_window).ok(),
     }
 }
 
@@ -99,7 +69,9 @@ impl<H: Host> Stream<'_, H> {
                 Err(Refusal::new(ErrorCode::Unauthenticated, why))
             }
         };
-        self.state.session.on_verified(&server_offer(), outcome);
+        self.state
+            .session
+            .on_verified(&server_offer(cx.settings.stream_limits.publishes), outcome);
     }
 }
 

@@ -3,15 +3,18 @@
 //!
 //! Invariant: the publishes of a stream to a shard leave in the order they came.
 
+use std::sync::Arc;
+
 use super::stream::Stream;
 use super::Router;
 use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
-use crate::driver::core::context::{ClientBatch, ClientPublish, Waiter, Work};
+use crate::driver::core::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
 use crate::driver::core::forwarding::ForwardWork;
 use crate::driver::core::host::Host;
 use crate::proto::client_session::Written;
 use crate::proto::outcome::Target;
-use crate::wire::client::Refusal;
+use crate::proto::stream::Sequenced;
+use crate::wire::client::{ProducerSequence, Refusal};
 use crate::wire::internal::Payloads;
 
 /// Past this size, copying the records costs more than the requests that it saves.
@@ -31,9 +34,20 @@ struct Batch<'r> {
     shard: &'r ShardRoute,
     /// `None` if this broker serves the shard.
     owner: Option<Target>,
+    /// Of its first publish; the others follow in sequence.
+    producer: Option<ProducerSequence>,
     first: Payloads,
     rest: Vec<Payloads>,
     waiter: ClientBatch,
+}
+
+impl Batch<'_> {
+    fn next_producer(&self) -> Option<ProducerSequence> {
+        self.producer.map(|first| ProducerSequence {
+            sequence: first.sequence.saturating_add(1 + self.rest.len() as u64),
+            ..first
+        })
+    }
 }
 
 impl<'r> OpenBatches<'r> {
@@ -52,13 +66,16 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         router: &mut Router<'_, H>,
         batches: &mut OpenBatches<'r>,
-        (shard, payloads): (&'r ShardRoute, Payloads),
+        (shard, payloads, producer): (&'r ShardRoute, Payloads, Option<ProducerSequence>),
         publish: ClientPublish,
     ) -> Option<Result<Written, Refusal>> {
         let bytes = payloads.as_wire().len();
         let open = &mut batches.open;
         match open.iter().position(|it| std::ptr::eq(it.shard, shard)) {
-            Some(at) if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES => {
+            Some(at)
+                if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES
+                    && open[at].next_producer() == producer =>
+            {
                 let batch = &mut open[at];
                 if batch.rest.is_empty() {
                     let likely = (MAX_JOINED_BYTES / bytes).min(64);
@@ -76,6 +93,7 @@ impl<H: Host> Stream<'_, H> {
             None => {}
         }
         let owner = match self.remote_owner(router, shard) {
+            Ok(_) if producer.is_some() => None,
             // An empty batch is never forwarded: there is nothing to write anywhere.
             Ok(Some(_)) if payloads.is_empty() => return Some(Ok(Written::default())),
             Ok(owner) => owner,
@@ -85,6 +103,7 @@ impl<H: Host> Stream<'_, H> {
         batches.open.push(Batch {
             shard,
             owner,
+            producer,
             first: payloads,
             rest: Vec::new(),
             waiter: ClientBatch {
@@ -109,16 +128,36 @@ impl<H: Host> Stream<'_, H> {
         m.publishes_in_flight.add(1 + waiter.rest.len() as u64);
         m.publish_in_flight_bytes.add(waiter.bytes as u64);
         m.publishes_joined.add(waiter.rest.len() as u64);
+        let identity = self.state.identity.clone();
+        let identity = identity.expect("only an authenticated stream publishes");
+        let grant = || Arc::clone(&identity.grant);
+        if let Some(first) = batch.producer {
+            let batches = Sequenced {
+                producer: first.producer_id,
+                first_sequence: first.sequence,
+                batches: std::iter::once(batch.first).chain(batch.rest).collect(),
+            };
+            self.submit(
+                shard,
+                Work::Stream(StreamOp::Produce(batches), grant()),
+                Waiter::Produce(waiter),
+            );
+            return;
+        }
         let payloads = batch.first.followed_by(&batch.rest);
         let behind_forwards = || router.forwards.local_target(&self.cx.me, self.id, shard);
         match batch.owner.or_else(behind_forwards) {
             Some(owner) => {
-                let identity = self.state.identity.clone();
-                let identity = identity.expect("only an authenticated stream publishes");
                 let work = ForwardWork::Publish(payloads, waiter);
                 self.forward(router, &identity, shard, owner, work);
             }
-            None => _ = self.submit(shard, Work::Append(payloads), Waiter::Publish(waiter)),
+            None => {
+                _ = self.submit(
+                    shard,
+                    Work::Append(payloads, grant()),
+                    Waiter::Publish(waiter),
+                )
+            }
         }
     }
 }

@@ -22,8 +22,10 @@ use crate::proto::client_session::Requested;
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{Outcome, PeerCode, Refused};
-use crate::wire::client::messages::{CacheOk, CacheValue, CounterValue, PlainOk};
-use crate::wire::client::{Answer, Blob, ErrorCode, Refusal, Request};
+use crate::wire::client::messages::{
+    CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
+};
+use crate::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
 use crate::wire::routing::{shard_for_key, Routing};
 
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
@@ -37,7 +39,8 @@ impl<H: Host> Stream<'_, H> {
         class: Requested,
         request: Request,
     ) -> Result<(), Refusal> {
-        let ((tenant_id, namespace, cache), request_id, request) = parse(request)?;
+        let ((tenant_id, namespace, cache), request_id, request) =
+            parse(request, self.state.session.offer().features())?;
         let (op, bytes) = (request.forward_op(), request.held_bytes());
         let action = match op.is_write() {
             true => Action::CacheWrite,
@@ -102,6 +105,7 @@ impl Clients {
                 Err(Failure::Overflow.to_client(true))
             }
             outcome => forwarded(request.op, outcome, |reply, _| match reply {
+                PeerReply::Versioned(it) => Some(CacheReply::Versioned(it)),
                 PeerReply::Cached(value) => CacheReply::of_wire(request.op, value),
                 _ => None,
             }),
@@ -126,23 +130,47 @@ impl Clients {
 /// Tenant, namespace and cache.
 type Scope = (String, String, String);
 
-fn parse(request: Request) -> Result<(Scope, Option<u64>, CacheRequest), Refusal> {
+fn parse(
+    request: Request,
+    features: Features,
+) -> Result<(Scope, Option<u64>, CacheRequest), Refusal> {
     let (scope, key, request_id, operation) = match request {
         Request::CachePut(m) => {
-            // The internal wire has no "expired at once": its zero is "never".
-            let ttl_ms = match m.ttl_ms.map(NonZeroU64::new) {
-                Some(None) => return Err(invalid(TTL_OF_ZERO)),
-                Some(ttl_ms) => ttl_ms,
-                None => None,
-            };
-            let value = m.value.0;
+            let (value, ttl_ms) = (m.value.0, time_to_live(m.ttl_ms)?);
             let operation = Operation::Put { value, ttl_ms };
             let scope = (m.tenant_id, m.namespace, m.cache);
             (scope, m.key, m.request_id, operation)
         }
         Request::CacheGet(m) => {
             let scope = (m.tenant_id, m.namespace, m.cache);
-            (scope, m.key, m.request_id, Operation::Get)
+            let operation = match features.contains(Features::CACHE_CONDITIONAL) {
+                true => Operation::GetVersioned,
+                false => Operation::Get,
+            };
+            (scope, m.key, m.request_id, operation)
+        }
+        Request::CachePutIf(m) => {
+            let (value, ttl_ms, condition) = (m.value.0, time_to_live(m.ttl_ms)?, m.condition);
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            (
+                scope,
+                m.key,
+                Some(m.request_id),
+                Operation::PutIf {
+                    value,
+                    ttl_ms,
+                    condition,
+                },
+            )
+        }
+        Request::CacheDeleteIf(m) => {
+            let (scope, version) = ((m.tenant_id, m.namespace, m.cache), m.version);
+            (
+                scope,
+                m.key,
+                Some(m.request_id),
+                Operation::DeleteIf { version },
+            )
         }
         Request::CacheDelete(m) => {
             let scope = (m.tenant_id, m.namespace, m.cache);
@@ -163,7 +191,14 @@ fn parse(request: Request) -> Result<(Scope, Option<u64>, CacheRequest), Refusal
     Ok((scope, request_id, CacheRequest { key, operation }))
 }
 
-fn check_sizes(key: usize, held: usize) -> Result<(), Refusal> {
+/// The internal wire has no "expired at once": its zero is "never".
+fn time_to_live(ttl_ms: Option<u64>) -> Result<Option<NonZeroU64>, Refusal> {
+    ttl_ms
+        .map(|it| NonZeroU64::new(it).ok_or_else(|| invalid(TTL_OF_ZERO)))
+        .transpose()
+}
+
+pub(super) fn check_sizes(key: usize, held: usize) -> Result<(), Refusal> {
     if key > MAX_CACHE_KEY_BYTES {
         let why = format!("a key may have at most {MAX_CACHE_KEY_BYTES} bytes");
         return Err(Refusal::new(ErrorCode::LimitExceeded, why));
@@ -176,9 +211,21 @@ fn check_sizes(key: usize, held: usize) -> Result<(), Refusal> {
 }
 
 fn answer_of(client: ClientCache, reply: CacheReply) -> Answer {
+    let (reply, version) = match reply {
+        CacheReply::Versioned(it) if !client.op.is_write() => {
+            (CacheReply::Value(it.value), it.version)
+        }
+        reply => (reply, None),
+    };
     match (reply, client.request_id) {
+        (CacheReply::Versioned(it), request_id) => CacheConditionResult {
+            applied: it.applied,
+            version: it.version,
+            request_id: request_id.unwrap_or_default(),
+        }
+        .into(),
         (CacheReply::Stored, Some(request_id)) => CacheOk { request_id }.into(),
-        (CacheReply::Stored, None) => PlainOk {}.into(),
+        (CacheReply::Stored, None) | (CacheReply::Watch(_), _) => PlainOk {}.into(),
         (CacheReply::Value(value), request_id) => CacheValue {
             tenant_id: client.tenant_id,
             namespace: client.namespace,
@@ -186,7 +233,7 @@ fn answer_of(client: ClientCache, reply: CacheReply) -> Answer {
             key: client.key.as_ref().to_owned(),
             value: value.map(Blob),
             request_id,
-            version: None,
+            version,
         }
         .into(),
         (CacheReply::Sum(value), request_id) => CounterValue {

@@ -159,7 +159,7 @@ impl<H: Host> Stream<'_, H> {
             request_id: m.request_id,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
-            reads_skipped: features.contains(Features::GROUP_SKIPPED),
+            features,
         });
         let (group, is_poll) = (Arc::from(m.group), matches!(m.op, GroupOp::Poll(_)));
         let id = self.submit(shard, Work::Group { group, op: m.op }, waiter);
@@ -195,7 +195,7 @@ fn answer_of(client: &ClientGroup, reply: GroupReply) -> Answer {
             let records = records.into_iter();
             GroupRecords {
                 records: records
-                    .map(|record| record_of(record, client.reads_skipped))
+                    .map(|record| record_of(record, client.features))
                     .collect(),
                 request_id,
             }
@@ -235,16 +235,20 @@ fn answer_of(client: &ClientGroup, reply: GroupReply) -> Answer {
     }
 }
 
-fn record_of(record: Delivered, reads_skipped: bool) -> GroupRecord {
+fn record_of(record: Delivered, features: Features) -> GroupRecord {
     GroupRecord {
         offset: record.offset,
         payload: Blob(record.payload),
         attempts: record.attempts,
-        skipped_before: match reads_skipped {
+        skipped_before: match features.contains(Features::GROUP_SKIPPED) {
             true => record.skipped_before,
             false => 0,
         },
-        publisher: None,
-        timestamp_micros: None,
+        publisher: record
+            .publisher
+            .filter(|_| features.contains(Features::GROUP_PUBLISHER)),
+        timestamp_micros: record
+            .time_us
+            .filter(|_| features.contains(Features::RECORD_TIMESTAMPS)),
     }
 }

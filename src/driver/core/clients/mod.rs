@@ -6,15 +6,18 @@
 //! by connection and by core: a stream that exceeds that is refused.
 
 mod acks;
+mod at_leader;
 mod auth;
 mod batch;
 mod cache;
 mod group;
+mod inspect;
 mod publish;
 mod requests;
 mod stream;
 mod subscribe;
 mod subscriptions;
+mod watch;
 
 use std::net::SocketAddr;
 use std::rc::Rc;

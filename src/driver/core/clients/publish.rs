@@ -3,7 +3,7 @@
 use super::acks::count_failed;
 use super::auth::Identity;
 use super::batch::OpenBatches;
-use super::requests::{found, shard_at};
+use super::requests::{found, owner_of, shard_at};
 use super::stream::Stream;
 use super::Router;
 use crate::auth::{Action, Resource};
@@ -13,7 +13,8 @@ use crate::driver::core::host::Host;
 use crate::limits::MAX_RECORD_BYTES;
 use crate::proto::client_code::invalid;
 use crate::proto::client_session::{DeclaredWidths, OwedId, Width};
-use crate::wire::client::{Blob, ErrorCode, Refusal, Request, ToBroker};
+use crate::wire::client::messages::RefusedReason;
+use crate::wire::client::{Blob, ErrorCode, ProducerSequence, Refusal, Request, ToBroker};
 use crate::wire::internal::Payloads;
 use crate::wire::routing::shard_for_key;
 
@@ -24,6 +25,7 @@ struct Publish<'a> {
     stream: &'a str,
     key: Option<&'a [u8]>,
     shard: Option<u32>,
+    producer: Option<ProducerSequence>,
     payloads: Payloads,
 }
 
@@ -43,6 +45,7 @@ impl<'a> Publish<'a> {
                 stream: &m.stream,
                 key: m.key.as_deref(),
                 shard: None,
+                producer: m.producer,
                 payloads: std::mem::replace(&mut m.payloads, Payloads::empty()),
             }),
             ToBroker::Request(Request::Publish(m)) => Ok(Self {
@@ -51,6 +54,7 @@ impl<'a> Publish<'a> {
                 stream: &m.stream,
                 key: m.key.as_ref().map(|key| key.0.as_ref()),
                 shard: m.shard,
+                producer: None,
                 payloads: section(std::slice::from_ref(&m.payload))?,
             }),
             ToBroker::Request(Request::PublishJsonBatch(m)) => Ok(Self {
@@ -59,6 +63,19 @@ impl<'a> Publish<'a> {
                 stream: &m.stream,
                 key: m.key.as_ref().map(|key| key.0.as_ref()),
                 shard: m.shard,
+                producer: None,
+                payloads: section(&m.payloads)?,
+            }),
+            ToBroker::Request(Request::PublishIdempotent(m)) => Ok(Self {
+                tenant: &m.tenant_id,
+                namespace: &m.namespace,
+                stream: &m.stream,
+                key: m.key.as_ref().map(|key| key.0.as_ref()),
+                shard: m.shard,
+                producer: Some(ProducerSequence {
+                    producer_id: m.producer_id,
+                    sequence: m.sequence,
+                }),
                 payloads: section(&m.payloads)?,
             }),
             ToBroker::Request(_) => Err(invalid("not a publish")),
@@ -66,7 +83,7 @@ impl<'a> Publish<'a> {
     }
 }
 
-fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
+pub(super) fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
     Payloads::from_slices(payloads.iter().map(|blob| blob.0.as_ref()))
         .map_err(|error| Refusal::new(ErrorCode::LimitExceeded, error.to_string()))
 }
@@ -87,9 +104,14 @@ impl<H: Host> Stream<'_, H> {
         let widths = self.state.widths.as_deref();
         let checked = Publish::of(&mut message).and_then(|publish| {
             let shard = check_publish(batches, identity, widths, &publish)?;
-            Ok((shard, publish.payloads))
+            Ok((shard, publish.payloads, publish.producer))
         });
         let result = match checked {
+            Ok((shard, _, Some(_))) if !shard.is_local => {
+                let owner = owner_of(batches.routes, shard);
+                let (node_id, addr) = (owner.node_id, owner.addr);
+                return self.refuse_batch(owed, RefusedReason::NotLeader { node_id, addr });
+            }
             Ok(checked) => {
                 let publish = ClientPublish {
                     owed,
@@ -153,12 +175,20 @@ fn check_publish<'r>(
         None => shard_for_key(publish.key, route.shards.len() as u32, route.routing),
     };
     let shard = shard_at(route, shard)?;
-    let (payloads, largest) = (&publish.payloads, MAX_RECORD_BYTES as usize);
+    // Its sequence would be in no record, and so unknown to the next leader.
+    if publish.producer.is_some() && publish.payloads.is_empty() {
+        return Err(invalid("a producer's batch must have a record"));
+    }
+    check_record_sizes(&publish.payloads).map(|()| shard)
+}
+
+pub(super) fn check_record_sizes(payloads: &Payloads) -> Result<(), Refusal> {
+    let largest = MAX_RECORD_BYTES as usize;
     if payloads.as_wire().len() > largest && payloads.iter().any(|it| it.len() > largest) {
         let why = format!("a record may have at most {MAX_RECORD_BYTES} bytes");
         return Err(Refusal::new(ErrorCode::LimitExceeded, why));
     }
-    Ok(shard)
+    Ok(())
 }
 
 fn is_acked(message: &ToBroker) -> bool {

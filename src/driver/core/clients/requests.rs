@@ -16,8 +16,8 @@ use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
 use crate::proto::ownership::{route_local, Load, LocalRoute, RouteRefusal};
 use crate::wire::client::messages::{
-    BrokerAddress, CacheShardsView, OwnedKind, RoutingMode, ShardOwnerView, ShardOwnersView,
-    StreamShardsView, TopologyView,
+    BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
+    ShardOwnersView, StreamShardsView, TopologyView,
 };
 use crate::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
 use crate::wire::routing::Routing;
@@ -78,6 +78,21 @@ impl<H: Host> Stream<'_, H> {
                 });
             }
             Request::Subscribe(m) => self.subscribe(routes, identity, class, &m)?,
+            Request::CacheWatch(m) => self.watch(routes, identity, class, &m)?,
+            Request::ProducerInit(m) => {
+                let (request_id, producer_id) = (m.request_id, self.cx.host.random_u64());
+                self.answer(ProducerInitOk {
+                    request_id,
+                    producer_id,
+                });
+            }
+            Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,
+            Request::SubscriptionsList(m) => self.list_subscriptions(routes, identity, m)?,
+            Request::PublishIf(_)
+            | Request::Commit(_)
+            | Request::StateGet(_)
+            | Request::StreamRead(_)
+            | Request::OffsetForTime(_) => self.at_leader(routes, identity, &request)?,
             m if class == Requested::OneShotAtLeader => self.group(routes, identity, class, m)?,
             m => self.cache(router, routes, identity, class, m)?,
         }
@@ -142,6 +157,7 @@ impl<H: Host> Stream<'_, H> {
         let body = ForwardBody {
             shard_id: Arc::clone(&shard.shard_id),
             credential: identity.credential.clone(),
+            grant: Arc::clone(&identity.grant),
             origin: self.id,
             work,
         };

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::{send, Stream};
-use super::subscriptions::Subscriber;
+use super::subscriptions::{Subscriber, Watch};
 use super::Clients;
 use crate::auth::{Action, Resource};
-use crate::catalog::RouteTable;
+use crate::catalog::{RouteTable, ShardRoute};
 use crate::driver::core::context::{
     ClientSubscribe, Context, Failure, Read, ReadRequest, Waiter, Work,
 };
 use crate::driver::core::host::{Host, Network};
 use crate::ids::Offset;
 use crate::proto::client_session::{cursor_error, subscribed, Requested};
-use crate::proto::subscription::{Readable, StartPosition, Subscription};
+use crate::proto::subscription::{Opened, Readable, StartPosition, Subscription};
 use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
-use crate::wire::client::{encode_message, ErrorCode, Refusal, RetryClass};
+use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
 
 impl Clients {
     pub fn handle_bounds(
@@ -26,10 +26,22 @@ impl Clients {
         request: ClientSubscribe,
         bounds: Result<Read, Failure>,
     ) {
+        self.end_starting(cx, &request, |stream| {
+            stream.open_subscription(&request, bounds)
+        });
+    }
+
+    /// The shard's core has replied about a subscription or a watch.
+    pub(super) fn end_starting<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        request: &ClientSubscribe,
+        open: impl FnOnce(&mut Stream<'_, H>) -> Result<(), Refusal>,
+    ) {
         self.shared.subscriptions.starting -= 1;
         cx.metrics.subscriptions.sub(1);
         self.respond(cx, request.origin, 0, |stream| {
-            if let Err(refusal) = stream.open_subscription(&request, bounds) {
+            if let Err(refusal) = open(stream) {
                 stream.refuse(request.class, refusal);
             }
         });
@@ -52,9 +64,28 @@ impl<H: Host> Stream<'_, H> {
         identity.authorize(Action::StreamSubscribe, resource)?;
         let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
         let shard = shard_at(route, m.shard.unwrap_or(0))?;
+        let (start, read) = match m.start {
+            None | Some(StartAt::Latest) => (StartPosition::Latest, ReadRequest::Latest),
+            Some(StartAt::Earliest) => (StartPosition::Earliest, ReadRequest::Bounds),
+            Some(StartAt::Offset(at)) => (StartPosition::At(Offset(at)), ReadRequest::Bounds),
+        };
+        if let Some(waiter) = self.begin_subscription(class, shard, start, m.queue_capacity)? {
+            self.submit(shard, Work::Read(read), Waiter::Subscribe(waiter));
+        }
+        Ok(())
+    }
+
+    /// Counts a subscription or a watch that starts. `None` if it was redirected instead.
+    pub(super) fn begin_subscription(
+        &mut self,
+        class: Requested,
+        shard: &ShardRoute,
+        start: StartPosition,
+        capacity: Option<u32>,
+    ) -> Result<Option<ClientSubscribe>, Refusal> {
         if !shard.is_local {
             self.redirect(class, shard);
-            return Ok(());
+            return Ok(None);
         }
         if self.shared.subscriptions.len() >= self.cx.settings.max_subscriptions {
             let why = "too many subscriptions on this core";
@@ -62,23 +93,14 @@ impl<H: Host> Stream<'_, H> {
         }
         self.shared.subscriptions.starting += 1;
         self.cx.metrics.subscriptions.add(1);
-        let waiter = Waiter::Subscribe(ClientSubscribe {
+        Ok(Some(ClientSubscribe {
             origin: self.id,
             class,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
-            start: match m.start {
-                None | Some(StartAt::Latest) => StartPosition::Latest,
-                Some(StartAt::Earliest) => StartPosition::Earliest,
-                Some(StartAt::Offset(at)) => StartPosition::At(Offset(at)),
-            },
-        });
-        let read = match m.start {
-            None | Some(StartAt::Latest) => ReadRequest::Latest,
-            Some(StartAt::Earliest | StartAt::Offset(_)) => ReadRequest::Bounds,
-        };
-        self.submit(shard, Work::Read(read), waiter);
-        Ok(())
+            start,
+            capacity,
+        }))
     }
 
     fn open_subscription(
@@ -102,7 +124,25 @@ impl<H: Host> Stream<'_, H> {
                 return Err(refusal.with_class(RetryClass::Retry));
             }
         };
-        let opened = Subscription::open(request.start, log, self.cx.limits.subscriptions);
+        let offer = *self.state.session.offer();
+        self.start_subscriber(request, (request.start, log), None, |id, opened| {
+            subscribed(id, opened, &offer)
+        })
+    }
+
+    /// Opens the event stream, and answers with what `started` makes of the subscription's id.
+    pub(super) fn start_subscriber(
+        &mut self,
+        request: &ClientSubscribe,
+        (start, log): (StartPosition, Readable),
+        watch: Option<Watch>,
+        started: impl FnOnce(u64, Opened) -> Answer,
+    ) -> Result<(), Refusal> {
+        let limits = self.cx.limits.subscriptions;
+        let limits = request
+            .capacity
+            .map_or(limits, |asked| limits.with_capacity(asked));
+        let opened = Subscription::open(start, log, limits);
         let (cursor, opened) = match opened.map_err(cursor_error) {
             Ok(opened) => opened,
             Err(None) => return Err(Failure::NotReady.to_client(false)),
@@ -122,7 +162,11 @@ impl<H: Host> Stream<'_, H> {
             subscription_id: id,
         };
         send(self.cx, events, encode_message(&hello));
-        self.answer(subscribed(id, opened, &offer));
+        let mut answer = started(id, opened);
+        if let Answer::Subscribed(it) = &mut answer {
+            it.queue_capacity = request.capacity.map(|_| limits.capacity() as u32);
+        }
+        self.answer(answer);
         let subscriber = Subscriber {
             id,
             events,
@@ -132,6 +176,10 @@ impl<H: Host> Stream<'_, H> {
             grant: self.state.identity.as_ref().map(|it| Arc::clone(&it.grant)),
             remote: self.conn.remote,
             cursor,
+            watch: watch.map(Box::new),
+            serial: 0,
+            connection: self.conn.serial,
+            since: self.cx.mono,
             read: None,
             waits_for_room: false,
         };

@@ -14,14 +14,17 @@ use crate::admin::lag::SubscriberCursor;
 use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::driver::core::context::{
-    Context, EventRun, Failure, Read, ReadRequest, Request, Slots, Waiter, Work,
+    Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request, Slots, Waiter,
+    WatchRead, Work,
 };
 use crate::driver::core::host::{Host, Network};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
 use crate::ids::{Generation, Offset, ShardId};
 use crate::metrics::SubscriberEnd;
-use crate::proto::client_session::{event_stream_end, EventStreamEnd};
+use crate::proto::cache::watch::{Held, WatchFilter};
+use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
 use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
+use crate::proto::MonoTime;
 use crate::wire::client::{ClientOffer, Flags};
 
 /// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
@@ -40,9 +43,39 @@ pub(super) struct Subscriber {
     pub grant: Option<Arc<Grant>>,
     pub remote: std::net::SocketAddr,
     pub cursor: Subscription,
+    pub watch: Option<Box<Watch>>,
+    /// Unique on this broker, like that of its connection.
+    pub serial: u64,
+    pub connection: u64,
+    pub since: MonoTime,
     /// The request id of the read in flight.
     pub read: Option<u64>,
     pub waits_for_room: bool,
+}
+
+/// What makes a subscription the watch of a cache.
+pub(super) struct Watch {
+    filter: WatchFilter,
+    /// Current values that precede the changes, and how many of them have been sent.
+    snapshot: Option<(Arc<[Held]>, usize)>,
+}
+
+impl Watch {
+    pub fn new(filter: WatchFilter, snapshot: Option<Arc<[Held]>>) -> Self {
+        let snapshot = snapshot.filter(|it| !it.is_empty()).map(|it| (it, 0));
+        Self { filter, snapshot }
+    }
+
+    fn read(&self, from: u64, max_bytes: usize) -> WatchRead {
+        match self.snapshot.clone() {
+            Some((snapshot, at)) => WatchRead::Values { snapshot, at },
+            None => WatchRead::Changes {
+                filter: self.filter.clone(),
+                from,
+                max_bytes,
+            },
+        }
+    }
 }
 
 #[derive(Default)]
@@ -55,6 +88,9 @@ pub(crate) struct Subscriptions {
     /// Those with something to read and no room for it.
     waiting: Vec<u64>,
     may_have_room: bool,
+    opened: u64,
+    /// Of the snapshots that are still being sent.
+    snapshot_keys: usize,
 }
 
 impl Subscriptions {
@@ -74,14 +110,44 @@ impl Subscriptions {
             offset: it.cursor.next_offset().0,
             queued_bytes: cx.pump.queued_bytes(it.events.0, it.events.1),
         };
-        self.running.values().map(cursor).collect()
+        self.of_streams().map(cursor).collect()
+    }
+
+    fn of_streams(&self) -> impl Iterator<Item = &Subscriber> {
+        self.running.values().filter(|it| it.watch.is_none())
+    }
+
+    /// Adds this core's subscribers to a list for an operator.
+    pub fn list(&self, cx: &Context<impl Host>, listing: &mut Listing) {
+        let mut found: Vec<_> = self
+            .of_streams()
+            .filter(|it| it.is_wanted(listing))
+            .collect();
+        if found.len() > listing.limit {
+            found.select_nth_unstable_by(listing.limit, |a, b| a.place().cmp(&b.place()));
+            found.truncate(listing.limit + 1);
+        }
+        listing.rows.extend(
+            found
+                .into_iter()
+                .map(|it| (Arc::clone(&it.shard), it.inspected(cx))),
+        );
+        listing.rows.sort_by(|a, b| a.1.place.cmp(&b.1.place));
+        listing.rows.truncate(listing.limit + 1);
+    }
+
+    pub fn snapshot_keys(&self) -> usize {
+        self.snapshot_keys
     }
 
     pub fn has_work(&self) -> bool {
         !self.reads.is_empty() || self.may_have_room && !self.waiting.is_empty()
     }
 
-    pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, subscriber: Subscriber) {
+    pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, mut subscriber: Subscriber) {
+        self.opened += 1;
+        subscriber.serial = self.opened * u64::from(cx.settings.cores) + u64::from(cx.index);
+        self.snapshot_keys += subscriber.snapshot_keys();
         let (conn, stream) = subscriber.events;
         let token = self.running.insert(subscriber);
         let streams = self.by_stream.entry(conn).or_default();
@@ -140,7 +206,9 @@ impl Subscriptions {
                 break;
             };
             if let Some(subscriber) = self.running.get_mut(token) {
+                self.snapshot_keys -= subscriber.snapshot_keys();
                 subscriber.handle_read(cx, read);
+                self.snapshot_keys += subscriber.snapshot_keys();
                 self.step(cx, token);
             }
         }
@@ -183,7 +251,10 @@ impl Subscriptions {
             let request = Request {
                 shard: Arc::clone(&subscriber.shard),
                 generation: Generation(0),
-                work: Work::Read(ReadRequest::Records { from, max_bytes }),
+                work: match &subscriber.watch {
+                    Some(watch) => Work::Watch(watch.read(from, max_bytes)),
+                    None => Work::Read(ReadRequest::Records { from, max_bytes }),
+                },
             };
             cx.request(subscriber.core, request, Waiter::Subscription { token })
         });
@@ -199,15 +270,40 @@ impl Subscriptions {
         if let Some(id) = subscriber.read {
             cx.cancel(subscriber.core, &subscriber.shard, id);
         }
+        self.snapshot_keys -= subscriber.snapshot_keys();
         cx.metrics.subscriptions.sub(1);
         cx.metrics.subscriptions_ended.inc(why);
     }
 }
 
 impl Subscriber {
+    fn snapshot(&self) -> Option<&(Arc<[Held]>, usize)> {
+        self.watch.as_ref()?.snapshot.as_ref()
+    }
+
+    fn snapshot_keys(&self) -> usize {
+        self.snapshot().map_or(0, |(all, _)| all.len())
+    }
+
     fn handle_read(&mut self, cx: &mut Context<impl Host>, read: Result<Read, Failure>) {
         self.read = None;
+        let snapshot = self
+            .watch
+            .as_mut()
+            .map(|it| &mut it.snapshot)
+            .filter(|it| it.is_some());
+        if let (Some(snapshot), Ok(Read::Run { run, .. })) = (snapshot, &read) {
+            let sent = run.next_offset() as usize;
+            *snapshot = snapshot
+                .take()
+                .map(|(all, _)| (all, sent))
+                .filter(|(all, _)| sent < all.len());
+            self.cursor.on_sent(run.payload_bytes());
+            return self.deliver(cx, run, 0);
+        }
         match read {
+            // It resumes with what it has missed, and is then told that it gets the current values instead.
+            Ok(Read::Trimmed { .. }) if self.watch.is_some() => self.cursor.end(EndReason::Lagged),
             Ok(Read::Run { run, readable_end }) => {
                 self.cursor.on_readable(Offset(readable_end));
                 // A read that had waited was not a fetch yet.
@@ -235,14 +331,19 @@ impl Subscriber {
         let ((conn, events), offer) = (self.events, self.offer);
         cx.metrics.delivered_records.add(run.records());
         cx.metrics.delivered_bytes.add(run.payload_bytes() as u64);
-        let tells_gap = skipped_before != 0
-            && offer.may_send(Flags::EVENT_SKIPPED)
-            && offer.may_send(Flags::EVENT_OFFSETS);
+        let reads = |flag| self.watch.is_none() && offer.may_send(flag);
+        let fields = EventFields {
+            offsets: reads(Flags::EVENT_OFFSETS),
+            times: reads(Flags::EVENT_TIMES),
+            publishers: reads(Flags::EVENT_PUBLISHER),
+        };
+        let tells_gap = skipped_before != 0 && fields.offsets && reads(Flags::EVENT_SKIPPED);
         let frame = match tells_gap {
-            true => run.frame_after_gap(skipped_before),
-            false => run.frame(offer.may_send(Flags::EVENT_OFFSETS)),
+            true => run.frame_after_gap(fields, skipped_before),
+            false => run.frame(fields),
         };
         let parts = match frame {
+            Ok(parts) if parts.is_empty() => return,
             Ok(parts) => parts,
             Err(error) => {
                 cx.metrics.internal_faults.inc();
@@ -262,8 +363,20 @@ impl Subscriber {
         let ((conn, stream), route) = (self.events, cx.routes.shard(&self.shard));
         let generation = route.map_or(0, |route| route.generation.0);
         let owner = route.map(|route| owner_of(&cx.routes, route));
+        // Values go by ascending version, so the changes from the next one on include all that is missing.
+        let resume_from = self
+            .snapshot()
+            .map_or(ended.resume_from, |(all, at)| Offset(all[*at].0));
+        let ended = Ended {
+            resume_from,
+            ..ended.clone()
+        };
+        let end = match self.watch {
+            Some(_) => watch_end(self.id, &ended, owner, generation, &self.offer),
+            None => event_stream_end(self.id, &ended, owner, generation, &self.offer),
+        };
         // An error means that the stream or its connection is gone, which ends it as well.
-        match event_stream_end(self.id, ended, owner, generation, &self.offer) {
+        match end {
             EventStreamEnd::Message(message) => {
                 send(cx, self.events, message.encode());
                 let _ = cx.pump.finish(conn, stream);

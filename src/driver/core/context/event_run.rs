@@ -4,11 +4,14 @@
 //! reads makes a run of the records; the others of that turn share it, and its frame with it, on
 //! other cores as well. A run lives as long as somebody's transport holds its bytes.
 
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use storage_uring::ReadBatch;
 
+use super::clip;
+use crate::proto::stream::{into_events, Label};
 use crate::wire::client::{EncodeError, EventBatch};
 
 /// Payloads from this size on are shared with the log's memory, not copied into the frame.
@@ -21,54 +24,71 @@ const MAX_RUNS: usize = 64;
 /// The parts of a frame, in order.
 type Frame = Result<Arc<[Bytes]>, EncodeError>;
 
-/// Records of one log that follow one another.
+/// Records of one log that follow one another, or the changes among them that a watcher follows.
 #[derive(Debug)]
 pub struct EventRun {
-    batch: EventBatch,
-    first_offset: u64,
-    next_offset: u64,
+    /// Without records for changes.
+    batch: ReadBatch,
+    records: u64,
     payload_bytes: usize,
-    /// Its frame with offsets, and without: made at first use.
-    frames: [OnceLock<Frame>; 2],
+    /// By whether a client reads offsets, times and publishers: made at first use.
+    frames: [OnceLock<Frame>; 8],
+}
+
+/// What a client reads of a record besides its payload.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct EventFields {
+    pub offsets: bool,
+    pub times: bool,
+    pub publishers: bool,
 }
 
 impl EventRun {
     /// The records of `read` that lie below `readable_end`, as many as a frame may hold.
-    pub fn new(mut read: ReadBatch, readable_end: u64) -> Self {
-        let readable = readable_end.saturating_sub(read.first_offset);
-        let most = usize::try_from(readable).unwrap_or(usize::MAX);
-        let most = most.min(MAX_RUN_RECORDS);
-        if read.records.len() > most {
-            read.records.truncate(most);
-            read.next_offset = read.first_offset + read.records.len() as u64;
-        }
-        let payload_bytes = read.records.iter().map(Bytes::len).sum();
+    pub fn new(read: ReadBatch, readable_end: u64) -> Self {
+        let end = readable_end.min(read.first_offset.saturating_add(MAX_RUN_RECORDS as u64));
+        let batch = into_events(clip(read, end));
         Self {
-            first_offset: read.first_offset,
-            next_offset: read.next_offset,
-            batch: EventBatch {
-                base_offset: Some(read.first_offset),
-                payloads: read.records,
-                ..EventBatch::default()
-            },
-            payload_bytes,
+            records: batch.records.len() as u64,
+            payload_bytes: batch.records.iter().map(Bytes::len).sum(),
+            batch,
             frames: Default::default(),
         }
     }
 
+    /// The frames of the changes at these offsets, for the default [`EventFields`].
+    pub fn of_changes(offsets: Range<u64>, frames: Vec<Bytes>) -> Self {
+        let mut batch = ReadBatch::empty_at(offsets.start);
+        batch.next_offset = offsets.end;
+        let mut run = Self {
+            batch,
+            records: frames.len() as u64,
+            payload_bytes: frames.iter().map(Bytes::len).sum(),
+            frames: Default::default(),
+        };
+        // One piece: each watcher's transport would take a reference to every one.
+        let parts = if frames.len() > 1 {
+            vec![frames.concat().into()]
+        } else {
+            frames
+        };
+        run.frames[0] = OnceLock::from(Ok(parts.into()));
+        run
+    }
+
     /// The offset of the first record.
     pub fn first_offset(&self) -> u64 {
-        self.first_offset
+        self.batch.first_offset
     }
 
     /// Where to read on: one past the offset of the last record.
     pub fn next_offset(&self) -> u64 {
-        self.next_offset
+        self.batch.next_offset
     }
 
     /// How many there are.
     pub fn records(&self) -> u64 {
-        self.batch.payloads.len() as u64
+        self.records
     }
 
     /// Bytes of all payloads.
@@ -76,32 +96,49 @@ impl EventRun {
         self.payload_bytes
     }
 
-    /// The frame for a client that reads offsets, or for one that does not.
-    pub fn frame(&self, with_offsets: bool) -> Frame {
-        let frame = &self.frames[usize::from(with_offsets)];
-        let made = frame.get_or_init(|| match with_offsets {
-            true => encode(&self.batch),
-            false => encode(&EventBatch {
-                base_offset: None,
-                ..self.batch.clone()
-            }),
-        });
-        made.clone()
+    /// The frames for a client that reads these fields.
+    pub fn frame(&self, fields: EventFields) -> Frame {
+        let EventFields {
+            offsets,
+            times,
+            publishers,
+        } = fields;
+        let variant = usize::from(offsets) | usize::from(times) << 1 | usize::from(publishers) << 2;
+        self.frames[variant]
+            .get_or_init(|| self.frame_after_gap(fields, 0))
+            .clone()
     }
 
-    /// The frame for a client that is told of offsets without an event; not shared.
-    pub fn frame_after_gap(&self, skipped_before: u64) -> Frame {
-        encode(&EventBatch {
-            skipped_before,
-            ..self.batch.clone()
-        })
+    /// The same for a client that is told of offsets without an event; not shared.
+    pub fn frame_after_gap(&self, fields: EventFields, mut skipped_before: u64) -> Frame {
+        let batch = &self.batch;
+        // A frame has one publisher.
+        let mut pieces: Vec<(usize, Option<&[u8]>)> = vec![(0, None)];
+        for (records, stamp) in batch.runs().filter(|_| fields.publishers) {
+            let publisher = Label::of(stamp).mark.publisher;
+            match pieces.last_mut() {
+                Some(first) if records.start == 0 => first.1 = publisher,
+                Some((_, last)) if *last == publisher => {}
+                _ => pieces.push((records.start, publisher)),
+            }
+        }
+        let (mut parts, mut times) = (Vec::new(), Label::of_each(batch).map(|it| it.time_us));
+        let ends = pieces.iter().skip(1).map(|(start, _)| *start);
+        for (&(start, publisher), end) in pieces.iter().zip(ends.chain([batch.records.len()])) {
+            let events = EventBatch {
+                subscription_id: None,
+                base_offset: fields.offsets.then_some(batch.first_offset + start as u64),
+                skipped_before: std::mem::take(&mut skipped_before),
+                publisher: publisher.map(Bytes::copy_from_slice),
+                times_us: fields
+                    .times
+                    .then(|| times.by_ref().take(end - start).collect()),
+                payloads: batch.records[start..end].to_vec(),
+            };
+            events.encode_into(SHARE_FROM_BYTES, &mut parts)?;
+        }
+        Ok(parts.into())
     }
-}
-
-fn encode(batch: &EventBatch) -> Frame {
-    let mut parts = Vec::new();
-    batch.encode_into(SHARE_FROM_BYTES, &mut parts)?;
-    Ok(parts.into())
 }
 
 /// The runs made in this turn. `L` names a log.
@@ -151,6 +188,12 @@ mod tests {
     use super::*;
     use crate::wire::client::{FrameReader, ReadEvent, ReadLimits, ToClient};
 
+    const OFFSETS: EventFields = EventFields {
+        offsets: true,
+        times: false,
+        publishers: false,
+    };
+
     fn run(first_offset: u64, sizes: &[usize], readable_end: u64) -> EventRun {
         let records: Vec<Bytes> = sizes.iter().map(|&n| Bytes::from(vec![7; n])).collect();
         let next_offset = first_offset + records.len() as u64;
@@ -158,6 +201,7 @@ mod tests {
             first_offset,
             records,
             next_offset,
+            stamps: Vec::new(),
         };
         EventRun::new(read, readable_end)
     }
@@ -177,14 +221,14 @@ mod tests {
     #[test]
     fn everybody_gets_the_same_bytes() {
         let run = run(5, &[10, 5000, 0], 100);
-        let [one, two] = [run.frame(true).unwrap(), run.frame(true).unwrap()];
+        let [one, two] = [run.frame(OFFSETS).unwrap(), run.frame(OFFSETS).unwrap()];
         assert!(Arc::ptr_eq(&one, &two), "encoded once");
         let batch = decode(&one);
         assert_eq!((batch.base_offset, batch.payloads.len()), (Some(5), 3));
         assert_eq!(batch.payloads[1].len(), 5000);
-        let plain = decode(&run.frame(false).unwrap());
+        let plain = decode(&run.frame(EventFields::default()).unwrap());
         assert_eq!((plain.base_offset, plain.payloads.len()), (None, 3));
-        let gap = decode(&run.frame_after_gap(2).unwrap());
+        let gap = decode(&run.frame_after_gap(OFFSETS, 2).unwrap());
         assert_eq!((gap.base_offset, gap.skipped_before), (Some(5), 2));
     }
 
@@ -201,7 +245,7 @@ mod tests {
         let run = run(0, &vec![0; MAX_RUN_RECORDS * 100], u64::MAX);
         assert_eq!(run.next_offset(), MAX_RUN_RECORDS as u64);
         assert_eq!(
-            decode(&run.frame(true).unwrap()).payloads.len(),
+            decode(&run.frame(OFFSETS).unwrap()).payloads.len(),
             MAX_RUN_RECORDS
         );
     }

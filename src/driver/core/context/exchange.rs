@@ -14,7 +14,7 @@ use crate::driver::core::host::{Host, Mesh};
 use crate::ids::{Generation, ShardId};
 
 /// Where a reply goes: the requesting core, and the request id there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Ticket {
     pub core: u16,
     pub id: u64,

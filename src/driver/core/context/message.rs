@@ -5,15 +5,21 @@ use std::sync::Arc;
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
+use crate::auth::Grant;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::driver::quic::{EndpointId, StrayDatagram};
 use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
 use crate::proto::group::{GroupOp, GroupRefusal, GroupReply};
 use crate::proto::outcome::Appended;
 use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
-use crate::wire::internal::{Payloads, ReplicaLog};
+use crate::proto::stream::{Produced, Sequenced, StateAt};
+use crate::wire::client::messages::{
+    InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
+};
+use crate::wire::internal::{Payloads, RecordRole, ReplicaLog};
 
 /// Core to core.
 pub enum CoreMessage {
@@ -37,8 +43,12 @@ pub struct Request {
 }
 
 pub enum Work {
-    Append(Payloads),
+    /// With who has published it.
+    Append(Payloads, Arc<Grant>),
+    Stream(StreamOp, Arc<Grant>),
     Read(ReadRequest),
+    Watch(WatchRead),
+    Inspect(Inspection),
     Cache(CacheRequest),
     Group {
         group: Arc<str>,
@@ -59,6 +69,104 @@ pub enum Work {
     Cancel,
 }
 
+impl Work {
+    /// Bytes of a client that it holds while it waits.
+    pub(crate) fn held_bytes(&self) -> usize {
+        match self {
+            Self::Append(payloads, _) => payloads.as_wire().len(),
+            Self::Stream(op, _) => op.held_bytes(),
+            Self::Cache(op) | Self::GroupWrite(_, op) => op.held_bytes(),
+            Self::Read(_)
+            | Self::Watch(_)
+            | Self::Inspect(_)
+            | Self::Group { .. }
+            | Self::Replicate { .. }
+            | Self::Cancel => 0,
+        }
+    }
+}
+
+/// What depends on the records that a stream's log holds.
+pub enum StreamOp {
+    Produce(Sequenced),
+    /// Plain records or one commit; with `expected` only if that is the log's next offset.
+    Append {
+        payloads: Payloads,
+        role: RecordRole,
+        expected: Option<u64>,
+    },
+    State {
+        key: Arc<str>,
+    },
+}
+
+impl StreamOp {
+    pub(crate) fn held_bytes(&self) -> usize {
+        match self {
+            Self::Produce(it) => it.batches.iter().map(|it| it.as_wire().len()).sum(),
+            Self::Append { payloads, .. } => payloads.as_wire().len(),
+            Self::State { key } => key.len(),
+        }
+    }
+}
+
+pub enum StreamReply {
+    /// For each batch.
+    Produced(Vec<Produced>),
+    Appended {
+        offset: u64,
+    },
+    Mismatch {
+        tail: u64,
+    },
+    State(StateAt),
+}
+
+impl StreamReply {
+    /// Whether it says that something is stored.
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Produced(_) | Self::Appended { .. })
+    }
+}
+
+/// A read of a cache's watcher, answered with a [`Read::Run`].
+pub enum WatchRead {
+    /// As soon as one of them passes the filter. The run may have none, and then only moves the watcher on.
+    Changes {
+        filter: WatchFilter,
+        from: u64,
+        max_bytes: usize,
+    },
+    /// The current values from this one on. The run's offsets are places in the snapshot.
+    Values { snapshot: Arc<[Held]>, at: usize },
+}
+
+/// An answer to an operator, which cores fill in and hand back.
+pub enum Inspection {
+    Shard(Box<ShardInspection>),
+    Subscriptions(Box<Listing>),
+}
+
+/// Goes round all cores twice: for their subscribers, then for the ends of their logs.
+pub struct Listing {
+    pub filter: SubscriptionFilter,
+    pub after: Option<SubscriptionCursor>,
+    pub limit: usize,
+    /// In order; one more than the limit, if there are as many.
+    pub rows: Vec<(Arc<ShardId>, InspectedSubscription)>,
+    pub visits: usize,
+}
+
+impl Listing {
+    pub(crate) fn is_collecting(&self, cores: u16) -> bool {
+        self.visits < cores.into()
+    }
+
+    pub(crate) fn is_complete(&self, cores: u16) -> bool {
+        self.visits >= 2 * usize::from(cores)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadRequest {
     /// Answered at once with [`Read::Bounds`].
@@ -69,6 +177,8 @@ pub enum ReadRequest {
     Records { from: u64, max_bytes: usize },
     /// The same as a [`Read::Batch`].
     Batch { from: u64, max_bytes: usize },
+    /// The same without waiting: [`Read::Bounds`] if there is no record.
+    Range { from: u64, max_bytes: usize },
 }
 
 pub type Reply = Result<Response, Failure>;
@@ -82,6 +192,8 @@ pub enum Response {
     Cache(CacheReply),
     Group(Result<GroupReply, GroupRefusal>),
     Replicated(ReplicateAnswer),
+    Stream(StreamReply),
+    Inspected(Inspection),
 }
 
 #[derive(Debug)]
@@ -97,11 +209,10 @@ pub enum Read {
         run: Arc<EventRun>,
         readable_end: u64,
     },
+    /// As stored: a commit is not reduced to its event yet.
     Batch(ReadBatch),
     /// The offset lies below the start of the log.
-    Trimmed {
-        base: u64,
-    },
+    Trimmed { base: u64 },
 }
 
 /// Control thread to core.

@@ -26,13 +26,16 @@ use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::proto::MonoTime;
 
-pub(super) use event_run::{EventRun, EventRuns};
+pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
-pub(super) use message::{Failure, Read, ReadRequest, Reply, Request, Response, Work};
+pub(super) use message::{
+    Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
+    StreamReply, WatchRead, Work,
+};
 pub(crate) use retention::{follower_bound, shard_of};
 pub(super) use slots::Slots;
-pub(super) use storage::{clip, log_name, ReadResult, Reader, Writer};
+pub(super) use storage::{clip, log_name, ReadResult, Reader, StreamWrite, Writer};
 pub(super) use timers::Timer;
 pub(super) use waiter::*;
 

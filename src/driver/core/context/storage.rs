@@ -10,7 +10,7 @@ use storage_uring::{
     AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError,
 };
 
-use super::{Context, Failure, Slots, Ticket};
+use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
 use crate::admin::ShardFailure;
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Storage};
@@ -23,6 +23,7 @@ const MAX_DISK_READS: usize = 192;
 pub(crate) enum Writer {
     /// A batch; or the last piece of one, with the offset of the first piece.
     Publish(Ticket, Option<Offset>),
+    Stream(Box<StreamWrite>),
     /// An earlier piece of a large batch.
     Piece {
         batch: u64,
@@ -47,6 +48,13 @@ pub(crate) enum Writer {
     Emptied,
 }
 
+/// A reply that is due once the log is committed up to `end`.
+pub(crate) struct StreamWrite {
+    pub ticket: Ticket,
+    pub end: u64,
+    pub reply: StreamReply,
+}
+
 /// Whose disk read it is.
 pub(crate) enum Reader {
     /// A subscriber's or a group's. `end` is what it could see when it asked: by the time the disk
@@ -55,6 +63,22 @@ pub(crate) enum Reader {
         ticket: Ticket,
         end: u64,
         is_shared: bool,
+    },
+    /// The same of a cache's watcher, and of all that wait at a log.
+    Watcher {
+        ticket: Ticket,
+        request: WatchRead,
+        end: u64,
+    },
+    Watchers {
+        log: LogRef,
+        from: u64,
+        end: u64,
+    },
+    /// For the producers and the state of a stream.
+    Index {
+        log: LogRef,
+        serial: u64,
     },
     Cache {
         read: u64,
@@ -149,10 +173,13 @@ impl<H: Host> Context<H> {
         log: LogRef,
         Generation(generation): Generation,
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         writer: Writer,
     ) -> Result<Range<u64>, AppendError> {
         let (token, now_us) = (self.io.writes.insert(writer), self.wall_us);
-        let queued = self.storage.append(log, generation, now_us, records, token);
+        let queued = self
+            .storage
+            .append(log, generation, now_us, records, labels, token);
         queued.inspect_err(|_| _ = self.take_writer(token))
     }
 

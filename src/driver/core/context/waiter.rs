@@ -5,13 +5,21 @@ use std::time::Instant;
 
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
+use crate::proto::cache::watch::WatchFilter;
 use crate::proto::client_session::{OwedId, Requested};
 use crate::proto::forward::ForwardOp;
+use crate::proto::stream::{StateAt, TimeSearch};
 use crate::proto::subscription::StartPosition;
+use crate::wire::client::messages::StreamRecord;
+use crate::wire::client::Features;
 use crate::wire::internal::Kind;
 
 pub(crate) enum Waiter {
     Publish(ClientBatch),
+    /// Of an idempotent producer.
+    Produce(ClientBatch),
+    Query(Box<ClientQuery>),
+    Watch(Box<(ClientSubscribe, WatchFilter)>),
     Cache(Box<ClientCache>),
     Group(ClientGroup),
     Subscription {
@@ -96,7 +104,7 @@ pub(crate) struct ClientGroup {
     /// The core that owns the shard.
     pub core: u16,
     pub shard: Arc<ShardId>,
-    pub reads_skipped: bool,
+    pub features: Features,
 }
 
 /// A subscribe request that waits for the bounds of its log.
@@ -106,6 +114,42 @@ pub(crate) struct ClientSubscribe {
     pub core: u16,
     pub shard: Arc<ShardId>,
     pub start: StartPosition,
+    /// Batches that the client wants queued for it at most.
+    pub capacity: Option<u32>,
+}
+
+/// A request for a shard's leader, or of an operator, that is not answered yet.
+pub(crate) struct ClientQuery {
+    pub origin: (ConnId, StreamId),
+    pub request_id: u64,
+    /// The core that is asked.
+    pub core: u16,
+    pub shard: Arc<ShardId>,
+    pub bytes: usize,
+    pub query: Query,
+}
+
+/// What it asks, and how far the answer is.
+pub(crate) enum Query {
+    Publish {
+        records: usize,
+    },
+    Commit,
+    /// The key, and then where its value is.
+    State(Arc<str>, Option<StateAt>),
+    Read(Page),
+    /// Microseconds since 1970, and the search once the log's bounds are known.
+    Time(u64, Option<TimeSearch>),
+    Inspect,
+}
+
+/// The records of a bounded read so far.
+pub(crate) struct Page {
+    pub records: Vec<StreamRecord>,
+    pub next: u64,
+    pub end: u64,
+    pub max_records: usize,
+    pub bytes_left: usize,
 }
 
 /// A forward or a replication request of another broker.
@@ -113,6 +157,8 @@ pub(crate) struct PeerRequest {
     pub origin: (ConnId, StreamId),
     pub kind: Kind,
     pub correlation: CorrelationId,
+    /// It came as kind 34, and is answered with a version.
+    pub is_conditional: bool,
     pub replication_bytes: usize,
     pub read_at: Instant,
 }

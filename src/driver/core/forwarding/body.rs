@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::auth::Grant;
 use crate::driver::core::context::{ClientBatch, ClientCache};
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::limits::MAX_STR_BYTES;
-use crate::proto::cache::CacheRequest;
+use crate::proto::cache::{CacheRequest, Operation};
 use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{ForwardKind, Target};
 use crate::wire::internal::{
-    encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Message,
-    Payloads, ShardRef, Text,
+    encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Extension,
+    Message, Payloads, ShardRef, Text,
 };
 
 /// The fixed part of a frame, and more than its names usually take.
@@ -22,6 +23,8 @@ const FRAME_HEAD_BYTES: usize = 256;
 pub(crate) struct ForwardBody {
     pub shard_id: Arc<ShardId>,
     pub credential: Credential,
+    /// What the credential stands for, should this broker turn out to be the owner.
+    pub grant: Arc<Grant>,
     /// The client stream it came on.
     pub origin: (ConnId, StreamId),
     pub work: ForwardWork,
@@ -38,6 +41,22 @@ impl ForwardBody {
         match &self.work {
             ForwardWork::Publish(..) => ForwardOp::Publish,
             ForwardWork::Cache(request, _) => request.forward_op(),
+        }
+    }
+
+    /// Whether it travels as kind 34, which has no older layout.
+    pub(super) fn is_versioned(&self) -> bool {
+        matches!(&self.work, ForwardWork::Cache(request, _) if request.is_versioned())
+    }
+
+    /// Makes a get do without the version, for an owner that cannot tell it. False for anything else.
+    pub(super) fn drop_version(&mut self) -> bool {
+        match &mut self.work {
+            ForwardWork::Cache(request, _) if request.operation == Operation::GetVersioned => {
+                request.operation = Operation::Get;
+                true
+            }
+            _ => false,
         }
     }
 
@@ -96,7 +115,7 @@ impl ForwardBody {
             }
             ForwardWork::Cache(request, _) => {
                 let (op, ttl_ms, value) = request.wire_parts();
-                let message = Message::CacheOp(CacheOp {
+                let mut op = CacheOp {
                     correlation,
                     shard,
                     op,
@@ -104,8 +123,12 @@ impl ForwardBody {
                     ttl_ms,
                     value,
                     credential: credential.cloned(),
-                });
-                encode_into(&message, scratch)?;
+                };
+                if request.is_versioned() {
+                    op.credential = Some(self.credential.clone());
+                    return Extension::ConditionalOp(op, request.condition()).parts_in(scratch);
+                }
+                encode_into(&Message::CacheOp(op), scratch)?;
                 Ok([scratch.split().freeze(), Bytes::new(), Bytes::new()])
             }
         }

@@ -21,10 +21,11 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, Links, Requester};
 use super::replication::Leader;
-use crate::catalog::{NameMap, ShardRoute};
+use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::{self, CoreMetrics};
+use crate::proto::cache::CacheReply;
 use crate::proto::convert::{family_of_op, PeerReply};
 use crate::proto::forward::{Forward, Step};
 use crate::proto::forward_order::Turn;
@@ -57,6 +58,8 @@ pub(super) struct Forwards {
     /// Shards of this broker that are opening or moving, with the rounds of housekeeping left until
     /// they count as settled; `None` while a move lasts.
     unsettled: NameMap<ShardId, Option<u8>>,
+    /// Owners that have refused kind 34 since the last housekeeping.
+    unversioned: NameSet<NodeId>,
     /// One allocation serves the frame heads of many forwards.
     scratch: BytesMut,
 }
@@ -178,6 +181,9 @@ impl Forwards {
         let Some(pending) = self.pending.get_mut(id) else {
             return;
         };
+        if !self.unversioned.is_empty() && self.unversioned.contains(&pending.target.node) {
+            pending.body.drop_version();
+        }
         match turn {
             Turn::Send if pending.target.node == cx.me => pending.send_here(cx, id),
             Turn::Send => {
@@ -240,6 +246,9 @@ impl Forwards {
     ) {
         let result = match reply {
             Ok(Response::Appended(at)) => SendResult::Ok(PeerReply::Appended(at)),
+            Ok(Response::Cache(CacheReply::Versioned(it))) => {
+                SendResult::Ok(PeerReply::Versioned(it))
+            }
             Ok(Response::Cache(reply)) => SendResult::Ok(PeerReply::Cached(reply.to_wire())),
             Ok(_) => SendResult::Unknown(UnknownCause::ProtocolViolation),
             Err(Failure::QuorumTimeout) => SendResult::Unknown(UnknownCause::Timeout),
@@ -262,6 +271,12 @@ impl Forwards {
         let Some(pending) = self.pending.get_mut(id) else {
             return;
         };
+        let is_unsupported =
+            matches!(&result, SendResult::Error(it) if it.code == PeerCode::UnsupportedKind);
+        if is_unsupported && pending.body.drop_version() {
+            self.unversioned.insert(pending.target.node.clone());
+            return self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
+        }
         let may_be_applied = matches!(result, SendResult::Ok(_) | SendResult::Unknown(_));
         if let Some(chain) = pending.chain.filter(|_| !may_be_applied) {
             self.orders.on_refused(chain, id);
@@ -339,6 +354,7 @@ impl Forwards {
 
     pub fn housekeep(&mut self) {
         self.orders.sweep();
+        self.unversioned.clear();
         self.unsettled.retain(|_, rounds| {
             *rounds = rounds.map(|left| left - 1);
             *rounds != Some(0)
@@ -379,7 +395,12 @@ impl Pending {
         let request = peer::Request {
             token: Requester::Forward(id),
             family: family_of_op(self.body.op()),
-            kind,
+            // A refusal of kind 34 must not make the link take its peer for one from before credentials.
+            kind: if self.body.is_versioned() {
+                ForwardKind::Legacy
+            } else {
+                kind
+            },
             bytes,
             pin,
         };
@@ -390,7 +411,9 @@ impl Pending {
     /// A redirect named this broker: the request goes through its own ownership check.
     fn send_here(&self, cx: &mut Context<impl Host>, id: u64) {
         let work = match &self.body.work {
-            ForwardWork::Publish(payloads, _) => Work::Append(payloads.clone()),
+            ForwardWork::Publish(payloads, _) => {
+                Work::Append(payloads.clone(), Arc::clone(&self.body.grant))
+            }
             ForwardWork::Cache(request, _) => Work::Cache(request.clone()),
         };
         let shard = Arc::clone(&self.body.shard_id);

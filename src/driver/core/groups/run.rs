@@ -16,6 +16,7 @@ use crate::driver::core::replication::Leading;
 use crate::proto::cache::{CacheLog, CacheRequest, Operation};
 use crate::proto::group::entry::{dead_key, DeadEntry};
 use crate::proto::group::{Group, GroupAction, GroupRefusal, GroupReply};
+use crate::proto::stream::{into_events, Label};
 use crate::proto::MonoTime;
 
 impl Groups {
@@ -102,7 +103,13 @@ impl Groups {
         }
         self.drive(cx, key, |group, now| match reply {
             Ok(Response::Read(Read::Batch(batch))) => {
-                group.on_records(now, batch.first_offset, batch.records)
+                let batch = into_events(batch);
+                group.on_labelled(
+                    now,
+                    batch.first_offset,
+                    batch.records.clone(),
+                    Label::of_each(&batch),
+                )
             }
             Ok(Response::Read(Read::Trimmed { base })) => group.on_trimmed(now, base),
             Ok(_) | Err(_) => group.on_read_failed(now),

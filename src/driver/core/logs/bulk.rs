@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 
 use storage_uring::Completion;
 
-use super::Logs;
+use super::{append_plain, Logs};
+use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::driver::core::context::{Context, Failure, Ticket, Writer};
 use crate::driver::core::host::{Host, Storage};
@@ -86,6 +87,12 @@ impl<W> BulkQueue<W> {
     pub fn must_wait(&self, shard: &ShardId, payloads: &Payloads) -> bool {
         let is_large = payloads.total_payload_bytes() > self.piece_bytes && payloads.len() > 1;
         is_large || (!self.turns.is_empty() && self.queues.contains_key(shard))
+    }
+
+    /// Whether nothing else may be appended to the shard now (BULK-1).
+    pub fn is_partly_appended(&self, shard: &ShardId) -> bool {
+        let first = self.queues.get(shard).and_then(VecDeque::front);
+        first.is_some_and(|batch| batch.first.is_some())
     }
 
     /// Puts a batch behind those of its shard.
@@ -197,7 +204,7 @@ pub(super) fn batch_failure(first: Option<Offset>, failure: Failure) -> Failure 
     }
 }
 
-impl BulkAppend<Ticket> {
+impl BulkAppend<(Ticket, Arc<Grant>)> {
     /// True when that was the last piece.
     fn append_piece(
         &mut self,
@@ -210,10 +217,16 @@ impl BulkAppend<Ticket> {
         cx.check_leads(shard, self.generation)?;
         let (log, piece) = (cx.main_log(shard)?, self.next_piece());
         let writer = match piece.is_last {
-            true => Writer::Publish(self.waiter, self.first),
+            true => Writer::Publish(self.waiter.0, self.first),
             false => Writer::Piece { batch: self.id },
         };
-        let offsets = cx.append(log, self.generation, self.records(piece), writer)?;
+        let offsets = append_plain(
+            cx,
+            (log, self.generation),
+            self.records(piece),
+            &self.waiter.1,
+            writer,
+        )?;
         self.first.get_or_insert(Offset(offsets.start));
         self.appended += piece.count;
         Ok(piece.is_last)
@@ -234,12 +247,15 @@ impl Logs {
                 // Room comes back, and a batch that is partly appended waits for it.
                 Err(Failure::Overloaded) if batch.first.is_some() => {}
                 Err(failure) => {
-                    cx.reply(batch.waiter, Err(batch_failure(batch.first, failure)));
+                    cx.reply(batch.waiter.0, Err(batch_failure(batch.first, failure)));
                     self.bulk.take(&shard);
                 }
             }
         }
         self.bulk.end_turn(&shard);
+        if let Some(log) = cx.find_main_log(&shard) {
+            self.retry_stream_requests(cx, log);
+        }
     }
 
     pub fn is_piece_due(&self, cx: &Context<impl Host>) -> bool {

@@ -1,11 +1,15 @@
-//! The logs of the streams this core leads: publishes here, reads in [`read`].
+//! The logs of the streams this core leads: publishes here, reads in [`read`], producers and state in
+//! [`indexed`]. The watchers of caches read their logs in [`watch`].
 //!
 //! Invariant INV-1: a publish is acknowledged only from a storage completion, which exists only
 //! after the flush that covers its records.
 
 mod bulk;
+mod indexed;
 mod read;
+mod watch;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use storage_uring::{Completion, LogRef};
@@ -13,20 +17,28 @@ use storage_uring::{Completion, LogRef};
 use super::context::{Context, EventRuns, Failure, ReadRequest, Response, Ticket, Writer};
 use super::host::Host;
 use super::replication::Leading;
+use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, Offset, ShardId};
+use crate::proto::cache::watch::WatchFilter;
 use crate::proto::outcome::Appended;
+use crate::proto::stream::{plain_label, PLAIN_LABEL_BYTES};
 use crate::wire::internal::Payloads;
 
 #[cfg(feature = "runtime")]
 pub(in crate::driver) use bulk::bulk_queued_bytes;
+pub(super) use indexed::{handle_stream_write, StreamRequest};
 pub(super) use read::disk_reply;
+pub(super) use watch::watch_reply;
 
 pub(crate) struct Logs {
-    bulk: bulk::BulkQueue<Ticket>,
+    bulk: bulk::BulkQueue<(Ticket, Arc<Grant>)>,
     /// Reads that wait for the next record.
     waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
     runs: EventRuns<LogRef>,
+    indexes: indexed::Indexes,
+    watchers: NameMap<LogRef, watch::Watchers>,
+    changes: EventRuns<(LogRef, WatchFilter)>,
 }
 
 impl Logs {
@@ -35,6 +47,9 @@ impl Logs {
             bulk: bulk::BulkQueue::new(cx.limits.bulk_piece_bytes),
             waiting: NameMap::default(),
             runs: EventRuns::default(),
+            indexes: indexed::Indexes::default(),
+            watchers: NameMap::default(),
+            changes: EventRuns::default(),
         }
     }
 
@@ -44,7 +59,7 @@ impl Logs {
         ticket: Ticket,
         shard: &Arc<ShardId>,
         generation: Generation,
-        payloads: Payloads,
+        (payloads, grant): (Payloads, Arc<Grant>),
     ) -> Result<(), Failure> {
         cx.check_leads(shard, generation)?;
         if payloads.is_empty() {
@@ -53,13 +68,24 @@ impl Logs {
         }
         let log = cx.main_log(shard)?;
         if self.bulk.must_wait(shard, &payloads) {
-            self.bulk.push(shard, generation, payloads, ticket);
+            self.bulk.push(shard, generation, payloads, (ticket, grant));
             return Ok(());
         }
         let writer = Writer::Publish(ticket, None);
-        cx.append(log, generation, payloads.iter(), writer)?;
-        Ok(())
+        append_plain(cx, (log, generation), payloads.iter(), &grant, writer).map(drop)
     }
+}
+
+fn append_plain<'a>(
+    cx: &mut Leading<impl Host>,
+    (log, generation): (LogRef, Generation),
+    records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    publisher: &Grant,
+    writer: Writer,
+) -> Result<Range<u64>, Failure> {
+    let mut room = [0; PLAIN_LABEL_BYTES];
+    let label = plain_label(&publisher.sub, &mut room);
+    cx.append(log, generation, records, &[(0, label)], writer)
 }
 
 /// The completion of a batch, or of the last piece of one that starts at `first`.

@@ -46,10 +46,13 @@ impl Logs {
         let (from, max_bytes, is_shared) = match request {
             ReadRequest::Records { from, max_bytes } => (from, max_bytes, true),
             ReadRequest::Batch { from, max_bytes } => (from, max_bytes, false),
-            ReadRequest::Bounds | ReadRequest::Latest if readable == Readable::NoMark => {
+            ReadRequest::Range { from, max_bytes } if from < end => (from, max_bytes, false),
+            ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. }
+                if readable == Readable::NoMark =>
+            {
                 return cx.reply(ticket, Err(Failure::NotReady))
             }
-            ReadRequest::Bounds | ReadRequest::Latest => {
+            ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. } => {
                 let bounds = Read::Bounds {
                     base,
                     readable_end: end,
@@ -88,6 +91,8 @@ impl Logs {
 
     /// More of a log may be readable: its waiting reads are tried again.
     pub fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        self.retry_stream_requests(cx, log);
+        self.wake_watchers(cx, log);
         let Some(reads) = self.waiting.remove(&log) else {
             return;
         };
@@ -103,10 +108,20 @@ impl Logs {
         if let Some(reads) = log.and_then(|log| self.waiting.get_mut(&log)) {
             reads.remove(&ticket);
         }
+        if let Some(watchers) = log.and_then(|log| self.watchers.get_mut(&log)) {
+            watchers.remove(ticket);
+        }
     }
 
     /// Fails the reads that wait at shards this broker no longer leads.
     pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+        self.indexes.handle_catalog(cx);
+        for (log, watchers) in std::mem::take(&mut self.watchers) {
+            match cx.shard_of(log).is_some_and(|shard| cx.is_leader(shard)) {
+                true => _ = self.watchers.insert(log, watchers),
+                false => watchers.end(cx, Failure::Moved),
+            }
+        }
         for (log, reads) in &mut self.waiting {
             if !cx.shard_of(*log).is_some_and(|shard| cx.is_leader(shard)) {
                 for ticket in std::mem::take(reads).into_keys() {
@@ -119,6 +134,7 @@ impl Logs {
     /// Subscribers share a read only within a turn: later ones may find more.
     pub fn end_turn(&mut self) {
         self.runs.forget();
+        self.changes.forget();
     }
 }
 

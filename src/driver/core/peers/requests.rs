@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::stream::Stream;
-use crate::auth::{Action, Resource};
+use crate::auth::{Action, Grant, Resource};
 use crate::catalog::{RouteTable, ShardRoute};
 use crate::driver::core::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leader;
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::metrics::{self, FrameFault, InternalKind};
-use crate::proto::cache::CacheRequest;
+use crate::proto::cache::{CacheReply, CacheRequest};
 use crate::proto::convert::forward_op_of;
 use crate::proto::outcome::{PeerCode, Target};
 use crate::proto::ownership::{
@@ -23,56 +23,88 @@ use crate::proto::ownership::{
 };
 use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
+use crate::proto::stream::CommitRecord;
 use crate::wire::internal::{
-    publish_ok_frame, BodyError, CacheOk, Credential, Extension, Kind, Message, NotLeader,
-    ShardRef, Text,
+    publish_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk, Credential, Extension, Kind,
+    Message, NotLeader, RecordRole, Records, ReplicaLog, ShardRef, Text,
 };
 
 type Refusal = (PeerCode, &'static str);
+/// The kind it is refused like, its id, and whether it is a conditional cache operation.
+type RequestId = (Kind, CorrelationId, bool);
 
 impl<H: Host> Stream<'_, H> {
     pub fn handle_request(&mut self, leader: &Leader<H>, message: Message) {
         let kind = message.kind();
         self.count_request(kind);
-        let (id, shard, credential, action, work) = match message {
+        match message {
             Message::ForwardPublish(m) => {
-                let (action, work) = (Action::StreamPublish, Ok(Work::Append(m.payloads)));
-                (m.correlation, m.shard, m.credential, action, work)
+                let work = |grant| Ok(Work::Append(m.payloads, grant));
+                self.serve_forward(
+                    leader,
+                    (kind, m.correlation, false),
+                    &m.shard,
+                    (m.credential, Action::StreamPublish),
+                    work,
+                )
             }
             Message::CacheOp(m) => {
-                let action = match forward_op_of(m.op).is_write() {
-                    true => Action::CacheWrite,
-                    false => Action::CacheRead,
-                };
-                let work = CacheRequest::of_forward(&m).map(Work::Cache);
-                (m.correlation, m.shard, m.credential, action, work)
+                self.serve_cache_op(leader, (kind, false), CacheRequest::of_forward(&m), m)
             }
-            Message::Records(m) => return self.replicate(RequestFrame::of_records(m, None)),
-            Message::Bootstrap(m) => return self.replicate(RequestFrame::of_bootstrap(m)),
-            Message::Rebuild(m) => return self.replicate(RequestFrame::of_rebuild(m)),
+            Message::Records(m) => self.replicate(RequestFrame::of_records(m, None)),
+            Message::Bootstrap(m) => self.replicate(RequestFrame::of_bootstrap(m)),
+            Message::Rebuild(m) => self.replicate(RequestFrame::of_rebuild(m)),
             // The handshake delivers neither greetings nor answers.
-            _ => return self.cx.metrics.internal_faults.inc(),
+            _ => self.cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    fn serve_cache_op(
+        &mut self,
+        leader: &Leader<H>,
+        (kind, is_conditional): (Kind, bool),
+        request: Result<CacheRequest, Failure>,
+        m: CacheOp,
+    ) {
+        let action = match forward_op_of(m.op).is_write() {
+            true => Action::CacheWrite,
+            false => Action::CacheRead,
         };
+        let (id, work) = ((kind, m.correlation, is_conditional), |_| {
+            request.map(Work::Cache)
+        });
+        self.serve_forward(leader, id, &m.shard, (m.credential, action), work);
+    }
+
+    fn serve_forward(
+        &mut self,
+        leader: &Leader<H>,
+        request @ (kind, id, _): RequestId,
+        shard: &ShardRef,
+        (credential, action): (Option<Credential>, Action),
+        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
+    ) {
         let routes = Arc::clone(&self.cx.routes);
         let shard_kind = match action {
             Action::StreamPublish => ShardKind::Stream,
             _ => ShardKind::Cache,
         };
-        let route = match find_route(&routes, shard_kind, &shard) {
+        let route = match find_route(&routes, shard_kind, shard) {
             Ok(route) => route,
             Err(refusal) => return self.refuse(kind, id, refusal),
         };
-        match self.admit(leader, route, &shard, credential, action) {
-            ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
-            ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
-            ForwardAdmission::Serve => match (route, work) {
-                (Some(route), Ok(work)) => self.submit((kind, id), route, &shard, work, 0),
-                (_, Err(failure)) => self.refuse(kind, id, failure.to_peer()),
-                (None, _) => self.cx.metrics.internal_faults.inc(),
+        match self.admit(leader, route, shard, credential, action) {
+            (ForwardAdmission::NotLeader(owner), _) => self.redirect(id, &owner),
+            (ForwardAdmission::Refuse { code, detail }, _) => self.refuse(kind, id, (code, detail)),
+            (ForwardAdmission::Serve, grant) => match route.zip(grant.map(work)) {
+                Some((route, Ok(work))) => self.submit(request, route, shard, work, 0),
+                Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
+                None => self.cx.metrics.internal_faults.inc(),
             },
         }
     }
 
+    /// With what the credential stands for, if it is served.
     fn admit(
         &mut self,
         leader: &Leader<H>,
@@ -80,7 +112,7 @@ impl<H: Host> Stream<'_, H> {
         shard: &ShardRef,
         credential: Option<Credential>,
         action: Action,
-    ) -> ForwardAdmission {
+    ) -> (ForwardAdmission, Option<Arc<Grant>>) {
         let cx = &mut *self.cx;
         let routes = &cx.routes;
         let view = route.map(|route| leader.view(cx, routes, route));
@@ -88,7 +120,8 @@ impl<H: Host> Stream<'_, H> {
             true => Load::Shedding,
             false => Load::Normal,
         };
-        admit_forward(&cx.me, view, shard.generation, load, || {
+        let mut allowed = None;
+        let admission = admit_forward(&cx.me, view, shard.generation, load, || {
             let Some(token) = credential else {
                 return CredentialVerdict::Missing;
             };
@@ -106,12 +139,17 @@ impl<H: Host> Stream<'_, H> {
                 },
             };
             let now_s = cx.wall_us / 1_000_000;
-            match cx.verifier.verify(token.as_str(), tenant, now_s) {
+            match cx
+                .verifier
+                .verify(token.as_str(), tenant, now_s)
+                .map(|it| allowed.insert(it))
+            {
                 Err(_) => CredentialVerdict::Invalid,
                 Ok(grant) if grant.allows(action, &resource) => CredentialVerdict::Allowed,
                 Ok(_) => CredentialVerdict::NotAllowed,
             }
-        })
+        });
+        (admission, allowed)
     }
 
     fn redirect(&mut self, correlation: CorrelationId, owner: &Target) {
@@ -127,18 +165,42 @@ impl<H: Host> Stream<'_, H> {
         }));
     }
 
-    /// A request of a kind beyond 24.
-    pub fn handle_extension(&mut self, id: CorrelationId, extension: Result<Extension, BodyError>) {
-        let detail = match extension.map(RequestFrame::of_extension) {
-            Ok(Some(frame)) => {
-                self.count_request(Kind::records(frame.log));
-                return self.replicate(frame);
+    /// A request of a kind beyond 24, which is refused like one of `kind`.
+    pub fn handle_extension(
+        &mut self,
+        leader: &Leader<H>,
+        (kind, id): (Kind, CorrelationId),
+        extension: Result<Extension, BodyError>,
+    ) {
+        let detail = match extension {
+            Ok(Extension::ConditionalOp(m, condition)) => {
+                self.count_request(kind);
+                return self.serve_cache_op(
+                    leader,
+                    (kind, true),
+                    CacheRequest::of_conditional(&m, condition),
+                    m,
+                );
             }
-            Ok(None) => "an answer where requests belong".to_owned(),
+            Ok(Extension::Records(m)) if is_foreign(&m.records) => {
+                self.cx
+                    .metrics
+                    .frames_refused
+                    .inc(FrameFault::PeerUnknownKind);
+                let detail = "records of this kind cannot be stored here";
+                return self.refuse(Kind::Hello, id, (PeerCode::UnsupportedKind, detail));
+            }
+            Ok(extension) => match RequestFrame::of_extension(extension) {
+                Some(frame) => {
+                    self.count_request(Kind::records(frame.log));
+                    return self.replicate(frame);
+                }
+                None => "an answer where requests belong".to_owned(),
+            },
             Err(error) => error.to_string(),
         };
         self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
-        self.refuse(Kind::ReplicateRecords, id, (PeerCode::Malformed, &detail));
+        self.refuse(kind, id, (PeerCode::Malformed, &detail));
     }
 
     fn replicate(&mut self, frame: RequestFrame) {
@@ -161,7 +223,7 @@ impl<H: Host> Stream<'_, H> {
             body: frame.body,
         };
         match find_route(&routes, shard_kind, &frame.shard) {
-            Ok(Some(route)) => self.submit((kind, id), route, &frame.shard, work, bytes),
+            Ok(Some(route)) => self.submit((kind, id, false), route, &frame.shard, work, bytes),
             Ok(None) => self.refuse(kind, id, self.refusal_of_unknown(&frame.shard, shard_kind)),
             Err(refusal) => self.refuse(kind, id, refusal),
         }
@@ -188,7 +250,7 @@ impl<H: Host> Stream<'_, H> {
 
     fn submit(
         &mut self,
-        (kind, correlation): (Kind, CorrelationId),
+        (kind, correlation, is_conditional): RequestId,
         route: &ShardRoute,
         shard: &ShardRef,
         work: Work,
@@ -201,6 +263,7 @@ impl<H: Host> Stream<'_, H> {
             origin: self.id,
             kind,
             correlation,
+            is_conditional,
             replication_bytes,
             read_at: self.cx.now,
         };
@@ -227,6 +290,22 @@ impl<H: Host> Stream<'_, H> {
                 let frame = publish_ok_frame(correlation, at.first, at.last);
                 self.send(Bytes::copy_from_slice(&frame));
             }
+            Ok(Response::Cache(reply)) if request.is_conditional => {
+                let (applied, version) = match &reply {
+                    CacheReply::Versioned(it) => (it.applied, it.version),
+                    _ => (true, None),
+                };
+                let ok = ConditionalOk {
+                    correlation,
+                    applied,
+                    version,
+                    value: reply.to_wire(),
+                };
+                match Extension::ConditionalOk(ok).parts() {
+                    Ok([frame, ..]) => self.send(frame),
+                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                }
+            }
             Ok(Response::Cache(reply)) => {
                 let value = reply.to_wire();
                 self.answer(&Message::CacheOk(CacheOk { correlation, value }));
@@ -237,7 +316,12 @@ impl<H: Host> Stream<'_, H> {
                 }
                 self.send(answer.frame(correlation));
             }
-            Ok(Response::Read(_) | Response::Group(_)) => self.cx.metrics.internal_faults.inc(),
+            Ok(
+                Response::Read(_)
+                | Response::Group(_)
+                | Response::Stream(_)
+                | Response::Inspected(_),
+            ) => self.cx.metrics.internal_faults.inc(),
             Err(Failure::NotReady) if is_publish => self.refuse(
                 kind,
                 correlation,
@@ -251,6 +335,29 @@ impl<H: Host> Stream<'_, H> {
         let kind = InternalKind::from_number(kind.code());
         self.cx.metrics.peer_requests.inc(kind);
     }
+}
+
+/// Another implementation may have records that take an offset without being an event, or commits in a
+/// layout of its own. A batch that was damaged on its way only looks so, and is refused for its checksum.
+fn is_foreign(records: &Records) -> bool {
+    !can_store(records) && records.payloads.batch_checksum() == records.checksum
+}
+
+fn can_store(records: &Records) -> bool {
+    let marks = records
+        .payloads
+        .marks()
+        .into_iter()
+        .flat_map(|it| it.iter());
+    marks
+        .zip(&records.payloads)
+        .all(|((mark, _), payload)| match mark.role {
+            RecordRole::Plain => true,
+            _ if records.log != ReplicaLog::Stream => false,
+            RecordRole::Opens { .. } | RecordRole::Continues => true,
+            RecordRole::Commit => CommitRecord::is_valid(payload),
+            RecordRole::GenerationStart => false,
+        })
 }
 
 fn names(shard: &ShardRef) -> [&str; 3] {

@@ -135,8 +135,9 @@ impl<H: Host> Stream<'_, H> {
                 detail,
             } => {
                 let peer = self.conn.handshake.peer();
+                let kind = self.state.reader.extension_family();
                 if let Some(extension) = peer.and_then(|_| self.state.reader.take_extension()) {
-                    self.handle_extension(correlation, extension);
+                    self.handle_extension(leader, (kind, correlation), extension);
                     return true;
                 }
                 m.frames_refused.inc(match code {

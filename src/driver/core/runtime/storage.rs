@@ -40,9 +40,11 @@ impl Storage for Disk {
         generation: u64,
         now_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         token: u64,
     ) -> Result<Range<u64>, AppendError> {
-        self.logs.append(log, generation, now_us, payloads, token)
+        self.logs
+            .append_labelled(log, generation, now_us, payloads, labels, token)
     }
 
     delegate! {
@@ -67,6 +69,7 @@ impl Storage for Disk {
         fn state(&self, log: LogRef) -> LogView;
         fn queue_depth(&self) -> usize;
         fn queued_bytes(&self) -> usize;
+        fn undos(&self) -> u64;
         fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;

@@ -115,11 +115,12 @@ impl StreamSession {
             return self.refuse_publish(reply, client_code::draining());
         }
         let deadline = now + self.limits.answer_timeout;
-        match self.owed.reserve(reply, Family::Publish, deadline) {
+        let placed = self.next_place(reply);
+        match self.owed.reserve(placed, Family::Publish, deadline) {
             Ok(id) => Verdict::Publish(OwedId(id)),
             Err(_) => {
                 let message = "too many publishes are unanswered on this stream";
-                self.refuse_publish(reply, Refusal::new(ErrorCode::Overloaded, message))
+                self.refuse_placed(placed, Refusal::new(ErrorCode::Overloaded, message))
             }
         }
     }
@@ -148,8 +149,13 @@ impl StreamSession {
     }
 
     fn refuse_publish(&mut self, reply: PublishReply, refusal: Refusal) -> Verdict {
-        let verdict = refused(self.refused_publish(reply), &refusal);
-        self.reply_to_publish(reply, Err(refusal));
+        let placed = self.next_place(reply);
+        self.refuse_placed(placed, refusal)
+    }
+
+    fn refuse_placed(&mut self, placed: (PublishReply, u64), refusal: Refusal) -> Verdict {
+        let verdict = refused(self.refused_publish(placed.0), &refusal);
+        self.reply_to_publish(placed, Err(refusal));
         verdict
     }
 

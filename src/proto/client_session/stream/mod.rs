@@ -14,8 +14,10 @@
 //! * SES-4: this side finishes only after every answer owed is out, and always once the client
 //!   has finished and they are.
 //! * SES-5: what is owed is bounded; past the bound the stream is not read.
+//! * SES-6: with a publish window, publishes are answered in the order they came.
 
 mod frames;
+mod window;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,12 +29,15 @@ use crate::ids::{CorrelationId, Offset};
 use crate::proto::client_code;
 use crate::proto::correlation::Slots;
 use crate::proto::MonoTime;
-use crate::wire::client::ack::put_accepted;
-use crate::wire::client::answers::{ErrorAnswer, NotLeader, PublishErrorAnswer, PublishOk};
+use crate::wire::client::ack::{put_accepted, put_publish_ok};
+use crate::wire::client::answers::{
+    ErrorAnswer, NotLeader, PublishErrorAnswer, PublishOk, PublishRefused, RefusedReason,
+};
 use crate::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, PublishAck, PublishOutcome, Refusal,
     RetryClass, ServerOffer, ShardOwner,
 };
+use window::Window;
 
 /// The bounds of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,7 +154,9 @@ pub struct StreamSession {
     limits: StreamLimits,
     state: State,
     offer: ClientOffer,
-    owed: Slots<PublishReply>,
+    /// Each with its place in the window.
+    owed: Slots<(PublishReply, u64)>,
+    window: Option<Window>,
     serving: usize,
     client_finished: bool,
     /// The client reads nothing more of this stream.
@@ -167,6 +174,7 @@ impl StreamSession {
             state: State::Anonymous,
             offer: ClientOffer::default(),
             owed: Slots::new(limits.publishes),
+            window: None,
             serving: 0,
             client_finished: false,
             client_deaf: false,
@@ -194,7 +202,13 @@ impl StreamSession {
     pub fn may_read(&self) -> bool {
         match self.state {
             State::Anonymous => true,
-            State::Open => !self.owed.is_full() && self.serving < self.limits.requests,
+            State::Open => {
+                let is_window_full = self
+                    .window
+                    .as_ref()
+                    .is_some_and(|it| it.len() >= self.limits.publishes);
+                !self.owed.is_full() && !is_window_full && self.serving < self.limits.requests
+            }
             State::Verifying | State::Ended => false,
         }
     }
@@ -235,6 +249,9 @@ impl StreamSession {
                 self.state = State::Open;
                 self.actions.push_back(StreamAction::RaiseFrameLimit);
                 let answer = server.answer(&self.offer);
+                if matches!(&answer, Answer::AuthOk(ok) if ok.publish_window.is_some()) {
+                    self.window = Some(Window::default());
+                }
                 self.write(Reply::Answer(answer));
                 self.finish_if_done();
             }
@@ -249,7 +266,7 @@ impl StreamSession {
         }
     }
 
-    /// [`Self::settle`] for a durable publish, without allocating: a binary ack is appended to `acks`
+    /// [`Self::settle`] for a durable publish, without allocating: an answer that is due is appended to `acks`
     /// instead of becoming an action, and then this returns true. Write `acks` before the actions.
     pub(crate) fn settle_into(
         &mut self,
@@ -257,29 +274,65 @@ impl StreamSession {
         (first_offset, owner): (Option<Offset>, Option<&ShardOwner>),
         acks: &mut BytesMut,
     ) -> bool {
-        let is_written = match self.owed.take(id.0) {
-            None => return false,
-            Some(PublishReply::Binary { request_id }) => {
-                let offset = first_offset.map(|offset| offset.0);
-                if self.can_answer() {
-                    put_accepted(acks, &self.offer, request_id, offset, owner);
-                }
-                self.can_answer()
+        let Some((reply, place)) = self.owed.take(id.0) else {
+            return false;
+        };
+        let is_due = reply != PublishReply::Silent
+            && self.can_answer()
+            && self
+                .window
+                .as_mut()
+                .is_none_or(|it| self.actions.is_empty() && it.pass(place));
+        let offset = first_offset.map(|offset| offset.0);
+        match reply {
+            PublishReply::Binary { request_id } if is_due => {
+                put_accepted(acks, &self.offer, request_id, offset, owner)
             }
-            Some(reply @ (PublishReply::Json { .. } | PublishReply::Silent)) => {
-                let owner = None;
+            PublishReply::Json { request_id } if is_due => {
+                put_publish_ok(acks, &self.offer, request_id, offset)
+            }
+            PublishReply::Silent => {}
+            _ => {
+                let owner = owner.cloned();
                 self.reply_to_publish(
-                    reply,
+                    (reply, place),
                     Ok(Written {
                         first_offset,
                         owner,
                     }),
                 );
-                false
             }
-        };
+        }
+        self.write_held();
         self.finish_if_done();
-        is_written
+        is_due
+    }
+
+    /// A producer's batch was not written, for a reason of its own.
+    pub(crate) fn settle_refused(&mut self, id: OwedId, reason: RefusedReason) {
+        let refusal = client_code::of_refused_batch(&reason);
+        let needs = match reason {
+            RefusedReason::SequenceReused => {
+                Features::IDEMPOTENT_PRODUCER | Features::SEQUENCE_REUSED
+            }
+            _ => Features::IDEMPOTENT_PRODUCER,
+        };
+        match self.owed.take(id.0) {
+            Some((PublishReply::Json { request_id }, place))
+                if self.offer.features().contains(needs) =>
+            {
+                let message = refusal.message.into_owned();
+                let answer = PublishRefused {
+                    request_id,
+                    reason,
+                    message,
+                };
+                self.write_at(place, Reply::Answer(answer.into()));
+            }
+            Some(reply) => self.reply_to_publish(reply, Err(refusal)),
+            None => {}
+        }
+        self.finish_if_done();
     }
 
     /// The answer of a request being served.
@@ -353,7 +406,11 @@ impl StreamSession {
         self.finish_if_done();
     }
 
-    fn reply_to_publish(&mut self, reply: PublishReply, result: Result<Written, Refusal>) {
+    fn reply_to_publish(
+        &mut self,
+        (reply, place): (PublishReply, u64),
+        result: Result<Written, Refusal>,
+    ) {
         let reply = match (reply, result) {
             (PublishReply::Silent, _) => return,
             (PublishReply::Binary { request_id }, result) => {
@@ -384,7 +441,31 @@ impl StreamSession {
                 Reply::Answer(PublishErrorAnswer::new(request_id, refusal).into())
             }
         };
-        self.write(reply);
+        self.write_at(place, reply);
+    }
+
+    /// The place of the answer to a publish that has just come.
+    fn next_place(&mut self, reply: PublishReply) -> (PublishReply, u64) {
+        let window = self
+            .window
+            .as_mut()
+            .filter(|_| reply != PublishReply::Silent);
+        (reply, window.map_or(0, Window::reserve))
+    }
+
+    fn write_at(&mut self, place: u64, reply: Reply) {
+        if self.window.as_mut().is_none_or(|window| window.pass(place)) {
+            self.write(reply);
+        } else if let Some(window) = &mut self.window {
+            window.hold(place, reply);
+        }
+        self.write_held();
+    }
+
+    fn write_held(&mut self) {
+        while let Some(reply) = self.window.as_mut().and_then(Window::pop) {
+            self.write(reply);
+        }
     }
 
     fn refuse_request(&mut self, class: Requested, refusal: Refusal) {

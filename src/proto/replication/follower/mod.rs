@@ -34,6 +34,7 @@ use bytes::Bytes;
 use crate::ids::{Generation, NodeId};
 use crate::limits::{FOLLOWER_OWED_ANSWERS, FOLLOWER_WAITING_BYTES, FOLLOWER_WAITING_REQUESTS};
 use crate::proto::outcome::PeerCode;
+use crate::wire::internal::Mark;
 
 use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
 use position::Positions;
@@ -369,6 +370,16 @@ impl FollowerLog {
 
     /// Stored records arrived, or cannot be read. `first_offset` is the offset of the first of them.
     pub fn on_read(&mut self, ticket: u64, result: Result<(u64, &[Bytes]), StoredReadError>) {
+        self.on_marked_read(ticket, result, &[]);
+    }
+
+    /// [`Self::on_read`] with the records' marks, as far as they have any.
+    pub(crate) fn on_marked_read(
+        &mut self,
+        ticket: u64,
+        result: Result<(u64, &[Bytes]), StoredReadError>,
+        marks: &[Mark<'_>],
+    ) {
         let Some(mut current) = self.current.take() else {
             return;
         };
@@ -377,7 +388,7 @@ impl FollowerLog {
                 ticket: asked,
                 next,
                 until,
-            } if asked == ticket => self.take_read(current, next..until, result),
+            } if asked == ticket => self.take_read(current, next..until, result, marks),
             stage => {
                 // The answer to a question that is not asked any more.
                 current.stage = stage;

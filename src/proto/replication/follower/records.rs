@@ -14,7 +14,7 @@ use super::{
 use crate::limits::FOLLOWER_COMPARE_READ_BYTES;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicateAnswer;
-use crate::wire::internal::Payloads;
+use crate::wire::internal::{Mark, Marks, Payloads};
 
 impl FollowerLog {
     pub(super) fn decide_records(&mut self, request: FollowerRequest) {
@@ -105,6 +105,7 @@ impl FollowerLog {
         current: Current,
         wanted: Range<u64>,
         result: Result<(u64, &[Bytes]), StoredReadError>,
+        marks: &[Mark<'_>],
     ) {
         let request = current.request;
         let stored = match result {
@@ -123,7 +124,7 @@ impl FollowerLog {
         };
         let wanted_records = usize::try_from(wanted.end - wanted.start).unwrap_or(usize::MAX);
         let stored = &stored[..stored.len().min(wanted_records)];
-        match first_difference(&request, wanted.start, stored) {
+        match first_difference(&request, wanted.start, stored, marks) {
             Some(at) => self.on_difference(request, at),
             None => {
                 let next = wanted.start + stored.len() as u64;
@@ -227,10 +228,34 @@ fn batch(request: &FollowerRequest) -> Option<(Range<u64>, &Payloads)> {
 }
 
 /// The first offset at which the batch and the stored records from `from` on differ.
-fn first_difference(request: &FollowerRequest, from: u64, stored: &[Bytes]) -> Option<u64> {
+fn first_difference(
+    request: &FollowerRequest,
+    from: u64,
+    stored: &[Bytes],
+    marks: &[Mark<'_>],
+) -> Option<u64> {
     let (range, payloads) = batch(request)?;
     let skip = (from - range.start) as usize;
-    let pairs = payloads.iter().skip(skip).zip(stored);
-    let equal = pairs.take_while(|(sent, held)| *sent == &held[..]).count();
+    let mut sent_marks = payloads
+        .marks()
+        .into_iter()
+        .flat_map(Marks::iter)
+        .skip(skip);
+    let mut held_marks = marks.iter();
+    let is_equal = |(sent, held): &(&[u8], &Bytes)| {
+        let sent_mark = sent_marks.next().unwrap_or_default().0;
+        let held_mark = held_marks.next().copied().unwrap_or_default();
+        // A replica that was once on an older version has records without their publisher.
+        let publishers = sent_mark.publisher.zip(held_mark.publisher);
+        *sent == &held[..]
+            && sent_mark.role == held_mark.role
+            && publishers.is_none_or(|(sent, held)| sent == held)
+    };
+    let equal = payloads
+        .iter()
+        .skip(skip)
+        .zip(stored)
+        .take_while(is_equal)
+        .count();
     (equal < stored.len()).then_some(from + equal as u64)
 }

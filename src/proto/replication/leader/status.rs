@@ -1,5 +1,5 @@
-//! A cursor's exchanges beyond kinds 1 to 24: what the follower holds, and the commit offset.
-//! A follower that knows neither is shipped to without them.
+//! A cursor's exchanges beyond kinds 1 to 24: what the follower holds, the commit offset, and marks.
+//! A follower that knows none of them is shipped to without them.
 
 use std::time::Duration;
 
@@ -38,6 +38,11 @@ pub(super) struct Exchange {
     pub trim_refused: bool,
     takes_commit: bool,
     commit_sent: bool,
+    /// Batches go with marks and times (kind 36), unless it is no broker of this kind.
+    takes_marks: bool,
+    marks_sent: bool,
+    /// It has refused them, and has not taken any since.
+    refused_marks: bool,
     pub commit_told: u64,
     pub commit_due: Option<MonoTime>,
 }
@@ -52,6 +57,8 @@ impl Exchange {
             must_confirm: is_main,
             takes_commit: is_main,
             commit_sent: self.commit_sent,
+            takes_marks: is_main,
+            refused_marks: self.refused_marks,
             ..Self::default()
         };
     }
@@ -77,7 +84,20 @@ impl Exchange {
         Some(commit)
     }
 
+    /// Whether a batch that is sent now goes with its marks.
+    pub fn take_marks(&mut self) -> bool {
+        let takes = self.takes_marks && self.is_understood();
+        self.marks_sent |= takes;
+        takes
+    }
+
+    /// Whether it is known that the follower would lose marks.
+    pub fn lacks_marks(&self) -> bool {
+        self.refused_marks || self.heard == Some(Heard::Unsupported)
+    }
+
     pub fn on_progress(&mut self, position: u64, now: MonoTime) {
+        self.refused_marks &= !self.marks_sent;
         if self.takes_commit && self.commit_told < position {
             self.commit_due = Some(now + COMMIT_LINGER);
         }
@@ -118,7 +138,11 @@ impl Cursor {
         }
         let is_idle = other == Want::Nothing && self.window.is_empty() && self.next == position;
         let is_owed = exchange.takes_commit && exchange.commit_told < commit.min(position);
-        match is_idle && is_owed && exchange.commit_due.is_none() && !self.probe_refused {
+        // It may have been upgraded, and clients are refused until that is known.
+        let may_take_marks =
+            exchange.refused_marks && exchange.takes_marks && exchange.is_understood();
+        let is_due = is_owed && exchange.commit_due.is_none() || may_take_marks;
+        match is_idle && is_due && !self.probe_refused {
             true => Want::Probe { at: position },
             false => other,
         }
@@ -177,9 +201,12 @@ impl Cursor {
                 exchange.trim_refused = true;
             }
             (Sent::Probe { at } | Sent::Records { first: at, .. }, _, Some(UnsupportedKind))
-                if exchange.commit_sent =>
+                if exchange.marks_sent || exchange.commit_sent =>
             {
-                (exchange.takes_commit, exchange.commit_sent) = (false, false);
+                match std::mem::take(&mut exchange.marks_sent) {
+                    true => (exchange.takes_marks, exchange.refused_marks) = (false, true),
+                    false => (exchange.takes_commit, exchange.commit_sent) = (false, false),
+                }
                 self.next = self.next.min(at);
                 self.discard_after(id);
             }

@@ -28,6 +28,7 @@ use crate::proto::replication::follower::{
 };
 use crate::proto::replication::types::{is_main, ReplicaLog};
 use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
+use crate::proto::stream::{Label, Labels};
 use crate::proto::MonoTime;
 
 #[derive(Default)]
@@ -270,7 +271,19 @@ impl Replica {
                 if cx.storage.tail(log) != *first_offset {
                     return Err(DiskError::Moved);
                 }
-                let queued = cx.write(log, *generation, payloads.iter().skip(*skip), writer);
+                let marks = payloads
+                    .marks()
+                    .filter(|_| self.key.log == ReplicaLog::Stream);
+                let labels = marks
+                    .map(|it| Labels::of_marks(it, *skip))
+                    .unwrap_or_default();
+                let queued = cx.write(
+                    log,
+                    *generation,
+                    payloads.iter().skip(*skip),
+                    &labels.runs(),
+                    writer,
+                );
                 let offsets = queued.map_err(disk_error)?;
                 cx.metrics.follower_records.add(offsets.end - offsets.start);
                 return Ok(());
@@ -296,7 +309,12 @@ impl Replica {
             }
             Err(_) => Err(StoredReadError::Failed),
         };
-        self.machine.on_read(work, stored);
+        let marks: Vec<_> = read
+            .iter()
+            .flat_map(Label::of_each)
+            .map(|it| it.mark)
+            .collect();
+        self.machine.on_marked_read(work, stored, &marks);
     }
 
     fn load_state(&mut self, cx: &Context<impl Host>) {

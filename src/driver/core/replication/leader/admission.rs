@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
-use crate::driver::core::context::{Context, Failure, ReadRequest, Request, Ticket, Work};
+use crate::driver::core::context::{
+    Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work,
+};
 use crate::driver::core::host::Host;
 use crate::ids::ShardId;
 use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
@@ -34,14 +36,22 @@ impl Need {
 
     fn of(work: &Work, is_quorum: bool) -> Option<Self> {
         match work {
-            Work::Append(_) if is_quorum => Some(Self::Open),
-            Work::Read(ReadRequest::Bounds) => Some(Self::CommitOffset),
-            // Cache writes too: an earlier leader may still answer with the old value.
-            Work::Append(_)
+            Work::Append(..) | Work::Stream(StreamOp::Produce(_), _) if is_quorum => {
+                Some(Self::Open)
+            }
+            Work::Read(ReadRequest::Bounds | ReadRequest::Range { .. }) => Some(Self::CommitOffset),
+            // Cache writes and commits too: an earlier leader may still answer with the old value.
+            Work::Append(..)
+            | Work::Stream(..)
             | Work::Cache(_)
             | Work::Group { .. }
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
-            Work::Read(_) | Work::GroupWrite(..) | Work::Replicate { .. } | Work::Cancel => None,
+            Work::Read(_)
+            | Work::Watch(_)
+            | Work::Inspect(_)
+            | Work::GroupWrite(..)
+            | Work::Replicate { .. }
+            | Work::Cancel => None,
         }
     }
 }
@@ -66,7 +76,10 @@ impl Held {
     fn take(&mut self, queue: &mut HeldQueue) -> Vec<(Ticket, Request)> {
         let requests = std::mem::take(queue).requests;
         self.count -= requests.len();
-        self.bytes -= requests.iter().map(|(_, it)| bytes_of(it)).sum::<usize>();
+        self.bytes -= requests
+            .iter()
+            .map(|(_, it)| it.work.held_bytes())
+            .sum::<usize>();
         requests
     }
 
@@ -78,14 +91,6 @@ impl Held {
             }
             self.released.push_back((ticket, request));
         }
-    }
-}
-
-fn bytes_of(request: &Request) -> usize {
-    match &request.work {
-        Work::Append(payloads) => payloads.as_wire().len(),
-        Work::Cache(op) | Work::GroupWrite(_, op) => op.held_bytes(),
-        Work::Read(_) | Work::Group { .. } | Work::Replicate { .. } | Work::Cancel => 0,
     }
 }
 
@@ -139,7 +144,7 @@ impl<H: Host> Leader<H> {
     ) -> Option<Request> {
         if matches!(
             request.work,
-            Work::Replicate { .. } | Work::Read(ReadRequest::Records { .. })
+            Work::Replicate { .. } | Work::Watch(_) | Work::Read(ReadRequest::Records { .. })
         ) {
             return Some(request);
         }
@@ -173,7 +178,7 @@ impl<H: Host> Leader<H> {
             }
             return Some(request);
         }
-        let bytes = self.held.bytes + bytes_of(&request);
+        let bytes = self.held.bytes + request.work.held_bytes();
         if !(led.since..=led.assignment.generation).contains(&request.generation) {
             cx.reply(ticket, Err(Failure::Moved));
         } else if self.held.count >= MAX_HELD || bytes > MAX_HELD_BYTES {

@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-use storage_uring::LogRef;
+use storage_uring::{LogRef, ReadBatch};
 
-use crate::wire::internal::{EncodeError, Payloads};
+use crate::proto::cache::record::copied_version;
+use crate::proto::replication::types::is_main;
+use crate::proto::stream::{marks_of, Label};
+use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
 /// Batches kept for the next follower of the same log.
 const RECENT_BATCHES: usize = 4;
@@ -15,13 +17,35 @@ const RECENT_BATCHES: usize = 4;
 pub(super) struct Batch {
     pub payloads: Payloads,
     pub checksum: u64,
+    /// It holds records that an older broker would misread, so it never goes without its marks.
+    needs_marks: bool,
 }
 
 impl Batch {
-    pub fn of(records: &[Bytes]) -> Result<Self, EncodeError> {
-        let payloads = Payloads::from_records(records)?;
+    pub fn of(log: ReplicaLog, read: &ReadBatch) -> Result<Self, EncodeError> {
+        let marks = is_main(log).then(|| marks_of(read));
+        let payloads = Payloads::from_records(&read.records)?.with_marks(marks);
+        let needs_marks = match log {
+            ReplicaLog::Cache => read.records.iter().any(|it| copied_version(it).is_some()),
+            _ => read
+                .runs()
+                .any(|(_, it)| Label::of(it).mark.role != RecordRole::Plain),
+        };
         let checksum = payloads.batch_checksum();
-        Ok(Self { payloads, checksum })
+        Ok(Self {
+            payloads,
+            checksum,
+            needs_marks,
+        })
+    }
+
+    /// As it goes to a follower that takes no marks: without publishers and times, if that is all it loses.
+    pub fn for_older_follower(mut self) -> Self {
+        if self.payloads.marks().is_some() && !self.needs_marks {
+            self.payloads = self.payloads.with_marks(None);
+            self.checksum = self.payloads.batch_checksum();
+        }
+        self
     }
 }
 

@@ -66,15 +66,39 @@ impl<H: Host> Leading<'_, H> {
         log: LogRef,
         generation: Generation,
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         writer: Writer,
     ) -> Result<Range<u64>, Failure> {
-        // A shard that was regained waits for its earlier writes: with new ones it would never settle.
-        if self.leader.lost.contains(log) {
-            return Err(Failure::NotReady);
-        }
+        self.check_settled(log)?;
         self.leader.begin(self.cx, log, generation)?;
-        let queued = self.cx.write(log, generation, records, writer);
+        let queued = self.cx.write(log, generation, records, labels, writer);
         queued.map_err(|error| refusal(&self.metrics, &error))
+    }
+
+    /// A shard that was regained waits for its earlier writes: with new ones it would never settle.
+    pub fn check_settled(&self, log: LogRef) -> Result<(), Failure> {
+        match self.leader.lost.contains(log) {
+            true => Err(Failure::NotReady),
+            false => Ok(()),
+        }
+    }
+
+    /// An offset from which on this process has appended all records itself. Asked again, it is the tail.
+    pub fn take_inherited_end(&mut self, log: LogRef, generation: Generation) -> u64 {
+        let begun = self.leader.begun_at(log, generation);
+        let begun = begun.map_or(u64::MAX, |at| std::mem::replace(at, u64::MAX));
+        begun.min(self.storage.tail(log))
+    }
+
+    /// Whether a follower of the log is known to be unable to store marks.
+    pub fn has_old_follower(&self, log: LogRef) -> bool {
+        let led = self
+            .leader
+            .by_log
+            .get(&log)
+            .and_then(|(id, _)| self.leader.shards.get(*id));
+        led.and_then(|led| led.machine.as_ref())
+            .is_some_and(|it| it.has_old_follower())
     }
 
     /// Whether a completed append is durable, and in a log that is still led here.

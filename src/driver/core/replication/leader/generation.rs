@@ -51,7 +51,7 @@ impl<H: Host> Leader<H> {
         log: LogRef,
         generation: Generation,
     ) -> Result<(), Failure> {
-        if self.begun.get(log.index()) == Some(&Some(generation)) {
+        if self.begun_at(log, generation).is_some() {
             return Ok(());
         }
         let state = cx.storage.state(log);
@@ -80,14 +80,20 @@ impl<H: Host> Leader<H> {
         if self.begun.len() <= log.index() {
             self.begun.resize(log.index() + 1, None);
         }
-        self.begun[log.index()] = Some(generation);
+        self.begun[log.index()] = Some((generation, state.tail));
         Ok(())
+    }
+
+    /// The log's tail when this process first appended to it under that generation.
+    pub(super) fn begun_at(&mut self, log: LogRef, generation: Generation) -> Option<&mut u64> {
+        let (begun, at) = self.begun.get_mut(log.index())?.as_mut()?;
+        (*begun == generation).then_some(at)
     }
 
     /// The completion of [`Self::begin`].
     pub fn handle_begun(&mut self, cx: &Context<H>, log: LogRef, of: Generation, is_durable: bool) {
         if !is_durable {
-            self.begun[log.index()].take_if(|begun| *begun == of);
+            self.begun[log.index()].take_if(|begun| begun.0 == of);
         } else if let Some(shard) = cx.shard_of(log) {
             cx.state.note_accepted(shard, of);
         }

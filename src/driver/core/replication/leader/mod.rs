@@ -15,6 +15,7 @@ mod batch;
 mod commit;
 mod generation;
 mod health;
+mod inspect;
 mod losses;
 mod queue;
 mod report;
@@ -50,8 +51,8 @@ pub(crate) struct Leader<H: Host> {
     /// Shards this broker may not lead at the generation the catalog names.
     refused: NameMap<Arc<ShardId>, (Option<Generation>, ShardFailure)>,
     lost: losses::Losses<LogRef>,
-    /// The generation each log was last written under, by the log's index.
-    begun: Vec<Option<Generation>>,
+    /// The generation each log was last written under, by the log's index, and where that began.
+    begun: Vec<Option<(Generation, u64)>>,
     /// Whether the catalog gives this core any replicated `Quorum` shard, as leader or follower.
     has_quorum_shards: bool,
     /// Logs of which readers may see more.

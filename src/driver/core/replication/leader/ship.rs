@@ -7,7 +7,7 @@
 //! Invariant INV-8: a request is sent only while the machine that made it lives and is not fenced.
 
 use bytes::Bytes;
-use storage_uring::{LogRef, ReadError};
+use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
 use super::queue::ReplicationQueue;
@@ -24,6 +24,7 @@ use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::leader::{Answered, Ask, AskId, Fetched, FollowerIdx, OpeningPhase};
 use crate::proto::replication::types::is_main;
 use crate::proto::replication::ReplicateBody;
+use crate::proto::stream::marks_of;
 use crate::proto::MonoTime;
 use crate::wire::internal::{Payloads, ReplicaLog};
 
@@ -229,7 +230,13 @@ impl<H: Host> Leader<H> {
                 };
                 return self.fetch(cx, fetch);
             }
-            Ask::Probe { at } => ReplicateBody::records(at.0, Payloads::empty()),
+            Ask::Probe { at } => {
+                let takes_marks = self
+                    .machine(origin.led, origin.epoch)?
+                    .takes_marks(origin.follower, origin.log);
+                let marks = takes_marks.then(|| marks_of(&ReadBatch::default()));
+                ReplicateBody::records(at.0, Payloads::empty().with_marks(marks))
+            }
             Ask::Bootstrap { base: at } => ReplicateBody::Bootstrap { base_offset: at.0 },
             Ask::Rebuild { base: at } => ReplicateBody::Rebuild { base_offset: at.0 },
             Ask::Trim { base: at } => ReplicateBody::Trim { base_offset: at.0 },
@@ -275,9 +282,9 @@ impl<H: Host> Leader<H> {
 
     fn send_read(&mut self, cx: &mut Context<H>, of: Fetch, read: ReadResult) -> Option<Outgoing> {
         let batch = match read {
-            Ok(read) if read.first_offset == of.from && !read.records.is_empty() => {
-                let records = &read.records[..read.records.len().min(of.max_records)];
-                Batch::of(records).map_err(|error| {
+            Ok(mut read) if read.first_offset == of.from && !read.records.is_empty() => {
+                read.records.truncate(of.max_records);
+                Batch::of(of.origin.log, &read).map_err(|error| {
                     cx.metrics.internal_faults.inc();
                     tracing::error!(%error, "records of a log do not fit a batch");
                     Fetched::Failed
@@ -311,7 +318,12 @@ impl<H: Host> Leader<H> {
             self.run(cx, origin.led);
             return None;
         }
-        let Batch { payloads, checksum } = batch.ok()?;
+        let Batch {
+            payloads, checksum, ..
+        } = match machine.takes_marks(origin.follower, origin.log) {
+            true => batch.ok()?,
+            false => batch.ok()?.for_older_follower(),
+        };
         let bytes = payloads.total_payload_bytes();
         if is_filling {
             let cluster = cx

@@ -228,6 +228,19 @@ impl<G: ReportGate> ShardLeader<G> {
         body.with_commit(commit)
     }
 
+    /// Whether the batch that is sent next goes with its marks and times.
+    pub(crate) fn takes_marks(&mut self, follower: FollowerIdx, log: ReplicaLog) -> bool {
+        let main = self.logs.first_mut().filter(|main| main.log == log);
+        let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
+        cursor.is_some_and(|cursor| cursor.exchange.take_marks())
+    }
+
+    /// Whether a follower is known to be of a version that cannot store marks.
+    pub(crate) fn has_old_follower(&self) -> bool {
+        let mut cursors = self.logs.first().into_iter().flat_map(|main| &main.cursors);
+        cursors.any(|cursor| cursor.exchange.lacks_marks())
+    }
+
     /// What a fetch came to. True: send the records now, under that id.
     pub fn on_fetched(
         &mut self,

@@ -1,0 +1,62 @@
+//! Makes the check and the write of a conditional request one step.
+//!
+//! A condition is judged by what is durable, so the request waits while a write to its key is in flight.
+//! Later writes to the key wait behind it, or it might wait for ever.
+//!
+//! Bound: each request that waits is one of those that its client stream or peer may have unanswered.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use storage_uring::LogRef;
+
+use super::{Cache, Caches};
+use crate::driver::core::context::Ticket;
+use crate::driver::core::host::Host;
+use crate::driver::core::replication::Leading;
+use crate::ids::Generation;
+use crate::proto::cache::CacheRequest;
+
+/// By key. Only a key with a write in flight has a queue.
+pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<(Ticket, Generation, CacheRequest)>>;
+
+impl Cache {
+    fn is_undecided(&self, request: &CacheRequest) -> bool {
+        request.condition().is_some()
+            && self
+                .index
+                .values()
+                .is_some_and(|it| it.is_staged(&request.key))
+    }
+
+    pub(super) fn must_queue(&self, request: &CacheRequest) -> bool {
+        let has_queue = !self.queues.is_empty() && self.queues.contains_key(&request.key);
+        has_queue && request.forward_op().is_write() || self.is_undecided(request)
+    }
+}
+
+impl Caches {
+    /// A write to the key has ended: serves what waited, up to the next condition that cannot be judged.
+    pub(super) fn release(&mut self, cx: &mut Leading<impl Host>, log: LogRef, key: &Arc<str>) {
+        let cache = self.caches.get_mut(&log).filter(|it| !it.queues.is_empty());
+        let Some((mut queue, of)) =
+            cache.and_then(|it| Some((it.queues.remove(key)?, (Arc::clone(&it.shard), it.kind))))
+        else {
+            return;
+        };
+        while let Some((ticket, generation, request)) = queue.pop_front() {
+            if let Some(cache) = self
+                .caches
+                .get_mut(&log)
+                .filter(|it| it.is_undecided(&request))
+            {
+                queue.push_front((ticket, generation, request));
+                cache.queues.insert(Arc::clone(key), queue);
+                return;
+            }
+            if let Err(failure) = self.handle_request(cx, ticket, &of, generation, request) {
+                cx.reply(ticket, Err(failure));
+            }
+        }
+    }
+}

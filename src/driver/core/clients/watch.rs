@@ -1,0 +1,126 @@
+//! The request for a cache watch: checked, placed in the cache's log, and given an event stream. From
+//! then on it is a subscription with a filter.
+
+use std::sync::Arc;
+
+use super::auth::Identity;
+use super::cache::check_sizes;
+use super::requests::{found, shard_at};
+use super::stream::Stream;
+use super::subscriptions::Watch;
+use super::Clients;
+use crate::auth::{Action, Resource};
+use crate::catalog::RouteTable;
+use crate::driver::core::context::{ClientSubscribe, Context, Failure, Waiter, Work};
+use crate::driver::core::host::Host;
+use crate::ids::Offset;
+use crate::limits::SNAPSHOT_KEYS_PER_CORE;
+use crate::proto::cache::watch::WatchFilter;
+use crate::proto::cache::{CacheReply, CacheRequest, Operation, WatchStart};
+use crate::proto::client_code::invalid;
+use crate::proto::client_session::Requested;
+use crate::proto::subscription::{Readable, StartPosition};
+use crate::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
+use crate::wire::client::{ErrorCode, Refusal};
+use crate::wire::routing::{shard_for_key, Routing};
+
+impl<H: Host> Stream<'_, H> {
+    pub fn watch(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        m: &CacheWatch,
+    ) -> Result<(), Refusal> {
+        let resource = Resource::Cache {
+            tenant: &m.tenant_id,
+            namespace: &m.namespace,
+            cache: &m.cache,
+        };
+        identity.authorize(Action::CacheRead, resource)?;
+        let route = found(routes.cache(&m.tenant_id, &m.namespace, &m.cache))?;
+        let shards = route.shards.len() as u32;
+        let (key, is_prefix, shard) = match (m.target(), m.shard) {
+            (Some(WatchTarget::Key(key)), _) => (
+                key,
+                false,
+                shard_for_key(Some(key.as_bytes()), shards, Routing::Modulo),
+            ),
+            (Some(WatchTarget::Prefix(_)), None) if shards > 1 => {
+                return Err(invalid(
+                    "a watch of a prefix must name one of the cache's shards",
+                ))
+            }
+            (Some(WatchTarget::Prefix(prefix)), shard) => (prefix, true, shard.unwrap_or(0)),
+            (None, _) => return Err(invalid("a watch has either a key or a prefix")),
+        };
+        let (start, position) = match (m.from_offset, m.retained) {
+            (Some(_), true) => return Err(invalid("a watch is either retained or from an offset")),
+            (Some(offset), false) => (WatchStart::At(offset), StartPosition::At(Offset(offset))),
+            (None, true) => (WatchStart::Retained, StartPosition::Earliest),
+            (None, false) => (WatchStart::Latest, StartPosition::Latest),
+        };
+        check_sizes(key.len(), 0)?;
+        let shard = shard_at(route, shard)?;
+        if let Some(waiter) = self.begin_subscription(class, shard, position, None)? {
+            let (key, operation) = (Arc::<str>::from(key), Operation::Watch { is_prefix, start });
+            let filter = WatchFilter {
+                key: Arc::clone(&key),
+                is_prefix,
+            };
+            self.submit(
+                shard,
+                Work::Cache(CacheRequest { key, operation }),
+                Waiter::Watch(Box::new((waiter, filter))),
+            );
+        }
+        Ok(())
+    }
+
+    fn open_watch(
+        &mut self,
+        request: &ClientSubscribe,
+        filter: WatchFilter,
+        reply: Result<CacheReply, Failure>,
+    ) -> Result<(), Refusal> {
+        let CacheReply::Watch(opened) = reply.map_err(|failure| failure.to_client(false))? else {
+            return Err(Failure::NotReady.to_client(false));
+        };
+        let values = opened.snapshot.as_ref().map(|it| it.len());
+        if self.shared.subscriptions.snapshot_keys() + values.unwrap_or(0) > SNAPSHOT_KEYS_PER_CORE
+        {
+            let why = "too many watches are still being sent their current values";
+            return Err(Refusal::new(ErrorCode::Overloaded, why).with_retry_after_ms(1000));
+        }
+        let (end, is_retained) = (Offset(opened.end), request.start == StartPosition::Earliest);
+        let log = Readable {
+            oldest: Offset(0),
+            end,
+            held_end: end,
+        };
+        let start = values.map_or(request.start, |_| StartPosition::Latest);
+        let watch = Watch::new(filter, opened.snapshot);
+        self.start_subscriber(request, (start, log), Some(watch), |subscription_id, _| {
+            CacheWatchStarted {
+                subscription_id,
+                resume_offset: end.0,
+                resnapshot: values.is_some() && !is_retained,
+                retained_count: values.filter(|_| is_retained).map(|count| count as u64),
+            }
+            .into()
+        })
+    }
+}
+
+impl Clients {
+    pub fn handle_watch_opened(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        (request, filter): (ClientSubscribe, WatchFilter),
+        reply: Result<CacheReply, Failure>,
+    ) {
+        self.end_starting(cx, &request, |stream| {
+            stream.open_watch(&request, filter, reply)
+        });
+    }
+}

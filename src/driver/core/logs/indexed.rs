@@ -1,0 +1,441 @@
+//! Requests that depend on what a stream's log holds: producers' batches, conditional writes, commits
+//! and reads of the state. [`StreamIndex`] decides.
+//!
+//! Invariant INV-11: an answer rests on records that may still be in flight, so it leaves only once
+//! those are committed, and fails with them.
+//!
+//! Bounds: requests wait for the log to be read within bounds of number, bytes and time, and are then
+//! refused as not ready. Memory is bounded by [`crate::proto::stream::IndexLimits`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use storage_uring::{Completion, LogRef, ReadError};
+
+use super::Logs;
+use crate::auth::Grant;
+use crate::catalog::NameMap;
+use crate::driver::core::context::{
+    Context, Failure, ReadResult, Reader, Response, StreamOp, StreamReply, StreamWrite, Ticket,
+    Writer,
+};
+use crate::driver::core::host::{Host, Storage};
+use crate::driver::core::replication::Leading;
+use crate::ids::{Generation, ShardId};
+use crate::proto::stream::{Labels, Sequenced, StreamIndex};
+use crate::wire::internal::{Mark, Payloads, RecordRole};
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// Requests that wait at one log, and the bytes they hold.
+const MAX_WAITING: usize = 4096;
+const MAX_WAITING_BYTES: usize = 32 << 20;
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// A request as the shard's core has it.
+pub(crate) struct StreamRequest {
+    pub ticket: Ticket,
+    pub shard: Arc<ShardId>,
+    pub generation: Generation,
+    pub op: StreamOp,
+    pub grant: Arc<Grant>,
+    pub since: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Indexes {
+    by_log: NameMap<LogRef, Indexed>,
+    /// Of all of them.
+    memory: Memory,
+    last_read: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Memory {
+    producers: usize,
+    state_bytes: usize,
+}
+
+struct Indexed {
+    index: StreamIndex,
+    counted: Memory,
+    /// The storage's count of undone writes, and the log's start, when the index was made.
+    undos: u64,
+    base: u64,
+    /// The serial number of the read in flight.
+    read: Option<u64>,
+    /// A request gave up waiting and will come again: the log is read on without it.
+    reads_to_start: bool,
+    waiting: Vec<StreamRequest>,
+    waiting_bytes: usize,
+}
+
+impl Indexed {
+    /// Forgets what it knows, which is read from the log again.
+    fn reset(&mut self, cx: &Context<impl Host>, log: LogRef) {
+        let end = self.index.end().min(cx.storage.tail(log));
+        self.index = StreamIndex::new(end, cx.limits.stream_index);
+        (self.undos, self.base) = (cx.storage.undos(), cx.storage.base(log));
+        (self.read, self.reads_to_start) = (None, false);
+    }
+
+    fn recount(&mut self, total: &mut Memory) {
+        let now = Memory {
+            producers: self.index.producers(),
+            state_bytes: self.index.state_bytes(),
+        };
+        let before = std::mem::replace(&mut self.counted, now);
+        total.producers = total.producers - before.producers + now.producers;
+        total.state_bytes = total.state_bytes - before.state_bytes + now.state_bytes;
+    }
+
+    fn take_waiting(&mut self) -> Vec<StreamRequest> {
+        self.waiting_bytes = 0;
+        std::mem::take(&mut self.waiting)
+    }
+
+    fn refuse_waiting(&mut self, cx: &mut Context<impl Host>, failure: Failure) {
+        for request in self.take_waiting() {
+            cx.reply(request.ticket, Err(failure));
+        }
+    }
+
+    /// Whether an earlier batch of the same producer waits.
+    fn is_behind_another(&self, op: &StreamOp) -> bool {
+        let producer = |op: &StreamOp| match op {
+            StreamOp::Produce(batches) => Some(batches.producer),
+            StreamOp::Append { .. } | StreamOp::State { .. } => None,
+        };
+        producer(op).is_some()
+            && self
+                .waiting
+                .iter()
+                .any(|it| producer(&it.op) == producer(op))
+    }
+
+    /// False if it has to wait until more of the log has been read.
+    fn serve(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        request: &StreamRequest,
+        is_full: bool,
+    ) -> Result<bool, Failure> {
+        let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
+        match &request.op {
+            StreamOp::Produce(batches) => return self.produce(cx, log, request, batches),
+            StreamOp::State { key } => match self.index.state(key, base)? {
+                Some(at) => answer(
+                    cx,
+                    log,
+                    request,
+                    at.as_of.map_or(0, |it| it + 1),
+                    StreamReply::State(at),
+                )?,
+                None => return Ok(false),
+            },
+            StreamOp::Append { expected, .. } if expected.is_some_and(|it| it != tail) => {
+                answer(cx, log, request, tail, StreamReply::Mismatch { tail })?
+            }
+            StreamOp::Append { payloads, role, .. } => {
+                let commit = payloads
+                    .iter()
+                    .next()
+                    .filter(|_| *role == RecordRole::Commit);
+                if commit.is_some_and(|record| is_full && self.index.lacks_key_of(record)) {
+                    return Err(Failure::IndexFull);
+                }
+                append(cx, log, request, payloads, *role)?;
+                if let Some(record) = commit {
+                    self.index.on_commit(tail, record, base);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn produce(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        request: &StreamRequest,
+        batches: &Sequenced,
+    ) -> Result<bool, Failure> {
+        let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
+        let Some(plan) = self.index.plan(batches, &request.grant.sub, base) else {
+            return Ok(false);
+        };
+        cx.metrics.producer_duplicates.add(plan.duplicates() as u64);
+        let reply = StreamReply::Produced(plan.outcomes(batches, tail));
+        if plan.records == 0 {
+            return answer(cx, log, request, plan.duplicates_end, reply).map(|()| true);
+        }
+        if cx.has_old_follower(log) {
+            return Err(Failure::OldFollower);
+        }
+        let writer = writer(request, tail + plan.records as u64, reply);
+        let payloads = plan.payloads(batches);
+        cx.append(
+            log,
+            request.generation,
+            payloads.iter().copied(),
+            &plan.labels.runs(),
+            writer,
+        )?;
+        self.index.on_appended(batches, &plan, tail);
+        Ok(true)
+    }
+}
+
+fn writer(request: &StreamRequest, end: u64, reply: StreamReply) -> Writer {
+    let ticket = request.ticket;
+    Writer::Stream(Box::new(StreamWrite { ticket, end, reply }))
+}
+
+fn append(
+    cx: &mut Leading<impl Host>,
+    log: LogRef,
+    request: &StreamRequest,
+    payloads: &Payloads,
+    role: RecordRole,
+) -> Result<(), Failure> {
+    if role != RecordRole::Plain && cx.has_old_follower(log) {
+        return Err(Failure::OldFollower);
+    }
+    let (offset, mut labels) = (cx.storage.tail(log), Labels::default());
+    let publisher = Some(request.grant.sub.as_bytes());
+    labels.push(0, Mark { role, publisher }, None);
+    let writer = writer(
+        request,
+        offset + payloads.len() as u64,
+        StreamReply::Appended { offset },
+    );
+    cx.append(
+        log,
+        request.generation,
+        payloads.iter(),
+        &labels.runs(),
+        writer,
+    )
+    .map(drop)
+}
+
+/// Replies once the log is committed up to `end`, without writing.
+fn answer(
+    cx: &mut Leading<impl Host>,
+    log: LogRef,
+    request: &StreamRequest,
+    end: u64,
+    reply: StreamReply,
+) -> Result<(), Failure> {
+    if end <= cx.storage.durable_tail(log) {
+        let is_write = reply.is_write();
+        cx.acknowledge(log, end, request.ticket, Response::Stream(reply), is_write);
+        return Ok(());
+    }
+    // An append without records ends with the appends before it, and fails if they are undone.
+    let writer = writer(request, end, reply);
+    cx.append(log, request.generation, std::iter::empty(), &[], writer)
+        .map(drop)
+}
+
+/// The completion of a [`Writer::Stream`].
+pub(crate) fn handle_stream_write(
+    cx: &mut Leading<impl Host>,
+    write: StreamWrite,
+    done: &Completion,
+) {
+    let StreamWrite { ticket, end, reply } = write;
+    match (cx.check_stored(done), reply.is_write()) {
+        (Ok(()), is_write) => {
+            cx.acknowledge(done.log, end, ticket, Response::Stream(reply), is_write)
+        }
+        (Err(failure), true) => cx.reply(ticket, Err(failure)),
+        (Err(_), false) => cx.reply(ticket, Err(Failure::NotReady)),
+    }
+}
+
+impl Logs {
+    pub fn handle_stream_request(&mut self, cx: &mut Leading<impl Host>, request: StreamRequest) {
+        let ticket = request.ticket;
+        if let Err(failure) = self.try_stream_request(cx, request) {
+            cx.reply(ticket, Err(failure));
+        }
+    }
+
+    fn try_stream_request(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        request: StreamRequest,
+    ) -> Result<(), Failure> {
+        cx.check_leads(&request.shard, request.generation)?;
+        let log = cx.main_log(&request.shard)?;
+        cx.check_settled(log)?;
+        let limits = cx.limits.stream_index;
+        let indexed = self.indexes.by_log.entry(log).or_insert_with(|| Indexed {
+            index: StreamIndex::new(cx.take_inherited_end(log, request.generation), limits),
+            counted: Memory::default(),
+            undos: cx.storage.undos(),
+            base: cx.storage.base(log),
+            read: None,
+            reads_to_start: false,
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+        });
+        // It may know of records that a full disk has taken back.
+        if indexed.undos != cx.storage.undos() {
+            indexed.reset(cx, log);
+        }
+        let is_write = !matches!(request.op, StreamOp::State { .. });
+        let is_blocked = is_write && self.bulk.is_partly_appended(&request.shard)
+            || indexed.is_behind_another(&request.op);
+        let is_full = self.indexes.memory.state_bytes >= limits.state_bytes;
+        let is_served = !is_blocked && indexed.serve(cx, log, &request, is_full)?;
+        if !is_served {
+            let bytes = indexed.waiting_bytes + request.op.held_bytes();
+            if indexed.waiting.len() >= MAX_WAITING || bytes > MAX_WAITING_BYTES {
+                return Err(Failure::NotReady);
+            }
+            indexed.waiting_bytes = bytes;
+            indexed.waiting.push(request);
+        }
+        if !is_served && !is_blocked {
+            self.indexes.read_on(cx, log);
+        }
+        self.indexes.account(cx, log);
+        Ok(())
+    }
+
+    /// Something has changed that requests at this log may wait for.
+    pub(super) fn retry_stream_requests(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        let indexed = self.indexes.by_log.get_mut(&log);
+        for request in indexed.map(Indexed::take_waiting).unwrap_or_default() {
+            self.handle_stream_request(cx, request);
+        }
+    }
+
+    pub fn handle_index_read(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        serial: u64,
+        read: ReadResult,
+    ) {
+        let is_full = self.indexes.memory.state_bytes >= cx.limits.stream_index.state_bytes;
+        let indexed = self.indexes.by_log.get_mut(&log);
+        let Some(indexed) = indexed.filter(|it| it.read == Some(serial)) else {
+            return;
+        };
+        indexed.read = None;
+        match read {
+            Ok(batch) if !batch.records.is_empty() => {
+                cx.metrics
+                    .stream_index_records
+                    .add(batch.records.len() as u64);
+                indexed.index.on_records(&batch, is_full);
+            }
+            Err(ReadError::Trimmed { .. }) => {}
+            Ok(_) | Err(_) => {
+                indexed.reads_to_start = false;
+                return indexed.refuse_waiting(cx, Failure::NotReady);
+            }
+        }
+        if indexed.reads_to_start {
+            self.indexes.read_on(cx, log);
+        }
+        self.indexes.account(cx, log);
+        self.retry_stream_requests(cx, log);
+    }
+
+    pub fn waiting_stream_requests(&self) -> usize {
+        self.indexes
+            .by_log
+            .values()
+            .map(|it| it.waiting.len())
+            .sum()
+    }
+
+    /// Refuses requests that have waited too long, and frees the keys of trimmed commits if memory is short.
+    pub fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+        let Indexes { by_log, memory, .. } = &mut self.indexes;
+        for (log, indexed) in by_log {
+            // All together, so that no batch overtakes a refused one.
+            if indexed
+                .waiting
+                .iter()
+                .any(|it| cx.now - it.since >= MAX_WAIT)
+            {
+                indexed.reads_to_start = indexed.read.is_some();
+                indexed.refuse_waiting(cx, Failure::NotReady);
+            }
+            let is_short = memory.state_bytes >= cx.limits.stream_index.state_bytes
+                || indexed.index.lacks_keys();
+            let may_shrink =
+                indexed.counted.state_bytes > 0 && cx.storage.base(*log) > indexed.base;
+            if is_short && may_shrink && indexed.waiting.is_empty() {
+                indexed.reset(cx, *log);
+                indexed.recount(memory);
+            }
+        }
+        cx.metrics.producers.set(memory.producers as u64);
+        cx.metrics.stream_state_bytes.set(memory.state_bytes as u64);
+    }
+}
+
+impl Indexes {
+    /// Starts the next read, unless one is in flight or the log below is not durable yet.
+    fn read_on(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
+        let (Some(indexed), Some(shard)) = (self.by_log.get_mut(&log), cx.shard_of(log).cloned())
+        else {
+            return;
+        };
+        if indexed.read.is_some() || indexed.index.unread_end() > cx.storage.durable_tail(log) {
+            return;
+        }
+        if let Some(from) = indexed.index.next_read(cx.storage.base(log)) {
+            self.last_read += 1;
+            let serial = *indexed.read.insert(self.last_read);
+            cx.read_disk(
+                &shard,
+                log,
+                from,
+                CHUNK_BYTES,
+                Reader::Index { log, serial },
+            );
+        }
+    }
+
+    /// Updates the totals. Past the bound, the shard with the most producers forgets some.
+    fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
+        if let Some(indexed) = self.by_log.get_mut(&log) {
+            indexed.recount(&mut self.memory);
+        }
+        while self.memory.producers > cx.limits.stream_index.producers {
+            let Some(largest) = self
+                .by_log
+                .values_mut()
+                .max_by_key(|it| it.counted.producers)
+            else {
+                return;
+            };
+            let before = self.memory.producers;
+            largest.index.forget_oldest_producers();
+            largest.recount(&mut self.memory);
+            cx.metrics
+                .producers_forgotten
+                .add((before - self.memory.producers) as u64);
+        }
+    }
+
+    /// Drops the indexes of shards that are led elsewhere: their logs may be rewritten.
+    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+        self.by_log.retain(|log, indexed| {
+            let is_led = cx.shard_of(*log).is_some_and(|shard| cx.is_leader(shard));
+            if !is_led {
+                indexed.refuse_waiting(cx, Failure::Moved);
+                self.memory.producers -= indexed.counted.producers;
+                self.memory.state_bytes -= indexed.counted.state_bytes;
+            }
+            is_led
+        });
+    }
+}

@@ -1,0 +1,56 @@
+//! The order of a stream's answers to publishes, for a client that was granted a window.
+
+use std::collections::VecDeque;
+
+use super::Reply;
+
+/// Places that a quiet stream keeps room for.
+const IDLE_PLACES: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// The place of the oldest unanswered publish.
+    first: u64,
+    /// From there on: the answers that wait for earlier ones.
+    held: VecDeque<Option<Box<Reply>>>,
+}
+
+impl Window {
+    /// Publishes whose answer has not been written.
+    pub fn len(&self) -> usize {
+        self.held.len()
+    }
+
+    pub fn reserve(&mut self) -> u64 {
+        self.held.push_back(None);
+        self.first + self.held.len() as u64 - 1
+    }
+
+    /// Whether the answer at this place is the next. If so, it counts as written.
+    pub fn pass(&mut self, place: u64) -> bool {
+        let is_next = place == self.first;
+        if is_next {
+            self.advance();
+        }
+        is_next
+    }
+
+    pub fn hold(&mut self, place: u64, reply: Reply) {
+        self.held[(place - self.first) as usize] = Some(Box::new(reply));
+    }
+
+    /// The next answer, if it was held.
+    pub fn pop(&mut self) -> Option<Reply> {
+        let reply = self.held.front_mut()?.take()?;
+        self.advance();
+        Some(*reply)
+    }
+
+    fn advance(&mut self) {
+        self.held.pop_front();
+        self.first += 1;
+        if self.held.is_empty() {
+            self.held.shrink_to(IDLE_PLACES);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The label of a stream's record: its mark as it travels, then on a follower the leader's time.
+//!
+//! A leader stores no time of its own there: that of the storage is the record's.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+use storage_uring::{ReadBatch, Stamp};
+
+use super::commit::CommitRecord;
+use crate::wire::internal::{Mark, Marks, RecordRole};
+
+/// Room for the label of a plain record.
+pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
+
+/// What is known of stored records besides their payloads.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Label<'a> {
+    pub mark: Mark<'a>,
+    /// When their leader appended them, in microseconds since 1970.
+    pub time_us: u64,
+}
+
+impl<'a> Label<'a> {
+    pub fn of(stamp: &'a Stamp) -> Self {
+        let mut rest = &stamp.label[..];
+        let mark = Mark::take(&mut rest).unwrap_or_default();
+        let time_us = rest.try_into().map_or(stamp.time_us, u64::from_be_bytes);
+        Self { mark, time_us }
+    }
+
+    /// The label of each record of a batch.
+    pub fn of_each(batch: &'a ReadBatch) -> impl Iterator<Item = Self> {
+        let runs = batch.runs();
+        runs.flat_map(|(records, stamp)| std::iter::repeat_n(Self::of(stamp), records.len()))
+    }
+
+    pub fn publisher_name(&self) -> Option<String> {
+        let publisher = self.mark.publisher?;
+        Some(String::from_utf8_lossy(publisher).into_owned())
+    }
+}
+
+/// The label of what a principal has published without a producer.
+pub(crate) fn plain_label<'a>(publisher: &str, room: &'a mut [u8; PLAIN_LABEL_BYTES]) -> &'a [u8] {
+    let mut rest = &mut room[..];
+    let (role, publisher) = (RecordRole::Plain, Some(publisher.as_bytes()));
+    Mark { role, publisher }.put(&mut rest);
+    let used = PLAIN_LABEL_BYTES - rest.len();
+    &room[..used]
+}
+
+/// Labels for one append.
+#[derive(Debug, Default)]
+pub(crate) struct Labels {
+    bytes: Vec<u8>,
+    runs: Vec<(usize, Range<usize>)>,
+}
+
+impl Labels {
+    /// With room for the first labels of so many batches of a producer.
+    pub(super) fn with_capacity(batches: usize, publisher_bytes: usize) -> Self {
+        const OPENS_BYTES: usize = 22;
+        Self {
+            bytes: Vec::with_capacity(batches * (OPENS_BYTES + publisher_bytes)),
+            runs: Vec::with_capacity(batches),
+        }
+    }
+
+    /// Those of a replicated batch from its record `skip` on.
+    pub fn of_marks(marks: &Marks, skip: usize) -> Self {
+        let (mut labels, mut last) = (Self::default(), (Mark::default(), None));
+        for (index, label) in marks.iter().skip(skip).enumerate() {
+            if label != last {
+                labels.push(index, label.0, label.1);
+                last = label;
+            }
+        }
+        labels
+    }
+
+    /// The label of the records from `index` on.
+    pub fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
+        let start = self.bytes.len();
+        mark.put(&mut self.bytes);
+        if let Some(time_us) = time_us {
+            self.bytes.put_u64(time_us);
+        }
+        self.runs.push((index, start..self.bytes.len()));
+    }
+
+    /// As the storage takes them.
+    pub fn runs(&self) -> Vec<(usize, &[u8])> {
+        let runs = self.runs.iter();
+        runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))
+            .collect()
+    }
+}
+
+/// The marks and times with which stored records travel.
+pub(crate) fn marks_of(batch: &ReadBatch) -> Marks {
+    let (mut section, mut mark) = (Vec::new(), Vec::new());
+    let mut times = Vec::with_capacity(8 * batch.records.len());
+    for (records, stamp) in batch.runs() {
+        let label = Label::of(stamp);
+        mark.clear();
+        label.mark.put(&mut mark);
+        section.reserve(mark.len() * records.len());
+        for _ in records {
+            section.extend_from_slice(&mark);
+            times.put_u64(label.time_us);
+        }
+    }
+    Marks {
+        is_hashed: section.iter().any(|byte| *byte != 0),
+        section: section.into(),
+        times: Some(times.into()),
+    }
+}
+
+/// Replaces each commit record by its event, which is what readers see of it.
+pub(crate) fn into_events(mut batch: ReadBatch) -> ReadBatch {
+    let is_commit = |stamp: &Stamp| Label::of(stamp).mark.role == RecordRole::Commit;
+    let commits = batch.runs().filter(|(_, stamp)| is_commit(stamp));
+    for index in commits.flat_map(|(records, _)| records).collect::<Vec<_>>() {
+        let record: &mut Bytes = &mut batch.records[index];
+        *record = record.slice_ref(CommitRecord::read(record).event);
+    }
+    batch
+}

@@ -1,0 +1,22 @@
+//! What a stream's log says beyond its payloads: publishers, times, idempotent producers, and the state
+//! that commits build. `docs/streams.md` describes it for users.
+//!
+//! Invariants:
+//! * STREAM-1: the log is the only source. A leader that reads it comes to the answers of the leader
+//!   that wrote it, as far as the bounds of [`IndexLimits`] and retention allow.
+//! * STREAM-2: each record of a producer's batch is appended once.
+
+mod commit;
+mod index;
+mod label;
+mod producers;
+mod scan;
+mod time_search;
+
+#[cfg(test)]
+mod tests;
+
+pub(crate) use commit::{CommitRecord, COMMIT_VERSION};
+pub(crate) use index::{IndexLimits, Produced, Sequenced, StateAt, StreamIndex};
+pub(crate) use label::{into_events, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES};
+pub(crate) use time_search::TimeSearch;

@@ -1,0 +1,228 @@
+//! The last batches of each idempotent producer of one shard, and what follows from them for the next.
+//!
+//! A crash or a change of leader can leave only the first records of a batch in the log. Its resend
+//! stores the others, as a batch of their own under the same sequence.
+
+use std::collections::{HashMap, VecDeque};
+
+use crc32fast::Hasher;
+
+use super::scan::Run;
+use crate::wire::client::messages::RefusedReason;
+use crate::wire::internal::Payloads;
+
+/// Batches remembered of each producer, as the client protocol says.
+const REMEMBERED: u64 = 64;
+
+/// What to do with a batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Append its records but the first `skip`, which are stored: from `begun_at` on, if in one piece.
+    Append {
+        skip: usize,
+        begun_at: Option<u64>,
+    },
+    /// It is stored, below `end` at the latest. Without an offset its records are not consecutive.
+    Duplicate {
+        offset: Option<u64>,
+        end: u64,
+    },
+    Refuse(RefusedReason),
+}
+
+impl Verdict {
+    pub const WHOLE: Self = Self::Append {
+        skip: 0,
+        begun_at: None,
+    };
+}
+
+/// How much of the log below is still to be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Unread {
+    Nothing,
+    /// Only records too old to be searched for a first batch, which every new producer would wait for.
+    Old,
+    Recent,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Batch {
+    first: u64,
+    len: u32,
+    stored: u32,
+    /// The batch checksum of the stored records.
+    crc: u32,
+    is_split: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Producer {
+    /// The sequence after that of the newest batch.
+    next: u64,
+    /// Oldest first.
+    batches: VecDeque<Batch>,
+    /// One past its last record.
+    end: u64,
+    /// Bytes under the checksum of the oldest batch, while older ones may still be found.
+    oldest_bytes: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Producers {
+    by_id: HashMap<u64, Producer>,
+    /// Some were forgotten: older records would show them as they once were.
+    has_forgotten: bool,
+}
+
+fn checksum_of_first(payloads: &Payloads, count: usize) -> u32 {
+    let rest = payloads.iter().skip(count).map(|it| 4 + it.len());
+    let section = payloads.as_wire();
+    crc32fast::hash(&section[4..section.len() - rest.sum::<usize>()])
+}
+
+impl Producer {
+    /// A batch was appended at `at` as [`Verdict::Append`] said.
+    pub fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64) {
+        let batches = &mut self.batches;
+        let begun = (sequence < self.next).then(|| batches.pop_back()).flatten();
+        let (len, skip) = (payloads.len() as u32, begun.map_or(0, |it| it.stored));
+        let batch = Batch {
+            first: begun.map_or(at, |it| it.first),
+            len,
+            stored: len,
+            crc: payloads.batch_checksum() as u32,
+            is_split: begun.is_some_and(|it| it.is_split || self.end != at),
+        };
+        if batches.is_empty() && self.oldest_bytes.is_some() {
+            self.oldest_bytes = Some(payloads.as_wire().len() as u64 - 4);
+        }
+        if batches.len() as u64 == REMEMBERED {
+            batches.pop_front();
+            self.oldest_bytes = None;
+        }
+        batches.push_back(batch);
+        (self.next, self.end) = (sequence.saturating_add(1), at + u64::from(len - skip));
+    }
+}
+
+impl Producers {
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// `None` until more of the log has been read.
+    pub fn decide(
+        &self,
+        id: u64,
+        sequence: u64,
+        payloads: &Payloads,
+        unread: Unread,
+    ) -> Option<Verdict> {
+        let unread = if self.has_forgotten {
+            Unread::Nothing
+        } else {
+            unread
+        };
+        let refuse = |reason| Some(Verdict::Refuse(reason));
+        let Some(producer) = self.by_id.get(&id) else {
+            return match (sequence, unread) {
+                (_, Unread::Recent) | (1.., Unread::Old) => None,
+                (0, _) => Some(Verdict::WHOLE),
+                (1.., _) => refuse(RefusedReason::UnknownProducer),
+            };
+        };
+        let batches = &producer.batches;
+        if sequence >= producer.next {
+            let is_cut = batches.back().is_some_and(|it| it.stored < it.len);
+            let expected = producer.next - u64::from(is_cut);
+            return match sequence == expected {
+                true => Some(Verdict::WHOLE),
+                false => refuse(RefusedReason::SequenceGap { expected }),
+            };
+        }
+        let back = producer.next - sequence;
+        let may_learn = unread > Unread::Nothing && producer.oldest_bytes.is_some();
+        let Some(at) = (batches.len() as u64).checked_sub(back) else {
+            return match may_learn && back <= REMEMBERED {
+                true => None,
+                false => refuse(RefusedReason::SequenceExpired),
+            };
+        };
+        let batch = batches[at as usize];
+        let (len, stored) = (batch.len as usize, batch.stored as usize);
+        if payloads.len() != len || checksum_of_first(payloads, stored) != batch.crc {
+            // What was found so far may be only the rest of it.
+            return match may_learn && at == 0 && payloads.len() > len {
+                true => None,
+                false => refuse(RefusedReason::SequenceReused),
+            };
+        }
+        let offset = (!batch.is_split).then_some(batch.first);
+        match (stored == len, back) {
+            (true, _) => Some(Verdict::Duplicate {
+                offset,
+                end: producer.end,
+            }),
+            (false, 1) => Some(Verdict::Append {
+                skip: stored,
+                begun_at: offset,
+            }),
+            (false, _) => refuse(RefusedReason::SequenceExpired),
+        }
+    }
+
+    /// A producer that has appended something.
+    pub fn entry(&mut self, id: u64) -> &mut Producer {
+        self.by_id.entry(id).or_default()
+    }
+
+    /// The log holds these records of a batch of `len`, below all that is known so far.
+    pub fn on_found(&mut self, (id, sequence, len): (u64, u64, u32), run: Run) {
+        if self.has_forgotten {
+            return;
+        }
+        let mut batch = Batch {
+            first: run.first,
+            len,
+            stored: run.count.min(len),
+            crc: run.crc.clone().finalize(),
+            is_split: false,
+        };
+        let producer = self.by_id.entry(id).or_insert_with(|| Producer {
+            next: sequence.saturating_add(1),
+            batches: VecDeque::new(),
+            end: run.end(),
+            oldest_bytes: Some(0),
+        });
+        let Some(later_bytes) = producer.oldest_bytes.take() else {
+            return;
+        };
+        let (batches, mut bytes) = (&mut producer.batches, run.bytes);
+        let back = producer.next.wrapping_sub(sequence);
+        let is_rest = |it: &Batch| back == batches.len() as u64 && it.len == len - batch.stored;
+        if let Some(rest) = batches.front().copied().filter(is_rest) {
+            let mut crc = run.crc.clone();
+            crc.combine(&Hasher::new_with_initial_len(rest.crc, later_bytes));
+            batch.crc = crc.finalize();
+            batch.stored += rest.stored;
+            batch.is_split = rest.is_split || rest.first != run.end();
+            bytes += later_bytes;
+            batches.pop_front();
+        }
+        if back == batches.len() as u64 + 1 && back <= REMEMBERED {
+            batches.push_front(batch);
+            producer.oldest_bytes = Some(bytes);
+        }
+    }
+
+    /// Forgets the quarter that has been silent longest.
+    pub fn forget_oldest(&mut self) {
+        let mut ends: Vec<u64> = self.by_id.values().map(|it| it.end).collect();
+        if !ends.is_empty() {
+            let (_, last, _) = ends.select_nth_unstable((self.by_id.len() - 1) / 4);
+            self.by_id.retain(|_, it| it.end > *last);
+            self.has_forgotten = true;
+        }
+    }
+}

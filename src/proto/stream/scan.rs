@@ -1,0 +1,162 @@
+//! Reads a log backwards for producers' batches and commits.
+//!
+//! The storage reads forwards, so the scan takes a range of offsets at a time, notes what is in it without
+//! keeping payloads, and hands that over newest first. Ranges grow while their records are small.
+
+use crc32fast::Hasher;
+use storage_uring::ReadBatch;
+
+use super::commit::CommitRecord;
+use super::label::Label;
+use crate::wire::internal::RecordRole;
+
+const MAX_RANGE_RECORDS: u64 = 1 << 16;
+/// A range that held more is followed by a smaller one.
+const RANGE_BYTES: u64 = 4 << 20;
+/// What the storage takes for a record besides its payload.
+const RECORD_OVERHEAD_BYTES: u64 = 16;
+
+/// Consecutive records of one batch.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Run {
+    pub first: u64,
+    pub count: u32,
+    /// The batch checksum, and the bytes under it.
+    pub crc: Hasher,
+    pub bytes: u64,
+}
+
+impl Run {
+    pub fn end(&self) -> u64 {
+        self.first + u64::from(self.count)
+    }
+
+    fn push(&mut self, record: &[u8]) {
+        self.crc.update(&(record.len() as u32).to_be_bytes());
+        self.crc.update(record);
+        self.count += 1;
+        self.bytes += 4 + record.len() as u64;
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Found {
+    /// With producer, sequence and length, unless its first record lies below the range.
+    Batch(Option<(u64, u64, u32)>, Run),
+    /// Its offset, and the keys it changes, each with whether it is deleted.
+    Commit(u64, Vec<(Box<str>, bool)>),
+}
+
+#[derive(Debug)]
+pub(super) struct Scan {
+    /// Everything from here on has been handed over.
+    pub below: u64,
+    /// Bytes of that.
+    pub done_bytes: u64,
+    range_records: u64,
+    range: Option<ScanRange>,
+    /// The records at `below` that continue a batch.
+    unopened: Option<Run>,
+}
+
+#[derive(Debug)]
+struct ScanRange {
+    from: u64,
+    next: u64,
+    bytes: u64,
+    found: Vec<Found>,
+}
+
+impl Scan {
+    pub fn new(below: u64, range_records: u64) -> Self {
+        Self {
+            below,
+            done_bytes: 0,
+            range_records,
+            range: None,
+            unopened: None,
+        }
+    }
+
+    /// Where to read next in a log that starts at `base`, which is less than `below`.
+    pub fn next_read(&mut self, base: u64) -> u64 {
+        self.range.take_if(|range| range.next < base);
+        let from = self.below.saturating_sub(self.range_records).max(base);
+        let range = self.range.get_or_insert_with(|| ScanRange {
+            from,
+            next: from,
+            bytes: 0,
+            found: Vec::new(),
+        });
+        range.next
+    }
+
+    /// Takes what was read at [`Self::next_read`]. Once the range is complete, returns its findings, newest first.
+    pub fn on_records(&mut self, batch: &ReadBatch) -> Vec<Found> {
+        let Some(range) = self
+            .range
+            .as_mut()
+            .filter(|it| it.next == batch.first_offset)
+        else {
+            return Vec::new();
+        };
+        let records = batch.records.iter().zip(Label::of_each(batch));
+        for (offset, (record, label)) in (range.next..self.below).zip(records) {
+            range.take(offset, record, label.mark.role);
+        }
+        let Some(mut range) = self.range.take_if(|range| range.next == self.below) else {
+            return Vec::new();
+        };
+        if let (Some(Found::Batch(_, run)), Some(rest)) =
+            (range.found.last_mut(), self.unopened.take())
+        {
+            if run.end() == rest.first {
+                run.crc.combine(&rest.crc);
+                (run.count, run.bytes) = (run.count + rest.count, run.bytes + rest.bytes);
+            }
+        }
+        range.found.reverse();
+        if let Some(Found::Batch(None, run)) = range.found.last() {
+            self.unopened = Some(run.clone());
+        }
+        self.range_records = match range.bytes < RANGE_BYTES {
+            true => (self.range_records * 2).min(MAX_RANGE_RECORDS),
+            false => self.range_records.div_ceil(2),
+        };
+        (self.below, self.done_bytes) = (range.from, self.done_bytes + range.bytes);
+        range.found
+    }
+}
+
+impl ScanRange {
+    fn take(&mut self, offset: u64, record: &[u8], role: RecordRole) {
+        self.next = offset + 1;
+        self.bytes += RECORD_OVERHEAD_BYTES + record.len() as u64;
+        let opens = match (role, self.found.last_mut()) {
+            (RecordRole::Plain | RecordRole::GenerationStart, _) => return,
+            (RecordRole::Commit, _) => {
+                let keys =
+                    CommitRecord::read(record).map(|(key, value)| (key.into(), value.is_none()));
+                return self.found.push(Found::Commit(offset, keys.collect()));
+            }
+            (RecordRole::Continues, Some(Found::Batch(_, run))) if run.end() == offset => {
+                return run.push(record)
+            }
+            (RecordRole::Continues, _) => None,
+            (
+                RecordRole::Opens {
+                    producer,
+                    sequence,
+                    len,
+                },
+                _,
+            ) => Some((producer, sequence, len)),
+        };
+        let mut run = Run {
+            first: offset,
+            ..Run::default()
+        };
+        run.push(record);
+        self.found.push(Found::Batch(opens, run));
+    }
+}

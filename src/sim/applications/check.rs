@@ -1,0 +1,164 @@
+//! Holds a history against the stream's log, which gives the order of its writes, and against what the
+//! watcher was told.
+
+use std::collections::BTreeMap;
+
+use super::register::versions;
+use super::{operation_of, Ask, Operation, Outcome, Watched};
+use crate::wire::client::messages::{CacheCondition, StreamRecord};
+
+/// Exactly once, and linearizable. Returns how many batches are not in one piece.
+pub(super) fn stream(
+    history: &[Operation],
+    log: &[StreamRecord],
+    has_leases: bool,
+) -> Result<u64, String> {
+    let mut offsets = vec![Vec::new(); history.len()];
+    let mut ids = Vec::new();
+    for (offset, record) in (0..).zip(log) {
+        let found = operation_of(&record.payload.0)
+            .filter(|_| record.payload.0.len() == 8 && record.offset == offset);
+        match found.and_then(|(id, place)| Some((id, place, offsets.get_mut(id)?))) {
+            Some((id, place, stored)) if place == stored.len() as u64 => {
+                stored.push(offset);
+                ids.push(id);
+            }
+            _ => {
+                return Err(format!(
+                    "{record:?} is stored twice, out of order, or was never sent"
+                ))
+            }
+        }
+    }
+    let mut last_began = 0;
+    let mut sequences = BTreeMap::new();
+    for &id in &ids {
+        let operation = &history[id];
+        if operation.ended < last_began {
+            return Err(format!(
+                "{id}, {operation:?}, lies behind a write that began after its end"
+            ));
+        }
+        last_began = last_began.max(operation.began);
+        if let Ask::Batch {
+            producer, sequence, ..
+        } = operation.ask
+        {
+            if sequences.insert(producer, sequence) > Some(sequence) {
+                return Err(format!("{id}, {operation:?}, lies behind a later batch"));
+            }
+        }
+    }
+    let change = |id: usize| match history[id].ask {
+        Ask::Append { change, .. } => change,
+        _ => None,
+    };
+    // One past the last commit that was known to anybody when an operation began.
+    let known_end = |of: &Operation| {
+        let before = history
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| has_leases && it.ended < of.began);
+        let commits = before.filter_map(|(id, it)| match it.outcome {
+            Outcome::Stored(offset) => change(id).and(offset),
+            Outcome::Read(_, as_of) => as_of,
+            _ => None,
+        });
+        commits.max().map_or(0, |offset| offset + 1)
+    };
+    // The log up to there is what somebody had sent by the operation's end.
+    let is_sent = |end: u64, of: &Operation| {
+        let records = ids.get(..end as usize);
+        records.is_some_and(|ids| ids.last().is_none_or(|id| history[*id].began < of.ended))
+    };
+    let mut split = 0;
+    for (id, (operation, at)) in history.iter().zip(&offsets).enumerate() {
+        let is_dense = at
+            .last()
+            .is_none_or(|last| last - at[0] + 1 == at.len() as u64);
+        split += u64::from(!is_dense);
+        let holds = match (&operation.ask, &operation.outcome) {
+            (Ask::Batch { records, .. }, Outcome::Stored(offset)) => {
+                at.len() as u64 == *records && *offset == is_dense.then_some(at[0])
+            }
+            (Ask::Append { expected, .. }, Outcome::Stored(offset)) => {
+                at[..] == *offset.as_slice() && (expected.is_none() || expected == offset)
+            }
+            (Ask::Append { expected, .. }, Outcome::Unknown) => {
+                at.is_empty() || expected.is_none_or(|it| at[..] == [it])
+            }
+            (Ask::Append { expected, .. }, &Outcome::Unmet(Some(tail))) => {
+                at.is_empty()
+                    && *expected != Some(tail)
+                    && tail >= known_end(operation)
+                    && is_sent(tail, operation)
+            }
+            (Ask::State { key }, Outcome::Read(found, as_of)) => {
+                let end = as_of.map_or(0, |it| it + 1);
+                let mut before = ids.iter().take(end as usize).enumerate().rev();
+                let last = before.find_map(|(offset, id)| {
+                    let (_, is_delete) = change(*id).filter(|(changed, _)| changed == key)?;
+                    Some((!is_delete).then_some((*id, offset as u64)))
+                });
+                *found == last.flatten() && end >= known_end(operation) && is_sent(end, operation)
+            }
+            (Ask::Batch { .. }, _) => false,
+            _ => at.is_empty(),
+        };
+        if !holds {
+            return Err(format!("{id}, {operation:?}, is at {at:?}"));
+        }
+    }
+    Ok(split)
+}
+
+/// No change twice, and none missing: each is a write whose condition the one before it fulfils.
+pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), String> {
+    let versions = versions(history)?;
+    // The lock's version as the watcher knows it; unknown after a resnapshot, whose values may repeat.
+    let (mut held, mut next) = (Some(None), 0);
+    for item in watched {
+        let Watched::Change(event) = item else {
+            (held, next) = (None, 0);
+            continue;
+        };
+        let written = event
+            .value
+            .as_ref()
+            .and_then(|it| operation_of(&it.0))
+            .map(|(id, _)| id);
+        let follows = match (written.map(|id| (id, history.get(id))), held) {
+            (
+                Some((
+                    id,
+                    Some(Operation {
+                        ask: Ask::PutIf(condition),
+                        outcome,
+                        ..
+                    }),
+                )),
+                _,
+            ) => {
+                let before = held.map(|it: Option<u64>| {
+                    it.map_or(CacheCondition::Absent, CacheCondition::Version)
+                });
+                matches!(outcome, Outcome::Stored(_) | Outcome::Unknown)
+                    && versions.get(&event.offset).is_none_or(|of| *of == id)
+                    && before.is_none_or(|it| it == *condition)
+            }
+            (Some(_), _) | (None, Some(None)) => false,
+            (None, Some(Some(version))) => {
+                history.iter().any(|it| it.ask == Ask::DeleteIf(version))
+            }
+            (None, None) => true,
+        };
+        if !follows || event.offset < next || event.key != super::LOCK {
+            return Err(format!(
+                "the watcher, at {next} with {held:?}, is told {written:?} at {}",
+                event.offset
+            ));
+        }
+        (held, next) = (Some(written.map(|_| event.offset)), event.offset + 1);
+    }
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! The programs of [`crate::sim::applications`] under kills, moves and failovers that the seed draws.
+//! Invariant I64: their history holds.
+
+use serde_json::{json, Value};
+
+use super::script::{Setup, CACHE, STREAM};
+use crate::sim::applications::{Applications, Next};
+use crate::sim::env::{CoreAt, Fault};
+use crate::sim::faults::DiskCrash;
+use crate::sim::random::Choices;
+use crate::sim::world::World;
+use crate::wire::client::messages::StreamRecord;
+use crate::wire::client::{Answer, ToClient};
+
+const ROUNDS: usize = 5;
+const PATIENCE_US: u64 = 4_000_000;
+
+scenarios! {
+    histories_on_etcd: Setup::etcd(4),
+    histories_on_a_file: Setup::quorum(3),
+}
+
+#[derive(Default)]
+struct Line {
+    connection: Option<(CoreAt, u32)>,
+    /// When it asked, unless it has its answers.
+    asked_us: Option<u64>,
+    leader: Option<usize>,
+}
+
+struct Run<'w> {
+    w: &'w mut World,
+    programs: Applications,
+    lines: [Line; Applications::PROGRAMS],
+    choices: Choices,
+}
+
+impl Run<'_> {
+    fn leave(&mut self, number: usize, leader: Option<usize>) {
+        let line = std::mem::replace(
+            &mut self.lines[number],
+            Line {
+                leader,
+                ..Line::default()
+            },
+        );
+        if let Some((at, conn)) = line
+            .connection
+            .filter(|(at, _)| self.w.core_at(at.node, 0) == Some(*at))
+        {
+            self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
+        }
+        self.programs.on_lost(number);
+    }
+
+    fn connect(&mut self, node: usize) -> Option<(CoreAt, u32)> {
+        let (at, conn) = (self.w.core_at(node, 0)?, self.w.new_connection());
+        self.w.nodes[node][0].authenticate(conn, 0, true);
+        Some((at, conn))
+    }
+
+    fn send(&mut self, (at, conn): (CoreAt, u32), request: Value) {
+        let is_cached = request["type"]
+            .as_str()
+            .is_some_and(|it| it.starts_with("cache"));
+        let shard = if is_cached { CACHE } else { STREAM };
+        self.w.nodes[at.node][0].send_json(&mut self.w.env, conn, shard, request);
+    }
+
+    /// Lets each program ask, and time pass.
+    fn step(&mut self, ms: u64) {
+        for number in 0..Applications::PROGRAMS {
+            let (line, now_us) = (&self.lines[number], self.w.env.now_us);
+            let is_gone = line
+                .connection
+                .is_some_and(|(at, _)| self.w.core_at(at.node, 0) != Some(at));
+            if is_gone || line.asked_us.is_some_and(|at| now_us > at + PATIENCE_US) {
+                self.leave(number, None);
+            }
+            if self.lines[number].connection.is_none() {
+                let any = self.choices.index(self.w.nodes.len());
+                let node = self.lines[number].leader.take().unwrap_or(any);
+                self.lines[number].connection = self.connect(node);
+            }
+            let line = &mut self.lines[number];
+            if let (Some(connection), None) = (line.connection, line.asked_us) {
+                let requests = self.programs.requests(number);
+                line.asked_us = (!requests.is_empty()).then_some(now_us);
+                requests
+                    .into_iter()
+                    .for_each(|request| self.send(connection, request));
+            }
+        }
+        self.w.pass(ms);
+        let mut frames = self.w.take_unclaimed_frames();
+        // A watch's answer and its events come on two streams, and a client reads the answer first.
+        frames.sort_by_key(|(_, frame)| {
+            !matches!(frame, ToClient::Answer(Answer::CacheWatchStarted(_)))
+        });
+        for (conn, frame) in frames {
+            let number = self
+                .lines
+                .iter()
+                .position(|it| it.connection.is_some_and(|it| it.1 == conn));
+            let (Some(number), ToClient::Answer(answer)) = (number, frame) else {
+                continue;
+            };
+            match self.programs.on_answer(number, answer) {
+                Next::Wait => self.lines[number].asked_us = Some(self.w.env.now_us),
+                Next::Ask => self.lines[number].asked_us = None,
+                Next::Leave(name) => self.leave(
+                    number,
+                    name.and_then(|it| self.w.env.catalog.node_by_name(&it)),
+                ),
+            }
+        }
+    }
+
+    fn remedy(&mut self) {
+        self.w.follow_remedies();
+        self.w.read_files_again();
+    }
+
+    fn strike(&mut self) {
+        let (w, choices) = (&mut *self.w, &mut self.choices);
+        let shard = *choices.pick(&[STREAM, STREAM, CACHE]);
+        let (leader, for_us) = (w.leader(shard), choices.between(100_000, 5_000_000));
+        match (choices.below(8), w.env.etcd.is_on) {
+            (0 | 1, _) if w.is_up(leader) => {
+                w.env.count_fault(Fault::Crash);
+                w.crash(leader);
+            }
+            (2, _) => w.env.disk_crash[leader] = Some((0, DiskCrash::AtWrite)),
+            (3, _) => {
+                w.env.disk_is_full[leader] = true;
+                w.mend_later(leader, for_us / 100);
+            }
+            (4, _) => w.pause(leader, for_us),
+            (_, true) => w.act_on_etcd(shard),
+            (_, false) => w.operate_once(),
+        }
+    }
+
+    fn read_stream(&mut self) -> Vec<StreamRecord> {
+        let mut log = Vec::new();
+        for _ in 0..1000 {
+            if let Some(connection) = self.connect(self.w.leader(STREAM)) {
+                self.send(
+                    connection,
+                    json!({"type": "stream_read", "shard": 0, "from": log.len(), "request_id": 0}),
+                );
+            }
+            self.w.pass(500);
+            for (_, frame) in self.w.take_unclaimed_frames() {
+                match frame {
+                    ToClient::Answer(Answer::StreamRecords(it)) if it.records.is_empty() => {
+                        return log
+                    }
+                    ToClient::Answer(Answer::StreamRecords(it))
+                        if it.records[0].offset == log.len() as u64 =>
+                    {
+                        log.extend(it.records)
+                    }
+                    _ => {}
+                }
+            }
+        }
+        panic!("I64: the stream cannot be read");
+    }
+}
+
+fn histories_on_etcd(w: &mut World) {
+    (0..w.nodes.len()).for_each(|node| w.boot(node));
+    w.pass(13_000);
+    histories_on_a_file(w);
+}
+
+fn histories_on_a_file(w: &mut World) {
+    w.until_open();
+    (w.has_bursts, w.env.judge.has_resends) = (false, true);
+    let choices = Choices::new(w.env.random.workload.number(), 0);
+    let mut run = Run {
+        w,
+        programs: Applications::new(0),
+        lines: Default::default(),
+        choices,
+    };
+    for _ in 0..ROUNDS {
+        // False refusals soon halt the followers, and little else would happen.
+        run.w.env.may_inject = run.choices.chance(400);
+        run.remedy();
+        (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
+        run.strike();
+        // The step grows, from those of requests in flight to those of leases.
+        (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
+    }
+    run.w.stop_faults();
+    // From now on the operator also replaces replicas that halted.
+    run.w.last_words = 1;
+    for _ in 0..4 {
+        run.remedy();
+        (0..10).for_each(|_| run.step(500));
+    }
+    run.programs.end();
+    let is_settled = (0..600).any(|step| {
+        if step % 50 == 49 {
+            run.remedy();
+        }
+        run.step(200);
+        run.programs.is_settled()
+    });
+    assert!(
+        is_settled,
+        "I64: a batch is never acknowledged, or the watcher never sees a put"
+    );
+    let log = run.read_stream();
+    match run.programs.check(&log, run.w.env.etcd.is_on) {
+        Ok(counts) => counts
+            .into_iter()
+            .for_each(|(what, count)| run.w.env.judge.count(what, count)),
+        Err(seen) => run.w.env.judge.fail(64, seen),
+    }
+}

@@ -1,0 +1,84 @@
+//! What a read returns: payloads, and for each run of them a time and a label.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+/// Records read from one log.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReadBatch {
+    /// Offset of the first record.
+    pub first_offset: u64,
+    /// Payloads in offset order.
+    pub records: Vec<Bytes>,
+    /// Where to read on.
+    pub next_offset: u64,
+    /// Ascending; each holds until the next. See [`Self::runs`].
+    pub stamps: Vec<Stamp>,
+}
+
+/// What is stored beside the payloads of consecutive records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stamp {
+    /// Offset of the first of them.
+    pub first_offset: u64,
+    /// When they were appended here, in microseconds since 1970.
+    pub time_us: u64,
+    /// As it was appended; empty if there is none.
+    pub label: Bytes,
+}
+
+impl ReadBatch {
+    /// No records, at this offset.
+    pub fn empty_at(offset: u64) -> Self {
+        Self {
+            first_offset: offset,
+            next_offset: offset,
+            ..Self::default()
+        }
+    }
+
+    /// The indexes into `records` of each run, with its stamp.
+    pub fn runs(&self) -> impl Iterator<Item = (Range<usize>, &Stamp)> {
+        let index = |stamp: &Stamp| {
+            let ahead = stamp.first_offset.saturating_sub(self.first_offset);
+            ahead.min(self.records.len() as u64) as usize
+        };
+        let ends = self.stamps.iter().skip(1).map(index);
+        let runs = self.stamps.iter().zip(ends.chain([self.records.len()]));
+        runs.map(move |(stamp, end)| (index(stamp)..end, stamp))
+            .filter(|(records, _)| !records.is_empty())
+    }
+
+    /// The stamps of the records from `offset` on.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn stamps_from(&self, offset: u64) -> Vec<Stamp> {
+        let later = self.stamps.partition_point(|it| it.first_offset <= offset);
+        let mut stamps = self.stamps[later.saturating_sub(1)..].to_vec();
+        if let Some(first) = stamps.first_mut() {
+            first.first_offset = offset;
+        }
+        stamps
+    }
+
+    /// Adds the next record, whose payload and label lie in `bytes`.
+    #[inline]
+    pub(crate) fn push(
+        &mut self,
+        bytes: &Bytes,
+        payload: Range<usize>,
+        time_us: u64,
+        label: Range<usize>,
+    ) {
+        let is_same = |last: &Stamp| last.time_us == time_us && last.label == bytes[label.clone()];
+        if !self.stamps.last().is_some_and(is_same) {
+            self.stamps.push(Stamp {
+                first_offset: self.next_offset,
+                time_us,
+                label: bytes.slice(label),
+            });
+        }
+        self.records.push(bytes.slice(payload));
+        self.next_offset += 1;
+    }
+}
