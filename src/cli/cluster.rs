@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::exit::{output_error, CommandError, Exit};
 use super::status::fill;
 use crate::cluster::{
-    BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit, PkiError, ShardedSpec,
-    CACHE, NAMESPACE, STREAM, TENANT,
+    data_permissions, BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit,
+    PkiError, ShardedSpec, CACHE, NAMESPACE, STREAM, TENANT,
 };
 use crate::units::time_flag;
 
@@ -64,7 +64,7 @@ struct UpArgs {
     /// Data cores of each broker
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     cores_per_node: u16,
-    /// Add a stream named "sharded" with this many shards
+    /// Add a stream and a cache, both named "sharded", with this many shards
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     shards: Option<u32>,
     /// Where the catalog is kept
@@ -109,8 +109,10 @@ pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError
         etcd.wait_in_sync(spec.ready_timeout)
             .map_err(cluster_error)?;
     }
+    let mut perms = data_permissions(TENANT);
+    perms.push("node.view:cluster:*".into());
     let token = cluster
-        .token(Duration::from_secs(args.token_hours * 3600))
+        .token_with(perms, Duration::from_secs(args.token_hours * 3600))
         .map_err(cluster_error)?;
     let report = cluster.report(&token);
     if args.json {
@@ -157,8 +159,9 @@ fn spec_of(args: &UpArgs) -> Result<ClusterSpec, CommandError> {
         spec.streams.push(sharded(STREAM, 1));
         spec.caches.push(sharded(CACHE, 1));
     }
-    spec.streams
-        .extend(args.shards.map(|shards| sharded("sharded", shards)));
+    let wide = args.shards.map(|shards| sharded("sharded", shards));
+    spec.streams.extend(wide.clone());
+    spec.caches.extend(wide);
     Ok(spec)
 }
 

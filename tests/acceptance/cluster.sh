@@ -1,6 +1,6 @@
 # Sourced by the scripts beside it: starts a local cluster, reads what it says of itself, stops it.
 #
-# Wants `binary`, `nodes` and `python`. Gives `dir`, `failed`, `clients`, `field NAME` and
+# Wants `binary`, `nodes`, `python` and perhaps `catalog`. Gives `dir`, `failed`, `clients`, `field NAME` and
 # `stop_cluster`. Whatever happens, the cluster and `dir` are gone when the script ends; after a
 # failure the brokers' last words are printed.
 
@@ -26,7 +26,8 @@ finish() {
 }
 trap finish EXIT
 
-"$binary" cluster up --nodes "$nodes" --shards 6 --dir "$dir/cluster" --json >"$dir/up.json" 2>"$dir/up.err" &
+"$binary" cluster up --nodes "$nodes" --shards 6 --catalog "${catalog:-file}" --dir "$dir/cluster" --json \
+    >"$dir/up.json" 2>"$dir/up.err" &
 up_pid=$!
 for _ in $(seq 1 900); do
     [ -s "$dir/up.json" ] && break

@@ -88,6 +88,9 @@ for client in "${clients[@]}"; do
     ok "cache put" "" cache put "$cache" "$key" value
     ok "cache get" "value" cache get "$cache" "$key"
     ok "cache del" "" cache del "$cache" "$key"
+    ok "cache put to watch" "" cache put sharded "$key" watched
+    ok "cache watch of a key" "watched" cache watch sharded --key "$key" --from 0 --count 1
+    ok "cache watch of all shards" "watched" cache watch sharded --prefix "$key" --retained --count 1
     ok "counter add" "5" counter add "$cache" "$key" 5
     ok "counter add below zero" "-?2" counter add "$cache" "$key" -- -7
     ok "counter get" "-2" counter get "$cache" "$key"
@@ -114,6 +117,15 @@ for client in "${clients[@]}"; do
     ok "group seek" "" group seek "$stream" "$group" earliest --yes
     ok "group poll from the start" "0:0:1" group poll "$stream" "$group" --wait-ms 5000
     ok "group rm" "" group rm "$stream" "$group" --yes
+
+    ok "pub --idempotent" "offset" pub "$stream" once --idempotent --count 3 --json
+    ok "inspect shard" "leader" inspect shard "$stream"
+    ok "inspect shard of a cache" "leader" inspect shard sharded --cache --json
+    timeout 60 "$felixctl" sub "$stream" --from earliest >"$dir/sub.out" &
+    until [ -s "$dir/sub.out" ] || ! kill -0 $!; do sleep 0.1; done
+    ok "inspect subs" "local-cluster" inspect subs "$stream"
+    kill $!
+    rm "$dir/sub.out"
 
     ok "bench ingest" "P99" bench ingest "$stream" --total 5000
     ok "bench latency" "P99" bench latency "$stream" --total 500
