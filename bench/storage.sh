@@ -86,8 +86,6 @@ start() {
 }
 
 written() {
-    # Commits of 512 KiB or more never get zeros.
-    [[ -n ${LOAD:-} ]] || flags=(--in-flight 3)
     mkdir "$work/disk"
     if [[ -n ${1:-} ]]; then
         truncate -s "$((1300 + $1 * 14))M" "$work/image"

@@ -80,7 +80,7 @@ enum Command {
     /// Ask a cache, check every answer, report
     #[command(
         mut_arg("stream", |arg| arg.long("cache").default_value("primary").help("Cache of the running cluster")),
-        mut_arg("addr", |arg| arg.conflicts_with_all(["reopen", "compaction", "beside_publishes"]))
+        mut_arg("addr", |arg| arg.conflicts_with_all(["reopen", "compaction", "beside_publishes", "watchers"]))
     )]
     Cache {
         #[command(flatten)]

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
 
 /// A flag, whether it is given, and the flags that then have no effect.
-const IGNORED: [(&str, bool, &str); 8] = [
+const IGNORED: [(&str, bool, &str); 10] = [
     (
         "addr",
         true,
@@ -33,6 +33,12 @@ const IGNORED: [(&str, bool, &str); 8] = [
         "subscribers batch in_flight rounds duration warmup lone_duration",
     ),
     ("idle_connections", false, "idle_streams quiet"),
+    (
+        "watchers",
+        true,
+        "mix theta in_flight connections warmup read_back probe_duration no_probe",
+    ),
+    ("watchers", false, "changes_per_s"),
     ("no_probe", true, "probe_duration"),
     ("rates", true, "loads"),
 ];

@@ -219,7 +219,7 @@ fn puts_stand_beside_publishes_and_every_put_is_accounted_for() {
     let report = command_to_json(
         "cache --beside-publishes --rounds 1 --connections 2 --in-flight 32 --duration 500ms --warmup 100ms",
     );
-    for kind in ["puts", "publishes"] {
+    for kind in ["puts", "publishes", "conditional_puts"] {
         assert!(report[kind]["acknowledged"].as_u64() > Some(50), "{report}");
         assert!(
             report[kind]["per_s"]["median"].as_f64() > Some(0.0),
@@ -228,6 +228,20 @@ fn puts_stand_beside_publishes_and_every_put_is_accounted_for() {
     }
     assert!(report["read_back"].as_u64() > Some(10), "{report}");
     assert!(report["ratio"]["median"].as_f64() > Some(0.0), "{report}");
+}
+
+#[test]
+fn every_watcher_sees_every_change_of_its_key() {
+    let report = command_to_json("cache --watchers 210 --keys 7 --changes-per-s 20 --duration 1s");
+    assert_eq!(report["delivered"], 20 * 30, "{report}");
+}
+
+#[test]
+fn idempotent_producers_store_what_is_acknowledged() {
+    let report = command_to_json(
+        "forward --direct --idempotent --shards 2 --batch 3 --rounds 2 --no-probe --duration 500ms --warmup 100ms",
+    );
+    assert!(report["result"]["records"].as_u64() > Some(100), "{report}");
 }
 
 #[test]

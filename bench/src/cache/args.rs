@@ -23,6 +23,8 @@ use crate::units::{parse_bytes, parse_duration};
     felix-bench cache --direct --brokers 1 --keys 1000000 --no-probe --reopen\n\n  \
     # Forwarded puts set against forwarded publishes of the same size\n  \
     felix-bench cache --beside-publishes --connections 4 --in-flight 256\n\n  \
+    # How soon 10,000 watchers of 100 keys see a put\n  \
+    felix-bench cache --watchers 10000 --keys 100 --changes-per-s 100\n\n  \
     # What compaction does to everybody else: latencies while it copies, and while it does not\n  \
     felix-bench cache --compaction --mix get=50,put=50 --keys 2000 --value-bytes 1KiB --duration 20s\n\n  \
     # Ten million keys on two cores, and their way back after a kill\n  \
@@ -83,9 +85,17 @@ pub struct CacheArgs {
     /// Kill the owner at the end, start it again, and time its way to the first answer
     #[arg(long)]
     pub reopen: bool,
-    /// Instead: puts and publishes of one size in turn, all forwarded, and the ratio of their rates
+    /// Instead: publishes, puts and conditional puts of one size in turn, all forwarded, and their ratios
     #[arg(long, conflicts_with_all = ["direct", "reopen"])]
     pub beside_publishes: bool,
+    /// Instead: so many watchers, spread over the keys at their owner, and the delay with which they see changes
+    #[arg(long, value_name = "N", conflicts_with_all = ["beside_publishes", "reopen", "compaction"],
+        value_parser = clap::value_parser!(u32).range(1..))]
+    pub watchers: Option<u32>,
+    /// Puts a second with --watchers
+    #[arg(long, default_value_t = 1000, value_name = "N", requires = "watchers",
+        value_parser = clap::value_parser!(u32).range(1..))]
+    pub changes_per_s: u32,
     /// Rounds of each with --beside-publishes
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub rounds: usize,
@@ -155,7 +165,10 @@ impl CacheArgs {
         if self.beside_publishes && (self.shards != 1 || self.rounds == 0) {
             return fail("--beside-publishes takes one shard and at least one round".into());
         }
-        if self.keys < self.in_flight {
+        if self.watchers.is_some() && (self.keys == 0 || self.brokers > 2) {
+            return fail("--watchers takes at least one key and at most two brokers".into());
+        }
+        if self.keys < self.in_flight && self.watchers.is_none() {
             return fail(
                 "--keys must be at least --in-flight: each worker writes keys of its own".into(),
             );

@@ -1,5 +1,5 @@
 //! `cache`: gets, puts, deletes and adds, every answer checked, and a lone get beside bare echoes; or
-//! puts beside publishes.
+//! puts beside publishes; or watchers.
 
 mod args;
 mod check;
@@ -8,6 +8,7 @@ mod passes;
 mod puts;
 mod report;
 mod session;
+mod watchers;
 
 pub use args::{CacheArgs, Mix};
 pub use check::CacheVerify;
@@ -56,6 +57,12 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
     let dir = args.output.work_dir(usize::from(args.cores_per_broker))?;
     if args.beside_publishes {
         let report = puts::run(args, &plan, dir.path()).map_err(failed)?;
+        write!(out, "{}", report.render()).map_err(CommandError::failed)?;
+        args.output.save(&report).map_err(failed)?;
+        return Ok(Exit::Done);
+    }
+    if let Some(watchers) = args.watchers {
+        let report = watchers::run(args, watchers as usize, &plan, dir.path()).map_err(failed)?;
         write!(out, "{}", report.render()).map_err(CommandError::failed)?;
         args.output.save(&report).map_err(failed)?;
         return Ok(Exit::Done);

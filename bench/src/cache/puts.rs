@@ -1,6 +1,6 @@
-//! `cache --beside-publishes`: forwarded puts and forwarded publishes of one size, in turn.
+//! `cache --beside-publishes`: forwarded publishes, puts and conditional puts of one size, in turn.
 //!
-//! Both are driven by one load loop with the same connections, the same number in flight and one
+//! All are driven by one load loop with the same connections, the same number in flight and one
 //! record in each request, so that what differs is what the brokers and the protocol make of them.
 //! Every put is read back at the end.
 
@@ -54,6 +54,12 @@ pub struct PutsReport {
     pub publishes: OneKind,
     /// Puts by publishes, of neighbouring rounds.
     pub ratio: Spread,
+    /// None with more in flight on a connection than it has keys.
+    #[serde(default)]
+    pub conditional_puts: OneKind,
+    /// Conditional puts by puts, of neighbouring rounds.
+    #[serde(default)]
+    pub conditional_ratio: Spread,
     /// Puts read back: the newest of each key.
     pub read_back: u64,
     pub host: Host,
@@ -71,31 +77,31 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
     let mut cluster = start(args, plan, dir)?;
     let names = own_names(&cluster)?;
     let run = random_u64();
-    let (mut puts, mut publishes) = (Vec::new(), Vec::new());
-    let mut next_writer = 0;
+    let mut kinds = [Protocol::Felix, Protocol::Puts, Protocol::PutsIf]
+        .map(|it| (it(names.clone()), Vec::new()));
+    let knows_versions = (args.in_flight / args.connections) as u64 <= KEYS_OF_A_WRITER;
+    let (count, mut next_writer) = (2 + usize::from(knows_versions), 0);
     for round in 0..args.rounds {
-        // In turn first, so that a drift of the machine favours neither.
-        for nth in 0..2 {
-            let is_puts = (round + nth) % 2 == 0;
-            let protocol = match is_puts {
-                true => Protocol::Puts(names.clone()),
-                false => Protocol::Felix(names.clone()),
-            };
-            let spec = spec_of(args, plan, &cluster, protocol, (run, next_writer))?;
-            let round = one_round(&cluster, spec, &mut next_writer)?;
-            match is_puts {
-                true => puts.push(round),
-                false => publishes.push(round),
-            }
+        // Back and forth, so that a drift of the machine favours none.
+        for nth in 0..count {
+            let (protocol, rounds) = &mut kinds[if round % 2 == 0 { nth } else { count - 1 - nth }];
+            let spec = spec_of(args, plan, &cluster, protocol.clone(), (run, next_writer))?;
+            rounds.push(one_round(&cluster, spec, &mut next_writer)?);
         }
     }
-    let put: u64 = puts.iter().map(|round| round.acknowledged).sum();
+    let [publishes, puts, puts_if] = kinds.map(|(_, rounds)| rounds);
+    let put: u64 = puts
+        .iter()
+        .chain(&puts_if)
+        .map(|round| round.acknowledged)
+        .sum();
     let owner = CachePlan::of(&cluster, cluster.nodes().len() - 1)?;
     let read_back = block_on(read_back(owner, (run, next_writer), put))?;
     for exit in cluster.stop()? {
         ensure!(exit.is_clean(), "a broker did not stop in order: {exit}");
     }
-    let ratios = puts.iter().zip(&publishes).map(|(a, b)| a.per_s / b.per_s);
+    let ratio =
+        |a: &[Round], b: &[Round]| Spread::of(a.iter().zip(b).map(|(a, b)| a.per_s / b.per_s));
     Ok(PutsReport {
         schema: SCHEMA.into(),
         value_bytes: args.value_bytes,
@@ -103,7 +109,9 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
         in_flight: args.in_flight as u64,
         rounds: args.rounds as u64,
         duration_s: args.duration.as_secs_f64(),
-        ratio: Spread::of(ratios),
+        ratio: ratio(&puts, &publishes),
+        conditional_ratio: ratio(&puts_if, &puts),
+        conditional_puts: kind_of(puts_if),
         puts: kind_of(puts),
         publishes: kind_of(publishes),
         read_back,
@@ -240,7 +248,11 @@ impl PutsReport {
             "puts beside publishes, forwarded: {} bytes, {} connections, {} in flight, {} rounds of {} s",
             self.value_bytes, self.connections, self.in_flight, self.rounds, self.duration_s
         );
-        for (name, kind) in [("puts", &self.puts), ("publishes", &self.publishes)] {
+        for (name, kind) in [
+            ("puts", &self.puts),
+            ("publishes", &self.publishes),
+            ("puts if", &self.conditional_puts),
+        ] {
             let _ = writeln!(
                 out,
                 "{name:10} {}/s ({} to {})  p50 {}  p99 {}  CPU each: ingress {:.1} us, owner {:.1} us, client {:.1} us",
@@ -258,6 +270,13 @@ impl PutsReport {
             out,
             "ratio      {:.2} ({:.2} to {:.2}); {} keys read back, every acknowledged put accounted for",
             self.ratio.median, self.ratio.min, self.ratio.max, self.read_back
+        );
+        let Spread {
+            median, min, max, ..
+        } = self.conditional_ratio;
+        let _ = writeln!(
+            out,
+            "conditional puts to puts {median:.2} ({min:.2} to {max:.2})"
         );
         out
     }

@@ -10,7 +10,7 @@ use anyhow::{bail, Context, Result};
 use bytes::Bytes;
 use felix_uring::cluster::Cluster;
 use felix_uring::wire::client::messages::{
-    Answer, CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet, Message,
+    Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
 use felix_uring::wire::client::{
     encode_message, Blob, Features, FrameReader, ReadEvent, ReadLimits, ToClient,
@@ -22,6 +22,9 @@ use crate::forward::own_names;
 
 /// An answer that takes longer is given up, and with it the worker's stream.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Below the streams that a broker allows a connection by default.
+pub const WATCHES_OF_A_CONNECTION: usize = 200;
 
 /// Where to ask and as whom.
 #[derive(Clone)]
@@ -69,6 +72,7 @@ pub async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connec
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     let mut transport = quinn::TransportConfig::default();
     transport.keep_alive_interval(Some(Duration::from_secs(2)));
+    transport.max_concurrent_uni_streams((WATCHES_OF_A_CONNECTION as u32).into());
     config.transport_config(Arc::new(transport));
     let endpoint = quinn::Endpoint::client(any_local(plan.addr.is_ipv4()))?;
     let connection = endpoint
@@ -121,7 +125,7 @@ impl Session {
             .context("no answer in time")?
     }
 
-    async fn answer(&mut self) -> Result<Answer> {
+    pub async fn answer(&mut self) -> Result<Answer> {
         loop {
             match self.reader.next() {
                 Some(ReadEvent::Frame(frame)) => match ToClient::decode(frame)? {
@@ -176,6 +180,26 @@ impl Session {
 
     pub async fn add(&mut self, key: u64, delta: i64) -> Result<Told> {
         request!(self, CounterAdd, self.name_of(key), delta: delta)
+    }
+
+    /// Watches a key; from then on the answers are its changes. One watch of a connection may start at a time.
+    pub async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
+        let request = CacheWatch {
+            tenant_id: self.plan.names.tenant.clone(),
+            namespace: self.plan.names.namespace.clone(),
+            cache: self.plan.names.stream.clone(),
+            key: Some(self.name_of(key)),
+            prefix: None,
+            shard: None,
+            from_offset: None,
+            retained: false,
+            subscription_id: None,
+        };
+        match self.ask(&request).await? {
+            Answer::CacheWatchStarted(_) => self.recv = connection.accept_uni().await?,
+            other => bail!("the watch was refused: {other:?}"),
+        }
+        self.answer().await.map(drop)
     }
 
     fn name_of(&self, key: u64) -> String {

@@ -1,9 +1,11 @@
 //! Publishes written straight into a stream's buffer, behind a header that is encoded once a shard.
 
+use std::collections::HashMap;
+
 use bytes::{Bytes, BytesMut};
 use felix_uring::wire::client::HEADER_BYTES;
 
-use super::speak::Protocol;
+use super::speak::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
 use super::spec::LoadSpec;
 use crate::record::RecordMaker;
 
@@ -13,6 +15,9 @@ pub(super) struct Encoder {
     batch: u32,
     /// By shard, what precedes the records.
     headers: Vec<Bytes>,
+    run: u64,
+    /// For conditional puts: the version of each key of each writer.
+    versions: HashMap<(u32, u64), u64>,
 }
 
 impl Encoder {
@@ -30,7 +35,16 @@ impl Encoder {
             protocol: spec.protocol.clone(),
             maker,
             batch: spec.batch,
+            run: spec.run,
+            versions: HashMap::new(),
         })
+    }
+
+    pub fn on_acked(&mut self, writer: u32, sequence: u64, offset: Option<u64>) {
+        if let (Protocol::PutsIf(_), Some(version)) = (&self.protocol, offset) {
+            self.versions
+                .insert((writer, sequence % KEYS_OF_A_WRITER), version);
+        }
     }
 
     /// The room that a request needs.
@@ -47,9 +61,16 @@ impl Encoder {
         sequence: u64,
     ) -> Result<(), String> {
         let id_at = out.len()
-            + match self.protocol {
-                Protocol::Felix(_) => HEADER_BYTES,
+            + match &self.protocol {
+                Protocol::Felix(_) | Protocol::Idempotent(_) => HEADER_BYTES,
                 Protocol::Relay => size_of::<u32>(),
+                Protocol::PutsIf(names) => {
+                    let section = self.maker.section(writer, shard, sequence, self.batch);
+                    let version = self.versions.get(&(writer, sequence % KEYS_OF_A_WRITER));
+                    let key = (key_of_put(writer, sequence), version.copied());
+                    out.extend_from_slice(&put_if(names, request, section.freeze(), key)?);
+                    return Ok(());
+                }
                 Protocol::Puts(_) => {
                     let section = self.maker.section(writer, shard, sequence, self.batch);
                     out.extend(self.protocol.publish(request, None, section.freeze())?);
@@ -58,6 +79,15 @@ impl Encoder {
             };
         out.extend_from_slice(&self.headers[shard as usize]);
         out[id_at..][..8].copy_from_slice(&request.to_be_bytes());
+        if let Protocol::Idempotent(_) = self.protocol {
+            // Behind the request id and the ack mode.
+            let (producer, batches) = (
+                self.run ^ u64::from(writer),
+                sequence / u64::from(self.batch),
+            );
+            out[id_at + 9..][..8].copy_from_slice(&producer.to_be_bytes());
+            out[id_at + 17..][..8].copy_from_slice(&batches.to_be_bytes());
+        }
         self.maker
             .put_section(out, writer, shard, sequence, self.batch);
         Ok(())

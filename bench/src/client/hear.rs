@@ -172,6 +172,8 @@ impl Load {
     ) {
         let records = u64::from(self.spec.batch);
         let now_ns = self.at_ns(now);
+        self.encoder
+            .on_acked(writer, pending.first_sequence, offset);
         self.ledger
             .on_acked(writer, pending.shard, pending.first_sequence, offset);
         self.meter

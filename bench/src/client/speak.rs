@@ -4,10 +4,11 @@
 //! Sans-IO. The load loop does not know which of the two it drives, so that both cost it the same.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use felix_uring::wire::client::messages::{Answer, Auth, CachePut};
+use felix_uring::wire::client::messages::{Answer, Auth, CacheCondition, CachePut, CachePutIf};
 use felix_uring::wire::client::{
     encode_message, AckGranularity, AckRequest, Blob, Features, Flags, FrameReader, Payloads,
-    PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient,
+    ProducerSequence, PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass,
+    ToClient,
 };
 
 use crate::record::parse_record;
@@ -21,6 +22,10 @@ pub enum Protocol {
     /// Brokers, with a put of each record into the cache that the names call a stream; a batch is one
     /// record.
     Puts(FelixNames),
+    /// Brokers that own the shards, with each stream an idempotent producer.
+    Idempotent(FelixNames),
+    /// As [`Self::Puts`], on the condition that the key has the version that the last answer gave it.
+    PutsIf(FelixNames),
     /// The relay probe.
     Relay,
 }
@@ -81,7 +86,10 @@ impl Protocol {
     /// A fresh stream and what it says first.
     pub fn open(&self) -> Result<(Speaker, Option<Bytes>), String> {
         match self {
-            Self::Felix(names) | Self::Puts(names) => {
+            Self::Felix(names)
+            | Self::Puts(names)
+            | Self::Idempotent(names)
+            | Self::PutsIf(names) => {
                 let hello = encode_message(&auth_message(names, Features::ERROR_CODES))
                     .map_err(|error| error.to_string())?;
                 let speaker = Speaker::Felix {
@@ -107,13 +115,17 @@ impl Protocol {
         section: Bytes,
     ) -> Result<[Bytes; 2], String> {
         match self {
-            Self::Felix(names) => {
+            Self::Felix(names) | Self::Idempotent(names) => {
+                let (producer_id, sequence) = (0, 0);
                 let batch = PublishBatch {
                     ack: Some(AckRequest {
                         request_id,
                         granularity: AckGranularity::PerBatch,
                     }),
-                    producer: None,
+                    producer: matches!(self, Self::Idempotent(_)).then_some(ProducerSequence {
+                        producer_id,
+                        sequence,
+                    }),
                     key,
                     tenant_id: names.tenant.as_str().into(),
                     namespace: names.namespace.as_str().into(),
@@ -122,7 +134,7 @@ impl Protocol {
                 };
                 batch.encode_parts().map_err(|e| e.to_string())
             }
-            Self::Puts(names) => {
+            Self::Puts(names) | Self::PutsIf(names) => {
                 // A count of one, a length, the record.
                 let value = section.slice(SECTION_HEAD_BYTES.min(section.len())..);
                 let record = parse_record(&value).map_err(|error| error.to_string())?;
@@ -146,6 +158,26 @@ impl Protocol {
             }
         }
     }
+}
+
+/// The conditional put of a section's one record.
+pub(super) fn put_if(
+    names: &FelixNames,
+    request_id: u64,
+    section: Bytes,
+    (key, version): (String, Option<u64>),
+) -> Result<Bytes, String> {
+    let put = CachePutIf {
+        tenant_id: names.tenant.clone(),
+        namespace: names.namespace.clone(),
+        cache: names.stream.clone(),
+        key,
+        value: Blob(section.slice(SECTION_HEAD_BYTES..)),
+        ttl_ms: None,
+        condition: version.map_or(CacheCondition::Absent, CacheCondition::Version),
+        request_id,
+    };
+    encode_message(&put).map_err(|error| error.to_string())
 }
 
 /// Keys of one writer; it goes through them round and round.
@@ -206,6 +238,9 @@ impl Speaker {
                     ReadEvent::Oversize(_) => return Some(broken("an oversized frame")),
                     ReadEvent::Fatal(reason) => return Some(broken(reason)),
                 };
+                if let Some(accepted) = plain_publish_ok(&frame.body) {
+                    return Some(accepted);
+                }
                 match ToClient::decode(frame) {
                     Ok(ToClient::Ack(ack)) => {
                         let request_id = ack.request_id;
@@ -232,6 +267,19 @@ impl Speaker {
     }
 }
 
+/// Idempotent publishes are answered in JSON, and a general parser would make the load the bottleneck.
+fn plain_publish_ok(body: &[u8]) -> Option<Heard> {
+    fn number(text: &[u8]) -> Option<(u64, &[u8])> {
+        let (digits, rest) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);
+        let add = |sum: u64, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
+        Some((digits.iter().try_fold(0, add)?, rest))
+    }
+    let (request_id, rest) = number(body.strip_prefix(br#"{"type":"publish_ok","request_id":"#)?)?;
+    let (offset, rest) = number(rest.strip_prefix(br#","offset":"#)?)?;
+    let offset = Some(offset);
+    (rest == b"}").then_some(Heard::Accepted { request_id, offset })
+}
+
 fn broken(why: impl ToString) -> Heard {
     Heard::Broken(why.to_string())
 }
@@ -253,6 +301,10 @@ fn judge(answer: Answer, authenticated: &mut bool) -> Option<Heard> {
         Answer::CacheOk(ok) => Some(Heard::Accepted {
             request_id: ok.request_id,
             offset: None,
+        }),
+        Answer::CacheConditionResult(it) if it.applied => Some(Heard::Accepted {
+            request_id: it.request_id,
+            offset: it.version,
         }),
         Answer::ErrorAnswer(error) => {
             let code = error.code.as_ref().map_or("no code", |code| code.name());

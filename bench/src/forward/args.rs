@@ -105,6 +105,9 @@ pub struct ForwardArgs {
     /// Publish to the owner of a shard instead of a broker that has to forward
     #[arg(long)]
     pub direct: bool,
+    /// Publish as idempotent producers, which only a shard's owner serves
+    #[arg(long, requires = "direct")]
+    pub idempotent: bool,
     /// Leave out the relay probe and the limits
     #[arg(long)]
     pub no_probe: bool,

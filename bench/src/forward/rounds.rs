@@ -195,7 +195,10 @@ impl<'a> Rounds<'a> {
     }
 
     fn broker_round(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
-        let protocol = Protocol::Felix(destination.names.clone());
+        let protocol = match self.args.idempotent {
+            true => Protocol::Idempotent(destination.names.clone()),
+            false => Protocol::Felix(destination.names.clone()),
+        };
         let mut spec = self.spec(protocol, destination.tls.clone());
         spec.targets = destination.targets.clone();
         spec.server_name = destination.server_name.clone();

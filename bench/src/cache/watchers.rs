@@ -1,0 +1,172 @@
+//! `cache --watchers`: the delay from a put to its watchers, and the CPU that they cost the owner.
+//!
+//! Puts follow a schedule and delays count from when a put was due. Every watcher must see every put of
+//! its key, once and in order.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure, Context, Result};
+use felix_uring::wire::client::Answer;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use super::args::CacheArgs;
+use super::session::{connect, CachePlan, Session, Told, WATCHES_OF_A_CONNECTION};
+use super::{resident_bytes, start};
+use crate::cpu::{process_cpu_seconds_of, CpuPlan};
+use crate::meter::{Latency, LatencySummary};
+use crate::quic::tokio_side::block_on_cpu;
+use crate::report::{describe_host, micros, Host};
+
+const WRITERS: u64 = 16;
+/// From the last watch to the first put, and from the last put until all must have been seen.
+const LEAD: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Serialize)]
+pub(super) struct WatchersReport {
+    schema: &'static str,
+    watchers: usize,
+    keys: usize,
+    changes_per_s: u32,
+    delivered: u64,
+    delay_us: LatencySummary,
+    /// CPUs that the owner kept busy, puts included.
+    owner_cpus: f64,
+    owner_bytes_per_watcher: u64,
+    host: Host,
+}
+
+/// Put n is of key n modulo `keys`, and its value begins with n.
+#[derive(Clone, Copy)]
+struct Schedule {
+    begins: Instant,
+    gap: Duration,
+    puts: u64,
+    keys: u64,
+}
+
+impl Schedule {
+    fn due(self, put: u64) -> Instant {
+        self.begins + self.gap.mul_f64(put as f64)
+    }
+
+    async fn write(self, mut session: Session, writer: u64, bytes: usize) -> Result<Vec<Duration>> {
+        for put in (0..self.puts).filter(|put| put % self.keys % WRITERS == writer) {
+            tokio::time::sleep_until(self.due(put).into()).await;
+            let mut value = put.to_be_bytes().to_vec();
+            value.resize(bytes, 0);
+            if let Told::Refused(why) = session.put(put % self.keys, value.into()).await? {
+                bail!("a put was refused: {why}");
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    async fn watch(self, mut session: Session, key: u64) -> Result<Vec<Duration>> {
+        let mut delays = Vec::new();
+        for put in (key..self.puts).step_by(self.keys as usize) {
+            match session.answer().await? {
+                Answer::CacheEvent(it)
+                    if it
+                        .value
+                        .as_ref()
+                        .is_some_and(|it| it.0.starts_with(&put.to_be_bytes())) =>
+                {
+                    delays.push(self.due(put).elapsed());
+                }
+                other => bail!("a watcher that was owed put {put} got {other:?}"),
+            }
+        }
+        Ok(delays)
+    }
+}
+
+pub(super) fn run(
+    args: &CacheArgs,
+    watchers: usize,
+    plan: &CpuPlan,
+    dir: &Path,
+) -> Result<WatchersReport> {
+    let mut cluster = start(args, plan, dir)?;
+    let owner = cluster.nodes().len() - 1;
+    let (at, pid) = (CachePlan::of(&cluster, owner)?, cluster.node(owner).pid());
+    let cpu_s = || pid.and_then(process_cpu_seconds_of).unwrap_or(0.0);
+    let report = block_on_cpu(plan.client, async || {
+        let (mut connection, mut watching) = (connect(&at).await?, Vec::new());
+        let (writing, bytes_before) = (connect(&at).await?, resident_bytes(pid));
+        for watcher in 1..=watchers {
+            let (mut session, key) = (
+                Session::open(&at, &connection.1).await?,
+                (watcher % args.keys) as u64,
+            );
+            session.watch(&connection.1, key).await?;
+            watching.push((session, key));
+            if watcher % WATCHES_OF_A_CONNECTION == 0 {
+                connection = connect(&at).await?;
+            }
+        }
+        let bytes = resident_bytes(pid).saturating_sub(bytes_before);
+        let schedule = Schedule {
+            begins: Instant::now() + LEAD,
+            gap: Duration::from_secs(1) / args.changes_per_s,
+            puts: (args.duration.as_secs_f64() * f64::from(args.changes_per_s)) as u64,
+            keys: args.keys as u64,
+        };
+        let mut tasks = JoinSet::new();
+        for (session, key) in watching {
+            tasks.spawn(schedule.watch(session, key));
+        }
+        for writer in 0..WRITERS {
+            let session = Session::open(&at, &writing.1).await?;
+            tasks.spawn(schedule.write(session, writer, args.value_bytes as usize));
+        }
+        tokio::time::sleep_until(schedule.begins.into()).await;
+        let cpu_before_s = cpu_s();
+        let all = tokio::time::timeout(args.duration + PATIENCE, tasks.join_all());
+        let (mut delay, all) = (
+            Latency::new(),
+            all.await.context("not every change was seen")?,
+        );
+        let owner_cpus = (cpu_s() - cpu_before_s) / schedule.begins.elapsed().as_secs_f64();
+        for delays in all {
+            delays?
+                .iter()
+                .for_each(|it| delay.record(it.as_nanos() as u64));
+        }
+        Ok(WatchersReport {
+            schema: "felix-bench-cache-watchers/1",
+            watchers,
+            keys: args.keys,
+            changes_per_s: args.changes_per_s,
+            delivered: delay.count(),
+            delay_us: delay.summary(),
+            owner_cpus,
+            owner_bytes_per_watcher: bytes / watchers as u64,
+            host: describe_host(dir, plan),
+        })
+    })?;
+    for exit in cluster.stop()? {
+        ensure!(exit.is_clean(), "a broker did not stop in order: {exit}");
+    }
+    Ok(report)
+}
+
+impl WatchersReport {
+    pub fn render(&self) -> String {
+        format!(
+            "{} watchers of {} keys, {} puts a second: {} changes delivered, none missing\n\
+             delay  p50 {}  p99 {}\n\
+             owner  {:.2} CPUs, {} bytes a watcher\n",
+            self.watchers,
+            self.keys,
+            self.changes_per_s,
+            self.delivered,
+            micros(self.delay_us.p50),
+            micros(self.delay_us.p99),
+            self.owner_cpus,
+            self.owner_bytes_per_watcher,
+        )
+    }
+}
