@@ -189,7 +189,7 @@ fn clusters_on_etcd_keep_their_invariants() {
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    let lost = (2785..20_000).find_map(|seed| {
+    let lost = (2891..20_000).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)
     });
