@@ -84,50 +84,77 @@ impl Held {
     }
 }
 
-/// What a key holds, and what it held since the last `Keep`, oldest first.
+/// What a key holds, and the earlier states that the losses to come go back to, oldest first.
+///
+/// Those are chosen when the key leaves them. Remembering all of them instead would make a state of
+/// every order of the writes that overlap.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 struct State {
     now: Held,
-    earlier: Vec<Held>,
+    chosen: Vec<Held>,
 }
 
 impl State {
-    /// The states the operation may lead to; none when its answer does not fit. With `may_lose` earlier
-    /// states are remembered, for a `Lose` that is still to come.
-    fn after(&self, operation: &Operation, may_lose: bool) -> Vec<Self> {
-        if operation.call == Call::Lose {
-            let back = (0..self.earlier.len()).map(|at| Self {
-                now: self.earlier[at],
-                earlier: self.earlier[..at].to_vec(),
-            });
-            return back.chain([self.clone()]).collect();
-        }
+    /// The states the operation may lead to; none when its answer does not fit. `losses` is how many
+    /// `Lose` may come before the next `Keep`.
+    fn after(&self, operation: &Operation, losses: usize) -> Vec<Self> {
         let Some(now) = self.now.after(operation) else {
             return Vec::new();
         };
-        let mut earlier = match may_lose && operation.call != Call::Keep {
-            true => self.earlier.clone(),
-            false => Vec::new(),
+        let state = |now, chosen: &[Held]| Self {
+            now,
+            chosen: chosen.to_vec(),
         };
-        if now != self.now && may_lose {
-            earlier.push(self.now);
+        let plain = state(now, &self.chosen);
+        match (operation.call, self.chosen.split_last()) {
+            (Call::Keep, _) => vec![state(now, &[])],
+            (Call::Lose, Some((back, older))) if older.len() + 1 == losses => {
+                vec![state(*back, older)]
+            }
+            (Call::Lose, Some((back, older))) => vec![state(*back, older), plain],
+            _ if now != self.now && self.chosen.len() < losses => {
+                vec![state(now, &[&self.chosen[..], &[self.now]].concat()), plain]
+            }
+            _ => vec![plain],
         }
-        vec![Self { now, earlier }]
     }
 }
 
-/// Whether some order of the operations, each at one moment between its sending and its answer,
-/// gives every answer. `None` when the search was given up after `most` steps.
-pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
-    let mut operations = history.to_vec();
-    // A read nobody was told of changes nothing and proves nothing.
-    operations.retain(|operation| {
-        let is_read = matches!(operation.call, Call::Get | Call::Sum);
-        !(is_read && operation.seen == Seen::Unknown)
-    });
+impl Operation {
+    fn is_read(&self) -> bool {
+        matches!(self.call, Call::Get | Call::Sum)
+    }
+}
+
+/// The history in the order of sending, with as few unknown outcomes as give the same verdict: each of
+/// them may double the search.
+fn prepared(history: &[Operation]) -> Vec<Operation> {
+    let first_seen = |value| {
+        let saw = history
+            .iter()
+            .filter(|it| it.seen == Seen::Value(Some(value)));
+        saw.map(|it| it.answered_ns).min()
+    };
+    let settled = |operation: &Operation| match (operation.call, operation.seen) {
+        (_, Seen::Unknown) if operation.is_read() => None,
+        // A value that somebody saw was stored by then; one that nobody saw explains nothing.
+        (Call::Put(value), Seen::Unknown) => first_seen(value).map(|seen_ns| Operation {
+            seen: Seen::Stored,
+            answered_ns: seen_ns.max(operation.sent_ns),
+            ..*operation
+        }),
+        _ => Some(*operation),
+    };
+    let mut operations: Vec<_> = history.iter().filter_map(settled).collect();
     operations.sort_by_key(|operation| operation.sent_ns);
-    let is_lose = |at: &usize| operations[*at].call == Call::Lose;
-    let losses: Vec<usize> = (0..operations.len()).filter(is_lose).collect();
+    operations
+}
+
+/// Whether some order of the operations, each at one moment between its sending and its answer,
+/// gives every answer. No two puts may have the same value. `None` when the search was given up after
+/// `most` steps.
+pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
+    let operations = prepared(history);
     let words = operations.len().div_ceil(64);
     let mut visited = HashSet::new();
     let mut stack = vec![(vec![0u64; words], State::default())];
@@ -137,21 +164,32 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         if steps > most {
             return None;
         }
-        let is_done = |at: usize| done[at / 64] >> (at % 64) & 1 == 1;
-        let may_lose = losses.iter().any(|at| !is_done(*at));
-        let left = (0..operations.len()).filter(|at| !is_done(*at));
-        let told = left
-            .clone()
-            .filter(|at| operations[*at].seen != Seen::Unknown);
-        let Some(first_answer) = told.map(|at| operations[at].answered_ns).min() else {
+        let all = operations.iter().enumerate();
+        let left = all.filter(|(at, _)| done[at / 64] >> (at % 64) & 1 == 0);
+        let first_answer = |of: fn(&Operation) -> bool| {
+            let those = left.clone().filter(|(_, it)| of(it));
+            those.map(|(_, it)| it.answered_ns).min()
+        };
+        let Some(due) = first_answer(|it| it.seen != Seen::Unknown) else {
             return Some(true);
         };
-        for at in left {
-            let operation = &operations[at];
-            if operation.sent_ns > first_answer {
-                break;
-            }
-            for state in state.after(operation, may_lose) {
+        let kept = first_answer(|it| it.call == Call::Keep).unwrap_or(u64::MAX);
+        let is_near = |it: &Operation| it.call == Call::Lose && it.sent_ns <= kept;
+        let losses = left.clone().filter(|(_, it)| is_near(it)).count();
+        let mut next: Vec<_> = left.take_while(|(_, it)| it.sent_ns <= due).collect();
+        // A read that fits now is in nobody's way, and deletes of unknown outcome are all alike.
+        let fits = |it: &Operation| it.is_read() && state.now.after(it).is_some();
+        if let Some(read) = next.iter().find(|(_, it)| fits(it)) {
+            next = vec![*read];
+        }
+        let mut may_delete = state.now.value.is_some();
+        next.retain(|(_, it)| {
+            (it.call, it.seen) != (Call::Delete, Seen::Unknown) || std::mem::take(&mut may_delete)
+        });
+        // The stack has what was answered first on top.
+        next.sort_by_key(|(_, it)| std::cmp::Reverse(it.answered_ns));
+        for (at, operation) in next {
+            for state in state.after(operation, losses) {
                 let mut done = done.clone();
                 done[at / 64] |= 1 << (at % 64);
                 if visited.insert((done.clone(), state.clone())) {
@@ -314,6 +352,25 @@ mod tests {
         ] {
             let history: Vec<_> = before.into_iter().chain(after).collect();
             assert_eq!(is_linearizable(&history, 100_000), Some(expected), "{what}");
+        }
+    }
+
+    #[test]
+    fn writes_that_overlap_and_unknown_outcomes_before_a_loss_leave_the_search_small() {
+        let mut history = Vec::new();
+        for round in 0..40 {
+            let (value, sent) = (round * 3, round * 10);
+            history.extend([
+                op(Call::Put(value), Seen::Stored, sent, sent + 5),
+                op(Call::Put(value + 1), Seen::Stored, sent, sent + 5),
+                op(Call::Put(value + 2), Seen::Unknown, sent, NEVER),
+            ]);
+        }
+        history.push(op(Call::Lose, Seen::Done, 500, 505));
+        for (value, expected) in [(0, true), (62, true), (1_000, false)] {
+            let read = op(Call::Get, Seen::Value(Some(value)), 600, 601);
+            let history = [&history[..], &[read]].concat();
+            assert_eq!(is_linearizable(&history, 20_000), Some(expected));
         }
     }
 }
