@@ -10,6 +10,7 @@ package has a method that was not called.
 import asyncio
 import inspect
 import json
+import os
 import sys
 import uuid
 from typing import Any
@@ -139,3 +140,5 @@ async def main(facts: dict[str, Any]) -> None:
 if __name__ == "__main__":
     with open(sys.argv[1]) as file:
         asyncio.run(main(json.loads(file.readline())))
+    # A thread of the asynchronous client may still hold the interpreter, which then crashes while it shuts down.
+    os._exit(0)
