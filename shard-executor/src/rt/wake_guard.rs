@@ -27,7 +27,35 @@ struct Guarded {
     heartbeat: Arc<Heartbeat>,
     /// Taken out by the core before it ends.
     waker: Mutex<Option<Waker>>,
-    last_beats: AtomicU64,
+    stall: Mutex<Stall>,
+}
+
+/// How long a heartbeat has stood still, in looks.
+#[derive(Default)]
+struct Stall {
+    beats: u64,
+    looks: u64,
+    next_wake: u64,
+}
+
+impl Stall {
+    /// Whether to wake the core now. A blocked core takes no wakes, each of which holds a reference to its
+    /// task, and glommio panics at 32,767 of them: so they get rarer the longer the stall lasts.
+    fn look(&mut self, beats: u64) -> bool {
+        if beats != self.beats {
+            *self = Self {
+                beats,
+                ..Self::default()
+            };
+            return false;
+        }
+        self.looks += 1;
+        let is_due = self.looks > self.next_wake;
+        if is_due {
+            self.next_wake = self.looks + self.looks / 64;
+        }
+        is_due
+    }
 }
 
 /// Keeps a core guarded; dropped on the core's thread when it ends.
@@ -47,7 +75,7 @@ pub(super) fn guard(heartbeat: Arc<Heartbeat>, waker: Waker) -> WakeGuard {
     let guarded = Arc::new(Guarded {
         heartbeat,
         waker: Mutex::new(Some(waker)),
-        last_beats: AtomicU64::new(0),
+        stall: Mutex::default(),
     });
     lock(&GUARDED).push(Arc::clone(&guarded));
     WakeGuard(guarded)
@@ -85,12 +113,27 @@ pub(super) fn start_thread() {
 fn look() {
     let guarded = lock(&GUARDED).clone();
     for core in guarded {
-        let beats = core.heartbeat.beats();
-        if core.last_beats.swap(beats, Ordering::Relaxed) == beats {
+        if lock(&core.stall).look(core.heartbeat.beats()) {
             if let Some(waker) = lock(&core.waker).as_ref() {
                 WOKEN.fetch_add(1, Ordering::Relaxed);
                 waker.wake_by_ref();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_core_that_is_blocked_for_a_day_is_woken_ever_more_rarely() {
+        let mut stall = Stall::default();
+        let mut wakes = |beats, looks| (0..looks).filter(|_| stall.look(beats)).count();
+        let day = 86_400_000 / LOOK_PERIOD.as_millis();
+        assert_eq!(wakes(1, 51), 50);
+        assert!((100..1_000).contains(&wakes(1, day)));
+        assert!(wakes(1, day / 32) > 0, "it is never given up");
+        assert_eq!(wakes(2, 51), 50, "a beat ends the stall");
     }
 }
