@@ -348,6 +348,16 @@ fn a_follower_that_fell_behind_catches_up_and_its_copy_is_compared() {
 }
 
 #[test]
+fn replicas_that_retention_trimmed_at_other_offsets_are_equal() {
+    let report = command_to_json(
+        "forward --brokers 3 --replicas 3 --shards 4 --ack quorum --verify none --no-probe --rounds 1 \
+         --duration 3s --warmup 300ms -- --retention-bytes 1MiB --segment-bytes 32MiB",
+    );
+    assert_eq!(report["copies"]["copies"], 8, "{report}");
+    assert_eq!(report["copies"]["unequal"], 0, "{report}");
+}
+
+#[test]
 fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
     let report = command_to_json("idle --shards 200 --duration 2s");
     let brokers = report["brokers"].as_array().unwrap();

@@ -52,6 +52,11 @@ impl Destination {
 
 /// Compares every copy of every shard with its leader's log. The brokers must be stopped.
 pub fn compare_copies(destination: &Destination) -> Result<CopyCounts> {
+    compare(destination, false)
+}
+
+/// With retention each broker trims at moments of its own, so only what both still hold is compared.
+pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<CopyCounts> {
     let mut counts = CopyCounts::default();
     let Some(own) = &destination.own else {
         return Ok(counts);
@@ -75,7 +80,8 @@ pub fn compare_copies(destination: &Destination) -> Result<CopyCounts> {
                 false => (high, low),
             };
             counts.copies += 1;
-            if let Some(finding) = difference(&mut first.1, &mut second.1, &name, &mut counts)? {
+            let (ours, theirs) = (&mut first.1, &mut second.1);
+            if let Some(finding) = difference(ours, theirs, &name, has_retention, &mut counts)? {
                 counts.unequal += 1;
                 let what = format!("shard {shard} on {}: {finding}", second.0);
                 if counts.findings.len() < 16 {
@@ -92,18 +98,19 @@ fn difference(
     leader: &mut Reader,
     follower: &mut Reader,
     name: &LogName,
+    has_retention: bool,
     counts: &mut CopyCounts,
 ) -> Result<Option<String>> {
     let (Some(ours), Some(theirs)) = (leader.log(name), follower.log(name)) else {
         return Ok(Some("the leader has no log".to_string()));
     };
-    if (ours.base, ours.tail) != (theirs.base, theirs.tail) {
+    if ours.tail != theirs.tail || (ours.base != theirs.base && !has_retention) {
         return Ok(Some(format!(
             "it holds {} to {}, the leader {} to {}",
             theirs.base, theirs.tail, ours.base, ours.tail
         )));
     }
-    let mut next = ours.base;
+    let mut next = ours.base.max(theirs.base);
     while next < ours.tail {
         let here = leader.read(ours.id, next, READ_BYTES)?;
         let mut copied = next;

@@ -156,13 +156,18 @@ fn on_own_cluster(
     let mut report = rounds.report(&destination);
     report.verify = verify;
     if args.replicas > 1 {
-        report.copies = Some(compare_copies(&destination).map_err(failed)?);
+        report.copies = Some(copies::compare(&destination, has_retention(args)).map_err(failed)?);
     }
     if !args.no_probe {
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
     }
     complete(args, placed, &mut report, dir.path().to_path_buf());
     Ok(Described::new(report, cluster))
+}
+
+fn has_retention(args: &ForwardArgs) -> bool {
+    let mut flags = args.serve.serve_flags.iter();
+    flags.any(|flag| flag.starts_with("--retention"))
 }
 
 /// The disk space that a run needs even on a slow host. What it needs here shows only while it runs.
@@ -173,16 +178,11 @@ fn least_bytes(args: &ForwardArgs) -> u64 {
     } else {
         (u64::from(args.replicas) + 1) * PROBE_FILE_BYTES
     };
-    let is_kept = !args
-        .serve
-        .serve_flags
-        .iter()
-        .any(|flag| flag.starts_with("--retention"));
     let seconds = (args.warmup + args.duration).as_secs_f64() * f64::from(args.rounds);
     let in_flight = f64::from(args.connections) * f64::from(args.in_flight) * f64::from(args.batch);
     let records_per_s = (in_flight * SLOW_COMMITS_PER_S).min(args.rate.unwrap_or(f64::INFINITY));
     let bytes_per_s = records_per_s * args.payload_bytes as f64 * f64::from(args.replicas);
-    let logs = if is_kept {
+    let logs = if !has_retention(args) {
         bytes_per_s.min(SLOW_BYTES_PER_S) * seconds
     } else {
         0.0
