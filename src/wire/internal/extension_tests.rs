@@ -181,6 +181,36 @@ fn refused_bodies_are_refused() {
     }
 }
 
+/// Each of the first 512 bytes of every valid body takes other values, and the body is cut there.
+#[test]
+fn a_damaged_body_is_refused_or_whole() {
+    let check = |kind, body: Vec<u8>| {
+        let Ok(Some(message)) = Extension::decode(kind, body.into()) else {
+            return 0;
+        };
+        if let Extension::Records(MarkedRecords { records, .. }) = &message {
+            let marks = records.payloads.marks().map(|it| it.iter().count());
+            assert!(marks.is_none_or(|count| count == records.payloads.len()));
+        }
+        let frame = Bytes::from(message.parts().unwrap().concat());
+        let again = Extension::decode(kind, frame.slice(HEADER_BYTES..));
+        assert_eq!(again, Ok(Some(message)));
+        1
+    };
+    let mut whole = 0;
+    for vector in vectors("valid") {
+        let kind = number(&vector["kind"]).unwrap() as u16;
+        let body = &bytes(&vector["frame_hex"]).unwrap()[HEADER_BYTES..];
+        for at in 0..body.len().min(512) {
+            assert_eq!(check(kind, body[..at].to_vec()), 0);
+            for byte in [0, 1, 2, 4, 0x80, 0x81, 0xff, body[at] ^ 1] {
+                whole += check(kind, [&body[..at], &[byte], &body[at + 1..]].concat());
+            }
+        }
+    }
+    assert!(whole > 1_000, "{whole}");
+}
+
 #[test]
 fn the_checksum_goes_on_over_a_list_of_marks() {
     let all = vectors("checksum");

@@ -92,3 +92,22 @@ fn a_longer_log_with_other_bytes_does_not_open_at_its_own_generation() {
         (false, None, None)
     );
 }
+
+/// Retention may have emptied it since it answered, and of two replicas no majority agrees to a rebuild.
+#[test]
+fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
+    let mut lead = unverified(20, 20);
+    for follower in [B, C] {
+        answer_status(&mut lead, follower, false, holds(1, 10));
+    }
+    lead.leader.on_recorded(true);
+    lead.answer_probe(B, gap(10));
+    for is_first in [true, false] {
+        let id = lead.send(B, 20);
+        lead.answer(B, id, refused(PeerCode::LogConflict));
+        assert_eq!(lead.cursor(B).halted().is_none(), is_first);
+        if is_first {
+            answer_status(&mut lead, B, false, holds(1, 10));
+        }
+    }
+}
