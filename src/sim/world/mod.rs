@@ -1,0 +1,350 @@
+//! The whole simulated cluster and the loop that moves virtual time.
+
+mod healing;
+mod processes;
+mod requests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
+use super::check::Judge;
+use super::consumers::Consumers;
+use super::core::{Core, CoreInput};
+use super::disk::LogKey;
+use super::env::{CoreAt, Env, Event, Plan};
+use super::figure_eight::FigureEight;
+use super::incidents::Incidents;
+use super::moves::PlannedMove;
+use super::network::Network;
+use super::queue::Queue;
+use super::random::{Choices, Random};
+use super::reports::Reports;
+use super::subscribers::Subscribers;
+use super::trace::Trace;
+use crate::ids::ShardKind;
+
+/// Events of one run at most; a run that needs more never settles.
+const EVENT_BOUND: u64 = 400_000;
+/// Virtual time after healing in which everything must have settled.
+const SETTLE_BOUND_US: u64 = 900_000_000;
+
+/// One run.
+#[derive(Debug)]
+pub struct World {
+    pub env: Env,
+    /// Cores of each broker; of one that is down, what is left on its disks.
+    pub nodes: Vec<Vec<Core>>,
+    /// Inputs that arrived while a broker stood still.
+    pub paused: Vec<Option<VecDeque<Event>>>,
+    /// The catalog version that lies on each broker's disk.
+    pub files: Vec<usize>,
+    /// A leader that was stopped to be replaced never gets a file from before that.
+    pub file_floor: Vec<usize>,
+    /// Brokers the operator keeps stopped.
+    pub held: Vec<bool>,
+    /// The shard the operator last dealt with.
+    pub last_moved: Option<usize>,
+    /// Shards on their way to another leader.
+    pub moves: BTreeMap<usize, PlannedMove>,
+    pub figure_eight: Option<FigureEight>,
+    pub(super) subscribers: Subscribers,
+    pub(super) incidents: Incidents,
+    /// The copy of each shard that was damaged: on which broker, which log, and how far it must reach to be what it
+    /// was counted for.
+    pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
+    /// The operator goes by the newest generation alone; a mistake the checkers must notice.
+    pub unsafe_promotion: bool,
+    /// Whether faults and moves bring requests of their own.
+    pub(super) has_bursts: bool,
+    pub(super) last_words: u32,
+    /// Brokers whose disk has failed and who wait for a restart.
+    pub(super) failed: Vec<bool>,
+    requests_made: u64,
+    /// Requests beside those of the plan, numbered apart from them.
+    extra_requests_made: u64,
+    group_requests_made: usize,
+    strikes_made: usize,
+    moves_made: usize,
+    heal_at_us: Option<u64>,
+}
+
+impl World {
+    pub fn new(seed: u64, is_shown: bool) -> Self {
+        Self::drawn(seed, is_shown, false)
+    }
+
+    pub(super) fn drawn(seed: u64, is_shown: bool, is_on_etcd: bool) -> Self {
+        let mut shape = Choices::new(seed, 0);
+        let mut random = Random::new(seed);
+        let mut plan = Plan::draw(&mut shape, &mut random.upkeep);
+        if is_on_etcd {
+            plan.legacy_nodes.fill(false);
+            plan.request_gap_us = plan.request_gap_us.max(20_000);
+        }
+        let nodes = plan.nodes;
+        let latency_us = (0..nodes)
+            .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
+            .collect();
+        let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
+        let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        match is_on_etcd {
+            true => world.env.draw_etcd(),
+            false => world.plan_reports(),
+        }
+        for node in 0..nodes {
+            match is_on_etcd {
+                true => {
+                    world.make_cores(node, 0, Vec::new());
+                    world.env.start_member(node);
+                }
+                false => world.start(node, Vec::new()),
+            }
+        }
+        world.env.queue.push(1_000, Event::Request);
+        world.env.queue.push(2_000, Event::GroupRequest);
+        world.env.queue.push(5_000, Event::Strike);
+        world.env.queue.push(50_000, Event::Operator);
+        if !is_on_etcd {
+            world.env.queue.push(300_000, Event::Incident);
+            world.plan_mistakes();
+        }
+        world.add_subscribers();
+        world
+    }
+
+    /// No broker runs yet, and nothing is planned.
+    pub(super) fn stopped(
+        seed: u64,
+        is_shown: bool,
+        (plan, random): (Plan, Random),
+        latency_us: Vec<Vec<u64>>,
+        catalog: SimCatalog,
+    ) -> Self {
+        let nodes = plan.nodes;
+        let env = Env {
+            wiretap: Default::default(),
+            etcd: super::etcd::Etcd::new(seed, nodes),
+            now_us: 0,
+            queue: Queue::default(),
+            random,
+            network: Network::new(latency_us, plan.cores),
+            catalog,
+            judge: Judge::new(plan.legacy_nodes.clone()),
+            trace: Trace::new(is_shown),
+            consumers: Consumers::default(),
+            reports: Reports::default(),
+            faults: BTreeMap::new(),
+            incarnation: vec![None; nodes],
+            slow_factor: vec![1; nodes],
+            disk_factor: vec![1; nodes],
+            disk_is_full: vec![false; nodes],
+            next_group_fails: vec![None; nodes],
+            disk_crash: vec![None; nodes],
+            wall_offset_us: vec![0; nodes],
+            lane_load: BTreeMap::new(),
+            lane_ready_us: BTreeMap::new(),
+            may_inject: true,
+            crash_wanted: None,
+            lives: vec![0; nodes],
+            plan,
+        };
+        Self {
+            env,
+            nodes: (0..nodes).map(|_| Vec::new()).collect(),
+            paused: (0..nodes).map(|_| None).collect(),
+            files: vec![0; nodes],
+            file_floor: vec![0; nodes],
+            held: vec![false; nodes],
+            last_moved: None,
+            moves: BTreeMap::new(),
+            figure_eight: None,
+            subscribers: Subscribers::default(),
+            incidents: Incidents::new(seed),
+            mending: BTreeMap::new(),
+            unsafe_promotion: false,
+            has_bursts: true,
+            last_words: 0,
+            failed: vec![false; nodes],
+            requests_made: 0,
+            extra_requests_made: 0,
+            group_requests_made: 0,
+            strikes_made: 0,
+            moves_made: 0,
+            heal_at_us: None,
+        }
+    }
+
+    /// Runs to the end, or to the first broken invariant.
+    pub fn run(&mut self) {
+        while let Some((at_us, event)) = self.env.queue.pop() {
+            self.env.now_us = self.env.now_us.max(at_us);
+            if matches!(event, Event::LastWords) && self.is_over() {
+                break;
+            }
+            self.dispatch(event);
+            if !self.env.judge.violations.is_empty() {
+                return;
+            }
+            let healed_for = self.heal_at_us.map(|at| self.env.now_us.saturating_sub(at));
+            if self.env.trace.events() > EVENT_BOUND
+                || healed_for.is_some_and(|us| us > SETTLE_BOUND_US)
+            {
+                let seen = format!("still busy at {} ms", self.env.now_us / 1000);
+                return self.env.judge.fail(40, seen);
+            }
+        }
+        if let Some((invariant, seen)) = self.unrest() {
+            self.env.judge.fail(invariant, seen);
+        }
+        self.subscribers_at_the_end();
+        let Self { env, nodes, .. } = self;
+        env.judge.at_the_end(nodes, &env.catalog);
+    }
+
+    pub fn is_up(&self, node: usize) -> bool {
+        self.env.incarnation[node].is_some()
+    }
+
+    /// A core of a broker that is up.
+    pub fn core_at(&self, node: usize, core: usize) -> Option<CoreAt> {
+        let incarnation = self.env.incarnation[node]?;
+        Some(CoreAt {
+            node,
+            core,
+            incarnation,
+        })
+    }
+
+    pub(super) fn dispatch(&mut self, event: Event) {
+        match event {
+            Event::Network(event) => {
+                if let Some((at, conn, side, arrival)) = self.env.on_network(event) {
+                    let input = CoreInput::Arrival {
+                        conn,
+                        side,
+                        arrival,
+                    };
+                    self.core_input(at, input);
+                }
+            }
+            Event::Core { at, input } => self.core_input(at, input),
+            Event::FileArrives { node, version } => {
+                self.files[node] = self.files[node].max(version);
+                if let Some(incarnation) = self.env.incarnation[node] {
+                    self.read_file_soon(node, incarnation);
+                }
+            }
+            Event::ReadFile { node, incarnation } => {
+                if self.env.incarnation[node] == Some(incarnation) {
+                    self.read_file(node);
+                }
+            }
+            Event::Request => self.make_request(),
+            Event::GroupRequest => self.make_group_request(),
+            Event::Subscriber(event) => self.on_subscriber(event),
+            Event::Strike => self.make_strike(),
+            Event::Operator => self.operate(),
+            Event::MoveOn { shard } => self.move_on(shard),
+            Event::Etcd(event) => self.on_etcd(event),
+            Event::StopLeader(replacement) if self.env.etcd.is_on => self.crash(replacement.old),
+            Event::StopLeader(replacement) => self.stop_leader(replacement),
+            Event::Report { at, shard, draft } => self.env.store_report(at, shard, draft),
+            Event::WrongFile { node } => self.put_wrong_file(node),
+            Event::FigureEight => self.on_figure_eight(),
+            Event::Promote(replacement) => self.promote(replacement, None),
+            Event::RestartFailed { node, incarnation } => {
+                if self.env.incarnation[node] == Some(incarnation) {
+                    self.crash(node);
+                }
+            }
+            Event::LastWords => self.last_words(),
+            Event::Restart { node } if self.env.etcd.is_on && !self.held[node] => {
+                self.env.start_member(node)
+            }
+            Event::Restart { node } => {
+                if !self.is_up(node) && !self.held[node] {
+                    let mut journals = self.take_journals(node);
+                    self.maybe_rot(node, &mut journals);
+                    self.maybe_put_old_file(node);
+                    self.start(node, journals);
+                }
+            }
+            Event::Resume { node } => self.resume(node),
+            Event::Mend { node } => self.mend(node),
+            Event::Incident => self.on_incident_time(),
+            Event::Heal if self.figure_eight.is_some() => {
+                self.env.queue.push(self.env.now_us + 500_000, event)
+            }
+            Event::Heal => self.heal(),
+        }
+        if self.env.etcd.is_on {
+            self.check_in_sync();
+        }
+    }
+
+    pub(super) fn core_input(&mut self, at: CoreAt, input: CoreInput) {
+        if self.env.incarnation[at.node] != Some(at.incarnation) {
+            return;
+        }
+        if let Some(backlog) = &mut self.paused[at.node] {
+            backlog.push_back(Event::Core { at, input });
+            return;
+        }
+        let numbers = [self.env.now_us, at.node as u64, at.core as u64];
+        self.env.trace.mix(&numbers);
+        self.env
+            .note(|| format!("n{}.{} {input:?}", at.node, at.core));
+        self.nodes[at.node][at.core].on_input(&mut self.env, input);
+        if let Some(node) = self.env.crash_wanted.take() {
+            return self.crash(node);
+        }
+        self.step_subscribers(at.node, at.core);
+        if self.nodes[at.node][at.core].journal.has_failed() && !self.failed[at.node] {
+            self.failed[at.node] = true;
+            let after_us = self.env.random.schedule.below(4_000_000);
+            let event = Event::RestartFailed {
+                node: at.node,
+                incarnation: at.incarnation,
+            };
+            self.env.queue.push(self.env.now_us + after_us, event);
+        }
+    }
+}
+
+/// Some streams and a cache; in most runs with followers.
+fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize, is_on_etcd: bool) -> SimCatalog {
+    let streams = *shape.pick(&[1, 1, 1, 2, 3]);
+    let is_replicated = shape.chance(850) || is_on_etcd;
+    let acknowledge = |shape: &mut Choices| match shape.chance(650) {
+        true => Acknowledge::Quorum,
+        false => Acknowledge::Leader,
+    };
+    let mut shards: Vec<Shard> = (0..streams)
+        .map(|index| Shard {
+            id: placed_shard(ShardKind::Stream, index, cores),
+            acknowledge: acknowledge(shape),
+        })
+        .collect();
+    shards.push(Shard {
+        id: placed_shard(ShardKind::Cache, streams, cores),
+        acknowledge: acknowledge(shape),
+    });
+    let members = match (is_replicated, shape.below(10)) {
+        (false, _) => 1,
+        (true, 0) => 2,
+        (true, 1..=4) => nodes,
+        (true, _) => 3,
+    };
+    let first = shards
+        .iter()
+        .map(|_| {
+            let leader = shape.index(nodes);
+            Assignment {
+                generation: 0,
+                leader,
+                replicas: (0..members).map(|i| (leader + i) % nodes).collect(),
+            }
+        })
+        .collect();
+    SimCatalog::new(nodes, shards, first)
+}
