@@ -215,7 +215,7 @@ pub(crate) struct MemberSnapshot {
     /// Why the catalog is not followed or written.
     pub trouble: Option<String>,
     pub trouble_for_s: Option<u64>,
-    /// Up to a second old.
+    /// Never older than the catalog that the cores follow; in-sync sets are up to a second old.
     #[serde(skip)]
     pub view: Option<Arc<View>>,
 }

@@ -250,6 +250,11 @@ impl Catalog {
         self.view.as_deref()
     }
 
+    #[cfg(feature = "runtime")]
+    pub(crate) fn shared_view(&self) -> Option<Arc<View>> {
+        self.view.clone()
+    }
+
     /// The name of the cluster, if the file gives one.
     pub fn cluster(&self) -> Option<&str> {
         self.cluster.as_deref()

@@ -191,6 +191,23 @@ impl Brokers {
         }
     }
 
+    /// Waits until a node's status, which is up to a second old, shows what has happened before this call.
+    pub async fn wait_fresh_status(&self, index: usize) {
+        let called = Instant::now();
+        loop {
+            let waited = called.elapsed();
+            let status = self.cluster.node(index).status().unwrap_or_default();
+            let is_fresh = |core: &serde_json::Value| {
+                (core["age_ms"].as_u64()).is_some_and(|ms| Duration::from_millis(ms + 1) < waited)
+            };
+            if (status["cores"].as_array()).is_some_and(|cores| cores.iter().all(is_fresh)) {
+                return;
+            }
+            assert!(waited < super::replica_set::LATER, "no report: {status}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// What a node has logged.
     pub fn log(&self, index: usize) -> String {
         // A thread of its own writes the lines, a moment after what they tell of.

@@ -46,6 +46,7 @@ impl CopiedShard {
 
     /// Waits until a leader knows that every copy of what it leads is level with its own.
     pub async fn wait_level(self, brokers: &Brokers, leader: usize) {
+        brokers.wait_fresh_status(leader).await;
         let deadline = Instant::now() + LATER;
         loop {
             let status = brokers.cluster.node(leader).status();
@@ -84,6 +85,11 @@ impl CopiedShard {
     /// returns. Every majority of three holds one of the two looked at.
     pub async fn replace(self, brokers: &Brokers, gone: usize, generation: u64) -> usize {
         let others: Vec<usize> = (0..3).filter(|node| *node != gone).collect();
+        // By an old status the shorter replica might be chosen, which the brokers refuse.
+        tokio::join!(
+            brokers.wait_fresh_status(others[0]),
+            brokers.wait_fresh_status(others[1])
+        );
         let deadline = Instant::now() + LATER;
         let furthest = loop {
             let reaches: Vec<Option<u64>> = others

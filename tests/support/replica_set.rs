@@ -176,6 +176,10 @@ pub async fn wait_reach(brokers: &Brokers, node: usize, log: Log, least: u64) {
 
 /// Waits until the leader knows that every copy is level with its own, at least `least` records.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
+    // Only `least` tells an old status from one that shows the caller's writes.
+    if least == 0 {
+        brokers.wait_fresh_status(leader).await;
+    }
     let deadline = Instant::now() + LATER;
     loop {
         let status = brokers.cluster.node(leader).status();

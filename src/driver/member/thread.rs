@@ -15,6 +15,7 @@ use crate::admin::{MemberSnapshot, SharedState};
 use crate::catalog::engine::member::{Member, MemberConfig, Output, Task};
 use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
 use crate::catalog::engine::values::{Id, Node};
+use crate::catalog::engine::view::View;
 use crate::catalog::etcd::{Client, Settings};
 use crate::catalog::{core_of, Catalog};
 use crate::config::Config;
@@ -72,6 +73,7 @@ pub(super) fn spawn(
         state: Arc::clone(state),
         stage: Stage::Start,
         report: Report::default(),
+        view: None,
         version: 0,
         checkpoint_version: 0,
         checkpoint_from: MonoTime::ZERO,
@@ -132,6 +134,8 @@ struct Driver {
     state: Arc<SharedState>,
     stage: Stage,
     report: Report,
+    /// For `/catalog`: the view of the last catalog or checkpoint, whichever is newer.
+    view: Option<Arc<View>>,
     /// Counts the catalogs given to the cores.
     version: u64,
     checkpoint_version: u64,
@@ -193,6 +197,9 @@ impl Driver {
         if needs_catalog {
             self.distribute(&self.member.catalog(), now);
         }
+        self.checkpoint(now);
+        // Before the cores get the catalog: `cluster recover` must find the leader of every accepted generation.
+        self.publish_status(now);
         let mut sleep = LONGEST_SLEEP;
         for core in &mut self.cores {
             // An earlier catalog must not follow the one that the cores start with.
@@ -200,8 +207,6 @@ impl Driver {
                 sleep = INBOX_RETRY;
             }
         }
-        self.checkpoint(now);
-        self.publish_status(now);
         Ok(sleep.min(self.member.wake_at().since(boot_time())))
     }
 
@@ -240,6 +245,7 @@ impl Driver {
     }
 
     fn distribute(&mut self, catalog: &Catalog, now: MonoTime) {
+        self.view = catalog.shared_view();
         let catalog = self.admission.in_force(catalog, now);
         self.version += 1;
         let mut snapshot = catalog_snapshot(&catalog, &self.admission.config.node_id, self.version);
@@ -264,7 +270,9 @@ impl Driver {
         let is_changed = self.version != self.checkpoint_version
             || last.is_some_and(|last| last.view.revision != self.member.view().revision);
         if is_changed && (now >= self.checkpoint_from || self.stage == Stage::Release) {
-            self.report.checkpoint = Some(Arc::new(self.admission.checkpoint(&self.member)));
+            let checkpoint = self.admission.checkpoint(&self.member);
+            self.view = Some(Arc::clone(&checkpoint.view));
+            self.report.checkpoint = Some(Arc::new(checkpoint));
             (self.checkpoint_version, self.checkpoint_from) = (
                 self.version,
                 now + SAVE_PERIOD * self.member.view().scale().min(5),
@@ -293,10 +301,7 @@ impl Driver {
             trouble_for_s: member
                 .trouble()
                 .map(|(_, since)| now.since(*since).as_secs()),
-            view: report
-                .checkpoint
-                .as_ref()
-                .map(|last| Arc::clone(&last.view)),
+            view: self.view.clone(),
         });
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use serde_json::json;
+use serde_json::{json, Value};
 use storage_uring::LogKind;
 use tokio::runtime::Runtime;
 
@@ -10,7 +10,7 @@ use super::{node, Operator, S0};
 use crate::etcd::harness::{eventually, sleep_s, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{client, equal_copies, reach, Log};
+use crate::support::replica_set::{client, equal_copies, reach, Log, LATER};
 
 #[test]
 fn n48_leader_and_in_sync_replica_are_gone() {
@@ -91,6 +91,40 @@ fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
         equal_copies(&brokers, &[0, 1, 2], log).records,
         ["kept", "new"]
     );
+}
+
+/// `recover` refuses when a log has accepted a generation that no broker's copy of the catalog names.
+#[test]
+fn a_broker_reports_the_catalog_that_its_cores_follow() {
+    let Some(brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let key = format!("shard/{S0}/00000");
+    let copy = |index| -> Value {
+        let admin = brokers.cluster.node(index).admin_addr();
+        let answer = felix_uring::admin::get(admin, "/catalog", LATER).unwrap();
+        answer.body.parse().unwrap()
+    };
+    for leader in [1, 2, 0, 1] {
+        let before = brokers.shard("s0").generation;
+        Operator::of(&brokers).json(&format!("move {S0}/0 --leader {} --yes", node(leader)));
+        let mut accepted = 0;
+        eventually("the new leader's generation", || {
+            accepted = copy(leader)["accepted"][&key].as_u64().unwrap_or(0);
+            accepted > before
+        });
+        let known = (0..3).map(|index| generation_in(&copy(index)["snapshot"], &key));
+        assert!(known.max() >= Some(accepted), "{}", copy(leader));
+        eventually("the move", || brokers.shard("s0").leader == leader);
+        Operator::of(&brokers).wait_healthy();
+    }
+}
+
+fn generation_in(snapshot: &Value, key: &str) -> u64 {
+    let mut entries = snapshot["entries"].as_array().unwrap().iter();
+    let state = &entries.find(|entry| entry["key"] == key).unwrap()["value"];
+    let state: Value = state.as_str().unwrap().parse().unwrap();
+    state["generation"].as_u64().unwrap()
 }
 
 #[test]
