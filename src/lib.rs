@@ -11,6 +11,7 @@
 //! * `admin`, `cluster`, `cli`: control thread, local clusters, commands.
 //!
 //! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
+//! The feature `broker-only`, in place of the default ones, leaves the simulator out.
 
 pub mod auth;
 pub mod catalog;
@@ -19,6 +20,7 @@ pub mod ids;
 pub mod limits;
 pub mod metrics;
 pub mod proto;
+#[cfg(any(feature = "sim", not(feature = "broker-only")))]
 pub mod sim;
 pub mod tls;
 pub mod units;

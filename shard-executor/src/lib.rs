@@ -4,9 +4,8 @@
 //! control threads to cores ([`inbox`]), place threads on CPUs ([`topology`]), and notice cores that
 //! stop turning ([`stall`]) or panic ([`panic_exit`]).
 //!
-//! It does not know what the items mean, opens no socket and no log. All use of glommio outside
-//! file I/O sits behind [`rt`], with every workaround its version 0.9 needs, so that its bugs and
-//! its replacement stay local.
+//! It does not know what the items mean, opens no socket and no log. All use of glommio sits
+//! behind [`rt`], so that its bugs and its replacement stay local.
 //!
 //! Invariants:
 //! * A lane belongs to one ordered pair of cores: items on it arrive in the order sent.
@@ -16,6 +15,7 @@
 
 mod doorbell;
 pub mod inbox;
+mod lane;
 pub mod memlock;
 pub mod mesh;
 pub mod panic_exit;

@@ -1,27 +1,27 @@
 //! How much lockable memory the executors need.
 //!
-//! Duty: the arithmetic, and reading the limit; judging is the caller's. Each executor has three rings
-//! (main, latency, poll) and registers the same I/O memory with each of them. Registered memory is
+//! Duty: the arithmetic, and reading the limit; judging is the caller's. Each executor has three small rings and
+//! registers the same I/O memory with each of them; the storage adds one ring. Registered memory is
 //! charged to the user on every kernel; the rings themselves on kernels before 5.12 and again on
 //! recent ones, so they are always counted here.
 
 /// What glommio refuses to start below, whatever is asked of it and even for root.
 pub const EXECUTOR_MINIMUM_BYTES: u64 = 512 * 1024;
 
-/// I/O memory of one executor when nothing else is configured. Larger buffers fall back to the
-/// heap unregistered, so a small pool is enough.
-pub const DEFAULT_IO_MEMORY_BYTES: usize = 1 << 20;
+/// I/O memory of one executor: the least that glommio registers. No record passes through it.
+pub const DEFAULT_IO_MEMORY_BYTES: usize = 64 * 1024;
+
+/// Submission entries of each of glommio's rings, which carry only its own timers.
+pub(crate) const GLOMMIO_RING_DEPTH: usize = 8;
 
 const RINGS_PER_EXECUTOR: u64 = 3;
 const PAGE_BYTES: u64 = 4096;
-const SMALLEST_IO_MEMORY_BYTES: u64 = 64 * 1024;
 
-/// Bytes `executors` executors of one process lock, as an upper bound.
-pub fn required_bytes(executors: usize, io_memory_bytes: usize, ring_depth: usize) -> u64 {
-    let memory = page_up(io_memory_bytes as u64).max(SMALLEST_IO_MEMORY_BYTES);
-    // The storage of a core has one more ring of that depth, without registered memory.
-    let ring = ring_bytes(ring_depth);
-    let per_executor = RINGS_PER_EXECUTOR * (memory + ring) + ring;
+/// Bytes that `executors` cores of one process lock, as an upper bound, when the ring of their storage has
+/// `ring_depth` entries. The second argument has no effect.
+pub fn required_bytes(executors: usize, _io_memory_bytes: usize, ring_depth: usize) -> u64 {
+    let glommio_ring = DEFAULT_IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH);
+    let per_executor = RINGS_PER_EXECUTOR * glommio_ring + ring_bytes(ring_depth);
     (per_executor * executors as u64).max(EXECUTOR_MINIMUM_BYTES)
 }
 
@@ -52,23 +52,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_small_executors_fit_in_the_usual_8_mib_and_deep_ones_do_not() {
-        let limit = 8 << 20;
-        assert!(required_bytes(2, 1 << 20, 128) <= limit);
-        assert!(
-            required_bytes(2, 1 << 20, 4096) > limit,
-            "seen to fail: poll ring"
-        );
-        assert!(
-            required_bytes(2, 2 << 20, 1024) > limit,
-            "seen to fail: poll ring"
-        );
+    fn thirty_two_cores_fit_in_the_usual_8_mib_unless_their_rings_are_deep() {
+        assert!(required_bytes(32, 0, 128) <= 8 << 20);
+        assert!(required_bytes(32, 0, 4096) > 8 << 20);
     }
 
     #[test]
     fn never_below_the_executors_own_minimum() {
         assert_eq!(required_bytes(0, 0, 1), EXECUTOR_MINIMUM_BYTES);
-        assert_eq!(required_bytes(1, 4096, 1), EXECUTOR_MINIMUM_BYTES);
-        assert!(required_bytes(1, 4096, 2048) > EXECUTOR_MINIMUM_BYTES);
+        assert_eq!(required_bytes(1, 0, 1), EXECUTOR_MINIMUM_BYTES);
+        assert!(required_bytes(1, 0, 4096) > EXECUTOR_MINIMUM_BYTES);
     }
 }

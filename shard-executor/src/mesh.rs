@@ -1,11 +1,13 @@
-//! The lanes between cores: one bounded queue for every ordered pair.
+//! The lanes between cores: one bounded single-producer, single-consumer queue for every ordered pair.
 //!
 //! Duty: move owned items from one core to another without locks or waiting. It does not decide
 //! what to do with a full lane: the sender gets the item back and must answer for it.
 //!
 //! Invariants:
 //! * Items from one core to another arrive in the order sent, each once.
-//! * A lane never holds more than its capacity.
+//! * A lane never holds more than its capacity, and its memory follows the items that it holds.
+//! * A core looks only at lanes that hold items: a sender that finds its lane empty announces it, and the
+//!   receiver keeps the lane in its rotation until it has emptied it.
 //! * Wakes are batched: [`MeshPort::try_send`] wakes nobody, [`MeshPort::flush_wakes`] sends at
 //!   most one wake to each core that got items and sleeps. Call it once at the end of every turn
 //!   that sent something.
@@ -13,13 +15,13 @@
 //! A core also has a lane to itself, so that code which fans out needs no special case; calling a
 //! function is cheaper.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crossbeam_channel::{bounded, Receiver, Sender, TryRecvError, TrySendError};
-
 use crate::doorbell::Doorbell;
+use crate::lane::{lane, Receiver, Sender};
 
 /// How many items one lane may deliver before the next lane gets its turn in a drain.
 const LANE_QUANTUM: usize = 32;
@@ -73,6 +75,64 @@ fn add(counter: &AtomicU64, count: u64) {
     counter.store(value, Ordering::Relaxed);
 }
 
+/// Keeps what different cores write in different cache lines.
+#[repr(align(64))]
+#[derive(Default)]
+struct Padded<T>(T);
+
+/// What one receiving core shares with its senders.
+struct Arrivals {
+    bell: Doorbell,
+    /// Items on the lane from each core.
+    queued: Box<[Padded<AtomicUsize>]>,
+    /// A bit for each lane that got its first item and is not in the receiver's rotation yet.
+    announced: Box<[Padded<AtomicU64>]>,
+}
+
+impl Arrivals {
+    fn new(cores: usize) -> Self {
+        Self {
+            bell: Doorbell::default(),
+            queued: (0..cores).map(|_| Padded::default()).collect(),
+            announced: (0..cores.div_ceil(64)).map(|_| Padded::default()).collect(),
+        }
+    }
+
+    fn queued(&self, from: usize) -> usize {
+        self.queued[from].0.load(Ordering::Acquire)
+    }
+
+    /// Counts an item that `from` has pushed.
+    fn add(&self, from: usize) {
+        if self.queued[from].0.fetch_add(1, Ordering::AcqRel) == 0 {
+            let word = &self.announced[from / 64].0;
+            word.fetch_or(1 << (from % 64), Ordering::Release);
+        }
+    }
+
+    /// Counts items that were popped; true when more wait.
+    fn remove(&self, from: usize, count: usize) -> bool {
+        self.queued[from].0.fetch_sub(count, Ordering::AcqRel) > count
+    }
+
+    fn has_announced(&self) -> bool {
+        (self.announced.iter()).any(|word| word.0.load(Ordering::Relaxed) != 0)
+    }
+
+    fn take_announced(&self, rotation: &mut VecDeque<usize>) {
+        for (index, Padded(word)) in self.announced.iter().enumerate() {
+            if word.load(Ordering::Relaxed) == 0 {
+                continue;
+            }
+            let mut bits = word.swap(0, Ordering::Acquire);
+            while bits != 0 {
+                rotation.push_back(index * 64 + bits.trailing_zeros() as usize);
+                bits &= bits - 1;
+            }
+        }
+    }
+}
+
 /// Makes the ports of all cores.
 pub struct Mesh<T>(std::marker::PhantomData<T>);
 
@@ -81,12 +141,12 @@ impl<T: Send> Mesh<T> {
     /// port `i` of the result belongs to core `i` and is moved into its executor.
     #[allow(clippy::new_ret_no_self)]
     pub fn new(cores: usize, lane_capacity: usize) -> Vec<MeshPort<T>> {
-        let bells: Arc<[Doorbell]> = (0..cores).map(|_| Doorbell::default()).collect();
+        let arrivals: Arc<[Arrivals]> = (0..cores).map(|_| Arrivals::new(cores)).collect();
         let mut senders: Vec<Vec<Sender<T>>> = (0..cores).map(|_| Vec::new()).collect();
         let mut receivers: Vec<Vec<Receiver<T>>> = (0..cores).map(|_| Vec::new()).collect();
         for from in senders.iter_mut() {
             for to in receivers.iter_mut() {
-                let (tx, rx) = bounded(lane_capacity.max(1));
+                let (tx, rx) = lane();
                 from.push(tx);
                 to.push(rx);
             }
@@ -99,10 +159,11 @@ impl<T: Send> Mesh<T> {
                 core,
                 to,
                 from,
-                bells: bells.clone(),
-                unrung: vec![false; cores],
-                any_unrung: false,
-                next_lane: 0,
+                capacity: lane_capacity.max(1),
+                arrivals: arrivals.clone(),
+                rotation: VecDeque::new(),
+                unrung: Vec::new(),
+                is_unrung: vec![false; cores],
                 counters: Arc::new(MeshCounters::default()),
             })
             .collect()
@@ -114,11 +175,13 @@ pub struct MeshPort<T> {
     core: usize,
     to: Vec<Sender<T>>,
     from: Vec<Receiver<T>>,
-    bells: Arc<[Doorbell]>,
-    /// Cores that got items since the last `flush_wakes`.
-    unrung: Vec<bool>,
-    any_unrung: bool,
-    next_lane: usize,
+    capacity: usize,
+    arrivals: Arc<[Arrivals]>,
+    /// Cores whose lanes to this one hold items, in the order in which they are drained.
+    rotation: VecDeque<usize>,
+    /// Cores that got items since the last `flush_wakes`, as a list and by index.
+    unrung: Vec<usize>,
+    is_unrung: Vec<bool>,
     counters: Arc<MeshCounters>,
 }
 
@@ -138,84 +201,62 @@ impl<T> MeshPort<T> {
     /// # Panics
     /// When there is no core `to`: that number never comes from outside the process.
     pub fn try_send(&mut self, to: usize, value: T) -> Result<(), LaneFull<T>> {
-        match self.to[to].try_send(value) {
-            Ok(()) => {
-                add(&self.counters.sent, 1);
-                self.unrung[to] = true;
-                self.any_unrung = true;
-                Ok(())
-            }
-            Err(error) => {
-                add(&self.counters.full, 1);
-                let (value, closed) = match error {
-                    TrySendError::Full(value) => (value, false),
-                    TrySendError::Disconnected(value) => (value, true),
-                };
-                Err(LaneFull { value, to, closed })
-            }
+        let closed = self.to[to].is_closed();
+        if closed || self.depth_to(to) >= self.capacity {
+            add(&self.counters.full, 1);
+            return Err(LaneFull { value, to, closed });
         }
+        self.to[to].push(value);
+        self.arrivals[to].add(self.core);
+        add(&self.counters.sent, 1);
+        if !std::mem::replace(&mut self.is_unrung[to], true) {
+            self.unrung.push(to);
+        }
+        Ok(())
     }
 
     /// Wakes the sleeping cores that got items since the last call; returns how many were woken.
     pub fn flush_wakes(&mut self) -> usize {
-        if !self.any_unrung {
-            return 0;
-        }
-        self.any_unrung = false;
         let mut woken = 0;
-        for (unrung, bell) in self.unrung.iter_mut().zip(self.bells.iter()) {
-            if std::mem::take(unrung) && bell.ring() {
-                woken += 1;
-            }
+        for to in self.unrung.drain(..) {
+            self.is_unrung[to] = false;
+            woken += usize::from(self.arrivals[to].bell.ring());
         }
         woken
     }
 
     /// Takes at most `max` items, handing each to `on_item` with the core it came from.
     ///
-    /// Lanes take turns, [`LANE_QUANTUM`] items each, and the first lane changes with every call,
-    /// so a busy sender cannot starve a quiet one.
+    /// Lanes take turns of at most 32 items, also from one call to the next, so a busy sender cannot
+    /// starve a quiet one.
     pub fn drain(&mut self, max: usize, mut on_item: impl FnMut(usize, T)) -> usize {
-        self.note_depth();
-        let lanes = self.from.len();
-        let first = self.next_lane;
-        self.next_lane = (first + 1) % lanes;
+        let arrivals = &self.arrivals[self.core];
+        arrivals.take_announced(&mut self.rotation);
+        let depth = self.rotation.iter().map(|from| arrivals.queued(*from));
+        let depth = depth.sum::<usize>() as u64;
+        if depth > self.counters.deepest() {
+            self.counters.deepest.store(depth, Ordering::Relaxed);
+        }
         let mut taken = 0;
-        loop {
-            let before = taken;
-            for step in 0..lanes {
-                let lane = (first + step) % lanes;
-                let quota = LANE_QUANTUM.min(max - taken);
-                taken += Self::drain_lane(&self.from[lane], lane, quota, &mut on_item);
-            }
-            if taken == before || taken == max {
+        while taken < max {
+            let Some(from) = self.rotation.pop_front() else {
                 break;
+            };
+            let count = arrivals.queued(from).min(LANE_QUANTUM).min(max - taken);
+            for _ in 0..count {
+                let item = self.from[from].pop();
+                on_item(
+                    from,
+                    item.expect("INV: an item is counted after it is pushed"),
+                );
+            }
+            taken += count;
+            if arrivals.remove(from, count) {
+                self.rotation.push_back(from);
             }
         }
         add(&self.counters.received, taken as u64);
         taken
-    }
-
-    fn note_depth(&self) {
-        let depth = self.depth() as u64;
-        if depth > self.counters.deepest() {
-            self.counters.deepest.store(depth, Ordering::Relaxed);
-        }
-    }
-
-    fn drain_lane(
-        lane: &Receiver<T>,
-        from: usize,
-        quota: usize,
-        on_item: &mut impl FnMut(usize, T),
-    ) -> usize {
-        for taken in 0..quota {
-            match lane.try_recv() {
-                Ok(value) => on_item(from, value),
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => return taken,
-            }
-        }
-        quota
     }
 
     /// Ready while an item waits; otherwise registers the task for the next wake. The polling task
@@ -224,7 +265,7 @@ impl<T> MeshPort<T> {
         if self.is_readable() {
             return Poll::Ready(());
         }
-        let bell = &self.bells[self.core];
+        let bell = &self.arrivals[self.core].bell;
         bell.park(cx);
         if self.is_readable() {
             bell.unpark();
@@ -235,17 +276,18 @@ impl<T> MeshPort<T> {
 
     /// Whether an item waits for this core.
     pub fn is_readable(&self) -> bool {
-        self.from.iter().any(|lane| !lane.is_empty())
+        !self.rotation.is_empty() || self.arrivals[self.core].has_announced()
     }
 
     /// Items waiting for this core now.
     pub fn depth(&self) -> usize {
-        self.from.iter().map(Receiver::len).sum()
+        let arrivals = &self.arrivals[self.core];
+        (0..self.cores()).map(|from| arrivals.queued(from)).sum()
     }
 
     /// Items waiting on the lane from this core to `to`.
     pub fn depth_to(&self, to: usize) -> usize {
-        self.to[to].len()
+        self.arrivals[to].queued(self.core)
     }
 
     /// The live counters of this port.
@@ -255,7 +297,7 @@ impl<T> MeshPort<T> {
 
     /// Wakes this core received, and rings it was spared because it was awake.
     pub fn wakes_received(&self) -> (u64, u64) {
-        let bell = &self.bells[self.core];
+        let bell = &self.arrivals[self.core].bell;
         (bell.wakes(), bell.wakes_saved())
     }
 }

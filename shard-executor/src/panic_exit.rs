@@ -71,7 +71,7 @@ fn report(info: &PanicHookInfo<'_>) -> String {
 }
 
 /// The text of a panic payload.
-pub(crate) fn message(payload: &(dyn std::any::Any + Send)) -> &str {
+fn message(payload: &(dyn std::any::Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()
         .copied()

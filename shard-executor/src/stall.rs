@@ -1,8 +1,9 @@
 //! Noticing a core whose loop has stopped turning.
 //!
-//! Duty: every core beats a counter from a timer on its own loop; a control thread looks at the
-//! counters and reports cores that fell silent and cores that came back. It neither interrupts nor
-//! restarts anything. The log line says what the kernel knows the core to be doing.
+//! Duty: every core beats a counter on each turn of its loop; a control thread looks at the counters and
+//! reports cores that fell silent and cores that came back. A sleeping core counts as silent only from its
+//! next timer on. The monitor neither interrupts nor restarts anything. The log line says what the kernel
+//! knows the core to be doing.
 //!
 //! Invariants: [`StallWatch`] has no clock (time is an argument); each stall gives exactly one
 //! `Stalled` and, if it ends, one `Recovered` event.
@@ -20,6 +21,9 @@ use std::time::{Duration, Instant};
 pub struct Heartbeat {
     beats: AtomicU64,
     finished: AtomicBool,
+    /// When the core's sleep is due to end, in microseconds after `epoch`; 0 while it is awake.
+    asleep_until_us: AtomicU64,
+    epoch: OnceLock<Instant>,
     /// The directory in /proc of the thread that beats.
     thread: OnceLock<Option<PathBuf>>,
 }
@@ -30,6 +34,25 @@ impl Heartbeat {
         self.thread
             .get_or_init(|| std::fs::canonicalize("/proc/thread-self").ok());
         self.beats.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The core has no work before `deadline`, or (with `None`) before something wakes it.
+    pub(crate) fn sleep_until(&self, deadline: Option<Instant>) {
+        let until = deadline.map_or(u64::MAX, |deadline| self.micros(deadline));
+        self.asleep_until_us.store(until, Ordering::Relaxed);
+    }
+
+    pub(crate) fn wake_up(&self) {
+        self.asleep_until_us.store(0, Ordering::Relaxed);
+    }
+
+    fn is_asleep_at(&self, now: Instant) -> bool {
+        self.micros(now) < self.asleep_until_us.load(Ordering::Relaxed)
+    }
+
+    fn micros(&self, at: Instant) -> u64 {
+        let epoch = *self.epoch.get_or_init(Instant::now);
+        at.saturating_duration_since(epoch).as_micros() as u64
     }
 
     /// The core ended in an orderly way; its silence is not a stall.
@@ -57,6 +80,7 @@ impl Heartbeat {
             Ok(libc::SYS_munmap) => "munmap",
             Ok(libc::SYS_sendmsg) => "sendmsg",
             Ok(libc::SYS_recvmmsg) => "recvmmsg",
+            Ok(libc::SYS_ppoll) => "ppoll",
             Ok(libc::SYS_io_uring_enter) => "io_uring_enter",
             Ok(number) => return Some(format!("system call {number}")),
         };
@@ -140,7 +164,8 @@ impl Watched {
     fn on_tick(&mut self, now: Instant, threshold: Duration) -> Option<StallEvent> {
         let silent_for = now.saturating_duration_since(self.last_change);
         let beats = self.heartbeat.beats();
-        if beats != self.last_beats || self.heartbeat.is_finished() {
+        let is_idle = self.heartbeat.is_asleep_at(now) || self.heartbeat.is_finished();
+        if beats != self.last_beats || is_idle {
             self.last_beats = beats;
             self.last_change = now;
             return std::mem::take(&mut self.stalled).then_some(StallEvent::Recovered {
@@ -299,6 +324,19 @@ mod tests {
             }]
         );
         assert_eq!(watch.stalled().count(), 0);
+    }
+
+    #[test]
+    fn a_sleeping_core_is_stalled_only_when_it_oversleeps() {
+        let start = Instant::now();
+        let at = |s| start + Duration::from_secs(s);
+        let heart = Arc::new(Heartbeat::default());
+        let mut watch = StallWatch::new(THRESHOLD, start, [(0, heart.clone())]);
+        heart.sleep_until(None);
+        assert_eq!(tick(&mut watch, at(10)), []);
+        heart.sleep_until(Some(at(30)));
+        assert_eq!(tick(&mut watch, at(20)), []);
+        assert_eq!(tick(&mut watch, at(31)).len(), 1);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{prepare_warm_up_file, spawn_core, CoreHandle, CoreSpec};
+use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec};
 use shard_executor::topology::{
     allowed_cpus, place, use_control_cpus, CoreRequest, Placement, Topology,
 };
@@ -232,8 +232,6 @@ impl Broker {
             let first = keeper.in_force();
             (CatalogSource::File(Box::new(keeper)), first)
         };
-        let warm_up = prepare_warm_up_file(&config.data_dir)
-            .map_err(|error| start_error("cannot write to the data directory", &error))?;
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);
         let server_tls = match config.client.require_alpn {
@@ -273,10 +271,8 @@ impl Broker {
             };
             let spec = CoreSpec {
                 cpu: placement.data.get(index).copied(),
-                io_memory_bytes: config.executor.io_memory_bytes,
                 ring_depth: config.executor.queue_depth as usize,
                 preempt_ms: config.executor.preempt.as_millis() as u64,
-                warm_up_file: Some(warm_up.clone()),
                 ..CoreSpec::new(index)
             };
             let storage_config = settings::storage_config(&config, index as u16);

@@ -3,12 +3,18 @@
 //! Separate streams keep a seed comparable while the code changes: one more draw by the disk does
 //! not shift what the network does.
 
-use rand_chacha::rand_core::{RngCore, SeedableRng};
-use rand_chacha::ChaCha8Rng;
+use rand::rngs::ChaCha8Rng;
+use rand::{Rng, SeedableRng};
 
 /// One sequence of choices, fixed by its seed and its number.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct Choices(ChaCha8Rng);
+
+impl Clone for Choices {
+    fn clone(&self) -> Self {
+        Self(ChaCha8Rng::deserialize_state(&self.0.serialize_state()))
+    }
+}
 
 impl Choices {
     /// Stream `number` of `seed`.

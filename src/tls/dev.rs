@@ -4,7 +4,7 @@ use std::fmt;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
 };
 use time::{Duration, OffsetDateTime};
 
@@ -15,7 +15,7 @@ const DEV_DAYS: i64 = 365;
 /// How far back they start, for hosts whose clocks disagree.
 const BACKDATE: Duration = Duration::hours(1);
 
-// rcgen 0.13 encodes the default `cA = FALSE` and the trailing zero bits of a key usage. DER forbids both,
+// Some versions of rcgen encode the default `cA = FALSE` and the trailing zero bits of a key usage. DER forbids both,
 // and strict parsers refuse the certificate, so these two extensions are spelt out.
 const BASIC_CONSTRAINTS: &[u64] = &[2, 5, 29, 19];
 const NOT_A_CA: &[u8] = &[0x30, 0];
@@ -116,8 +116,7 @@ fn generation_failed(error: impl fmt::Display) -> TlsFault {
 
 /// A development authority.
 pub struct DevCa {
-    certificate: rcgen::Certificate,
-    key: KeyPair,
+    issuer: Issuer<'static, KeyPair>,
     cert_pem: String,
 }
 
@@ -144,8 +143,7 @@ impl DevCa {
         let certificate = params.self_signed(&key).map_err(generation_failed)?;
         let cert_pem = certificate.pem();
         Ok(Self {
-            certificate,
-            key,
+            issuer: Issuer::new(params, key),
             cert_pem,
         })
     }
@@ -155,12 +153,8 @@ impl DevCa {
         // The library's own text could quote the file, so it is not passed on.
         let unreadable = |_| generation_failed("the authority's files cannot be read");
         let key = KeyPair::from_pem(key_pem).map_err(unreadable)?;
-        let params = CertificateParams::from_ca_cert_pem(cert_pem).map_err(unreadable)?;
-        // Signing needs the authority's name and key only; the file's own text stays in use.
-        let certificate = params.self_signed(&key).map_err(generation_failed)?;
         Ok(Self {
-            certificate,
-            key,
+            issuer: Issuer::from_ca_cert_pem(cert_pem, key).map_err(unreadable)?,
             cert_pem: cert_pem.to_string(),
         })
     }
@@ -172,14 +166,14 @@ impl DevCa {
 
     /// The authority's private key. Secret.
     pub fn key_pem(&self) -> String {
-        self.key.serialize_pem()
+        self.issuer.key().serialize_pem()
     }
 
     /// Issues a certificate with a fresh key.
     pub fn issue(&self, request: &IssueRequest) -> Result<IssuedCert, TlsFault> {
         let key = KeyPair::generate().map_err(generation_failed)?;
         let params = request.params().map_err(generation_failed)?;
-        let signed = params.signed_by(&key, &self.certificate, &self.key);
+        let signed = params.signed_by(&key, &self.issuer);
         Ok(IssuedCert {
             cert_pem: signed.map_err(generation_failed)?.pem(),
             key_pem: key.serialize_pem(),

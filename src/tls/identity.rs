@@ -42,6 +42,7 @@ pub(super) fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
             | GeneralName::EDIPartyName(_)
             | GeneralName::URI(_)
             | GeneralName::IPAddress(_)
+            | GeneralName::Invalid(..)
             | GeneralName::RegisteredID(_) => None,
         })
         .collect()

@@ -23,7 +23,7 @@ PATIENCE_S = 120
 STAND_INS = {
     "cargo": """
         case "$*" in
-            "build --release" | "test --workspace") ;; # steps of their own in CI
+            "build --release" | broker | "test --workspace") ;; # steps of their own in CI
             "run --release -p felix-bench") exec felix-bench ;;
             "run --release -p felix-bench -- "*) shift 5; exec felix-bench "$@" ;;
             *) echo "manual.py does not know: cargo $*" >&2; exit 1 ;;

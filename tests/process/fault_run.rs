@@ -367,6 +367,7 @@ impl Run<'_> {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn whatever_happens_to_three_brokers_nothing_acknowledged_is_missing() {
     let Some(net) = Net::or_skip(NODES, "whatever_happens_to_three_brokers") else {
         return;

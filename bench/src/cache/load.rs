@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Result};
-use rand::Rng;
-use rand_distr::Zipf;
+use rand::distr::weighted::WeightedIndex;
+use rand::RngExt;
 
 use super::args::{CacheArgs, Mix};
 use super::check::{value_of, CacheVerify, KeyState};
@@ -66,7 +66,7 @@ pub struct Worker {
     pub workers: usize,
     pub value_bytes: usize,
     pub mix: Mix,
-    pub zipf: Zipf<f64>,
+    pub zipf: Rc<WeightedIndex<f64>>,
     pub shared: Rc<RefCell<Shared>>,
     pub keeps_times: bool,
 }
@@ -87,7 +87,7 @@ impl Worker {
             at -= share;
         }
         let count = self.shared.borrow().keys.len();
-        let key = (rand::rng().sample(self.zipf) as usize).clamp(1, count) - 1;
+        let key = rand::rng().sample(&*self.zipf).min(count - 1);
         let own = key - key % self.workers + self.index;
         match op {
             Op::Get => (op, key),
@@ -252,7 +252,9 @@ pub async fn run(
     for plan in plans.iter().cycle().take(args.connections) {
         connections.push(connect(plan).await?);
     }
-    let zipf = Zipf::new(args.keys as f64, args.theta).map_err(anyhow::Error::msg)?;
+    anyhow::ensure!(args.theta >= 0.0, "--theta must not be negative");
+    let weights = (1..=args.keys).map(|rank| (rank as f64).powf(-args.theta));
+    let zipf = Rc::new(WeightedIndex::new(weights)?);
     let mut sessions = Vec::new();
     for index in 0..args.in_flight {
         let (_, connection) = &connections[index % args.connections];
@@ -269,7 +271,7 @@ pub async fn run(
             workers: args.in_flight,
             value_bytes: args.value_bytes as usize,
             mix: args.mix,
-            zipf,
+            zipf: Rc::clone(&zipf),
             shared: Rc::clone(shared),
             keeps_times: args.compaction,
         };

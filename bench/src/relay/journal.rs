@@ -6,12 +6,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 use std::path::Path;
 use std::task::{Context, Poll};
 
-use glommio::io::BufferedFile;
-use shard_executor::rt::{spawn_local, Task};
+use shard_executor::rt::{spawn_local, EventFd, Task};
 use shard_executor::Signal;
 
 use crate::disk::{create_written_file, AlignedBuffer, WriteRing, ALIGN_BYTES};
@@ -54,7 +52,7 @@ impl<A: 'static> Journal<A> {
         let file_bytes = file_bytes.max(group_bytes as u64 * 4);
         let ring = WriteRing::new(create_written_file(path, file_bytes)?, in_flight)?;
         let bell = Signal::new();
-        let watcher = spawn_local(watch(ring.eventfd()?, bell.clone()));
+        let watcher = spawn_local(watch(EventFd::new(ring.eventfd()?)?, bell.clone()));
         Ok(Self {
             ring,
             file_bytes,
@@ -171,10 +169,8 @@ impl<A: 'static> Journal<A> {
 }
 
 /// Rings the bell of this core whenever the ring's descriptor becomes readable.
-async fn watch(eventfd: OwnedFd, bell: Signal) {
-    // SAFETY: the descriptor is owned and passes to the file.
-    let file = unsafe { BufferedFile::from_raw_fd(eventfd.into_raw_fd()) };
-    while file.read_at(0, 8).await.is_ok() {
+async fn watch(mut eventfd: EventFd, bell: Signal) {
+    while eventfd.wait().await.is_ok() {
         bell.set();
     }
 }

@@ -66,10 +66,8 @@ pub struct OwnerArgs {
 
 /// Runs until the process is ended.
 pub fn run_owner(args: OwnerArgs) -> Result<()> {
-    let warm_up_file = rt::prepare_warm_up_file(&args.dir)?;
     let mut core = rt::CoreSpec::new(0);
     core.cpu = args.cpu;
-    core.warm_up_file = Some(warm_up_file);
     core.name = "relay-owner".into();
     let socket = net::bind(args.listen)?;
     let setup = match (&args.client_cert, &args.client_key) {

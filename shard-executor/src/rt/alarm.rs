@@ -1,19 +1,27 @@
 //! One re-settable deadline.
 
-use std::future::Future;
-use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use glommio::timer::Timer;
+use super::reactor::{Reactor, TimerKey};
 
-/// A deadline that a loop re-sets on every turn, made cheap for that: moving it later costs
-/// nothing (the armed timer fires early once and is armed again), only moving it earlier touches
-/// the executor's timers.
+/// A deadline that a loop may set on every turn; no use of it makes a system call.
 #[derive(Default)]
 pub struct Alarm {
     deadline: Option<Instant>,
-    armed: Option<(Instant, Timer)>,
+    armed: Option<Timer>,
+}
+
+struct Timer {
+    reactor: Rc<Reactor>,
+    key: TimerKey,
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        self.reactor.remove_timer(self.key);
+    }
 }
 
 impl Alarm {
@@ -35,26 +43,17 @@ impl Alarm {
     /// Ready, and unset, when the deadline has passed; otherwise registers the task.
     /// Pending for ever while no deadline is set.
     pub fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.armed = None;
         let Some(deadline) = self.deadline else {
             return Poll::Pending;
         };
-        loop {
-            let now = Instant::now();
-            if deadline <= now {
-                self.deadline = None;
-                return Poll::Ready(());
-            }
-            if !matches!(&self.armed, Some((when, _)) if *when <= deadline) {
-                self.armed = Some((deadline, Timer::new(deadline - now)));
-            }
-            let Some((_, timer)) = &mut self.armed else {
-                unreachable!("armed just above");
-            };
-            match Pin::new(timer).poll(cx) {
-                Poll::Pending => return Poll::Pending,
-                // It fired for an earlier deadline: arm again for the present one.
-                Poll::Ready(_) => self.armed = None,
-            }
+        if deadline <= Instant::now() {
+            self.deadline = None;
+            return Poll::Ready(());
         }
+        let reactor = Reactor::current();
+        let key = reactor.add_timer(deadline, cx.waker().clone());
+        self.armed = Some(Timer { reactor, key });
+        Poll::Pending
     }
 }

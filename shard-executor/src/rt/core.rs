@@ -2,35 +2,25 @@
 
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::mpsc::{sync_channel, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{sync_channel, RecvTimeoutError, SyncSender};
 use std::sync::Arc;
-use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use glommio::{CpuSet, ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement};
 
 use super::error::{CoreError, StartError};
-use super::nudge::nudge;
-use super::task::{sleep, spawn_local};
-use super::wake_guard::{guard, start_thread};
-use super::warm_up::warm_up;
-use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES};
+use super::reactor::Reactor;
+use super::wake::tracked;
+use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES, GLOMMIO_RING_DEPTH};
 use crate::panic_exit::mark_core;
 use crate::stall::Heartbeat;
 use crate::topology::control_cpus;
 
-/// How often the heartbeat timer of every core fires. It bounds a known fault: an executor that is
-/// preempted before it ran anything goes to sleep with work queued, until any event arrives.
-pub const HEARTBEAT_PERIOD: Duration = Duration::from_millis(5);
-
-/// The first sleep of an executor registers the process with the kernel's barrier call, which
-/// takes 10 to 40 ms. A short sleep before anything is served makes the start pay for it.
-const FIRST_PARK: Duration = Duration::from_millis(1);
+/// When glommio's preemption timer fires before it has run a task, it parks with tasks ready. So that timer
+/// is set to a century, and the reactor keeps the time slices.
+const NEVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A start takes 10 to 50 ms; a core silent for this long is nudged, again and again.
-const START_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The kernel's bound on submission queue entries.
 const LARGEST_RING_DEPTH: usize = 32_768;
@@ -42,23 +32,25 @@ pub struct CoreSpec {
     pub core_index: usize,
     /// The CPU to pin it to; `None` leaves it to the scheduler.
     pub cpu: Option<usize>,
-    /// Memory registered for file I/O; see [`crate::memlock`].
+    /// Has no effect.
+    #[deprecated(since = "0.2.0", note = "no I/O goes through the executor's memory")]
     pub io_memory_bytes: usize,
-    /// Submission entries of each of its rings (`--queue-depth`).
+    /// Submission entries of the storage's ring on this core (`--queue-depth`); only checked here.
     pub ring_depth: usize,
-    /// Length of a time slice in ms. Messages and I/O of a busy core wait this long.
+    /// Length of a time slice in ms. A busy core polls the descriptors that its tasks wait for this often.
     pub preempt_ms: u64,
     /// How long to look for work before sleeping, in us. Only for CPUs the process owns.
     pub spin_us: u64,
-    /// A fully written file on the file system of the logs, read before anything else; see
-    /// [`super::prepare_warm_up_file`]. `None` only for executors that do no file I/O.
+    /// Has no effect.
+    #[deprecated(since = "0.2.0", note = "a core reads no warm-up file")]
     pub warm_up_file: Option<PathBuf>,
     /// Name of the thread (the kernel shows 15 bytes of it).
     pub name: String,
 }
 
 impl CoreSpec {
-    /// Core `core_index` unpinned, with the defaults: 1 MiB, depth 128, 1 ms slices, no spin.
+    /// Core `core_index` unpinned, with the defaults: depth 128, 1 ms slices, no spin.
+    #[allow(deprecated)]
     pub fn new(core_index: usize) -> Self {
         Self {
             core_index,
@@ -125,9 +117,9 @@ impl<R: Send + 'static> CoreHandle<R> {
     }
 }
 
-/// Starts a core and waits until its executor runs and is warmed up. `make` runs on the new thread
+/// Starts a core and waits until its executor runs. `make` runs on the new thread
 /// and makes the core's future there, so neither it nor its parts need to be `Send`; the core ends
-/// when the future does. Blocks the calling thread for the start (10 to 50 ms).
+/// when the future does. Blocks the calling thread for the start.
 ///
 /// # Errors
 /// When the core cannot run; the thread has ended then (except after `TimedOut`).
@@ -140,15 +132,13 @@ where
     spec.validate()?;
     let core = spec.core_index;
     require_locked_memory(core)?;
-    start_thread();
     let heartbeat = Arc::new(Heartbeat::default());
     let pulse = heartbeat.clone();
     let (ready, readied) = sync_channel::<Result<(), StartError>>(1);
-    let thread_name = spec.name.clone();
     let join = builder(&spec)
         .spawn(move || run_core(spec, pulse, ready, make))
         .map_err(|error| StartError::from_glommio(core, error))?;
-    match wait_until_ready(&readied, &thread_name) {
+    match readied.recv_timeout(START_TIMEOUT) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             // The executor ends by itself right after this message.
@@ -179,22 +169,6 @@ where
     })
 }
 
-/// What the core says of its start. One that stays silent may sleep over it, see [`super::nudge`].
-fn wait_until_ready(
-    readied: &Receiver<Result<(), StartError>>,
-    thread_name: &str,
-) -> Result<Result<(), StartError>, RecvTimeoutError> {
-    let deadline = Instant::now() + START_TIMEOUT;
-    loop {
-        match readied.recv_timeout(START_PATIENCE) {
-            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {
-                nudge(thread_name);
-            }
-            said => return said,
-        }
-    }
-}
-
 /// glommio refuses by itself, but in a shape that cannot be told from other failures.
 fn require_locked_memory(core: usize) -> Result<(), StartError> {
     match memlock::limit_bytes() {
@@ -211,21 +185,17 @@ fn require_locked_memory(core: usize) -> Result<(), StartError> {
 
 fn builder(spec: &CoreSpec) -> LocalExecutorBuilder {
     let placement = spec.cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let mut builder = LocalExecutorBuilder::new(placement)
+    let builder = LocalExecutorBuilder::new(placement)
         .name(&spec.name)
-        .io_memory(spec.io_memory_bytes)
-        .ring_depth(spec.ring_depth)
-        .preempt_timer(Duration::from_millis(spec.preempt_ms));
+        .io_memory(DEFAULT_IO_MEMORY_BYTES)
+        .ring_depth(GLOMMIO_RING_DEPTH)
+        .preempt_timer(NEVER);
     // glommio would put its thread for blocking calls on the executor's own CPU.
-    if let Some((control, Ok(online))) = control_cpus().map(|cpus| (cpus, CpuSet::online())) {
-        let cpus = online.filter(|location| control.contains(&location.cpu));
-        builder = builder.blocking_thread_pool_placement(PoolPlacement::Fenced(1, cpus));
-    }
-    if spec.spin_us == 0 {
-        builder
-    } else {
-        builder.spin_before_park(Duration::from_micros(spec.spin_us))
-    }
+    let Some((control, Ok(online))) = control_cpus().map(|cpus| (cpus, CpuSet::online())) else {
+        return builder;
+    };
+    let cpus = online.filter(|location| control.contains(&location.cpu));
+    builder.blocking_thread_pool_placement(PoolPlacement::Fenced(1, cpus))
 }
 
 async fn run_core<R, Fut, F>(
@@ -240,29 +210,23 @@ where
 {
     let core = spec.core_index;
     mark_core(core);
-    // Before anything that waits: the start itself can be slept over.
-    let beating = pulse.clone();
-    let heartbeat = spawn_local(async move {
-        let waker = std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let _guard = guard(beating.clone(), waker);
-        loop {
-            beating.beat();
-            sleep(HEARTBEAT_PERIOD).await;
-        }
-    });
-    sleep(FIRST_PARK).await;
-    if let Some(path) = spec.warm_up_file {
-        if let Err(source) = warm_up(&path).await {
+    pulse.beat();
+    let reactor = match Reactor::install() {
+        Ok(reactor) => reactor,
+        Err(error) => {
+            let cause = error.to_string();
             // Fails only when the starter gave up waiting.
-            let _ = ready.send(Err(StartError::WarmUp { core, path, source }));
+            let _ = ready.send(Err(StartError::Executor { core, cause }));
             return None;
         }
-    }
-    if ready.send(Ok(())).is_err() {
-        return None;
-    }
-    let result = make().await;
-    let _: Option<()> = heartbeat.cancel().await;
+    };
+    ready.send(Ok(())).ok()?;
+    let slice = Duration::from_millis(spec.preempt_ms);
+    let spin = Duration::from_micros(spec.spin_us);
+    let running = glommio::spawn_local(reactor.clone().run(slice, spin, pulse.clone()));
+    let result = tracked(async { make().await }).await;
+    drop(running);
+    reactor.tasks.finish();
     pulse.finish();
     Some(result)
 }

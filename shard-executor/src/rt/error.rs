@@ -5,8 +5,6 @@ use std::path::PathBuf;
 
 use glommio::{BuilderErrorKind, GlommioError};
 
-use crate::panic_exit::message;
-
 /// The core did not start. Nothing of it is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -40,7 +38,7 @@ pub enum StartError {
         /// The CPU it should run on.
         cpu: usize,
     },
-    /// The warm-up file could not be read with direct I/O.
+    /// Never returned: a core reads no warm-up file.
     #[error("core {core}: cannot read {} with direct I/O: {source}", path.display())]
     WarmUp {
         /// The core.
@@ -96,10 +94,9 @@ impl StartError {
             GlommioError::BuilderError(BuilderErrorKind::NonExistentCpus { cpu }) => {
                 Self::NoSuchCpu { core, cpu }
             }
-            GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(payload)) => Self::Executor {
-                core,
-                cause: message(&*payload).to_owned(),
-            },
+            GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(cause)) => {
+                Self::Executor { core, cause }
+            }
             other => Self::Executor {
                 core,
                 cause: other.to_string(),
@@ -111,10 +108,9 @@ impl StartError {
 impl CoreError {
     pub(super) fn from_glommio(core: usize, error: GlommioError<()>) -> Self {
         match error {
-            GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(payload)) => Self::Panicked {
-                core,
-                message: message(&*payload).to_owned(),
-            },
+            GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(message)) => {
+                Self::Panicked { core, message }
+            }
             other => Self::Executor {
                 core,
                 cause: other.to_string(),

@@ -1,31 +1,29 @@
-//! The seam over glommio: executors, timers, tasks.
+//! The seam over glommio: executors, tasks, timers and readiness.
 //!
-//! Duty: give the rest of the code an executor a core that behaves, whatever glommio 0.9 does
-//! underneath. It opens no files except the warm-up file, and it has one task queue: a panic in a
-//! task of any other queue would abort the process without a message.
-//!
-//! What is worked around here, and why, is listed in `docs/decisions/0002-executor.md`.
+//! glommio starts and pins a core's thread and schedules its tasks, in one task queue. Waiting for
+//! timers, descriptors and other threads is done here; glommio's own timers, files and sockets never
+//! complete on a core. `docs/decisions/0002-executor.md` gives the reasons.
 //!
 //! Invariants:
-//! * [`spawn_core`] returns only when the executor runs and is warmed up, or with the reason.
-//! * Every executor has a heartbeat timer: no lost wake lasts longer than [`HEARTBEAT_PERIOD`].
+//! * [`spawn_core`] returns only when the executor runs, or with the reason why it does not.
+//! * A core sleeps only while none of its tasks is ready, and an idle core wakes for no timer of this module.
 
 mod alarm;
 mod core;
+#[allow(deprecated)]
+mod deprecated;
 mod error;
-mod nudge;
+mod reactor;
 mod read_ready;
-mod syscalls;
 mod task;
-mod wake_guard;
-mod warm_up;
+mod wake;
 
 pub use self::alarm::Alarm;
-pub use self::core::{spawn_core, CoreHandle, CoreSpec, HEARTBEAT_PERIOD};
+pub use self::core::{spawn_core, CoreHandle, CoreSpec};
+#[doc(hidden)]
+pub use self::deprecated::*;
 pub use self::error::{CoreError, StartError};
-pub use self::read_ready::ReadReady;
+pub use self::read_ready::{EventFd, ReadReady};
 pub use self::task::{
     sleep, sleep_until, spawn_local, yield_if_needed, yield_now, Task, TaskEnded, TaskHandle,
 };
-pub use self::wake_guard::guard_wakes;
-pub use self::warm_up::{prepare_warm_up_file, WARM_UP_FILE_BYTES, WARM_UP_FILE_NAME};

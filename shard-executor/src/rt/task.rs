@@ -1,9 +1,13 @@
 //! Tasks, sleeping and yielding inside a core.
 
-use std::future::Future;
+use std::future::{poll_fn, Future};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+
+use super::reactor::Reactor;
+use super::wake::tracked;
+use super::Alarm;
 
 /// A task of this core. Dropping it cancels the task; [`Task::detach`] lets it run on.
 #[must_use = "dropping a task cancels it; detach it to let it run"]
@@ -52,29 +56,38 @@ impl<T> Future for TaskHandle<T> {
 /// # Panics
 /// Outside a core started by [`super::spawn_core`].
 pub fn spawn_local<T: 'static>(future: impl Future<Output = T> + 'static) -> Task<T> {
-    Task(glommio::spawn_local(future))
+    Task(glommio::spawn_local(tracked(future)))
 }
 
 /// Sleeps for `duration` without blocking the core.
 pub async fn sleep(duration: Duration) {
-    glommio::timer::sleep(duration).await;
+    sleep_until(Instant::now() + duration).await;
 }
 
 /// Sleeps until `deadline`; returns at once when it has passed.
 pub async fn sleep_until(deadline: Instant) {
-    let left = deadline.saturating_duration_since(Instant::now());
-    if !left.is_zero() {
-        sleep(left).await;
-    }
+    let mut alarm = Alarm::new();
+    alarm.set(Some(deadline));
+    poll_fn(|cx| alarm.poll_expired(cx)).await;
 }
 
-/// Lets the other ready tasks of this core run once. I/O is looked at when the time slice ends.
+/// Lets the other ready tasks of this core run once. Descriptors are polled when the time slice ends.
 pub async fn yield_now() {
-    glommio::executor().yield_now().await;
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
-/// Gives the executor its turn when this task has used up its time slice; otherwise costs one
-/// load. Belongs into every loop whose length a peer or a disk decides.
+/// Yields when the time slice is over; otherwise costs one reading of the clock. Belongs into every
+/// loop whose length a peer or a disk decides.
 pub async fn yield_if_needed() {
-    glommio::yield_if_needed().await;
+    if Reactor::current().is_slice_over() {
+        yield_now().await;
+    }
 }

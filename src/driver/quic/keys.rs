@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use quinn_proto::{ConnectionId, ConnectionIdGenerator, EndpointConfig, InvalidCid};
-use rand::RngCore;
+use rand::Rng;
 
 /// Length of every connection id we issue.
 pub const CID_BYTES: usize = 8;

@@ -5,9 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
-use shard_executor::rt::{
-    prepare_warm_up_file, sleep, spawn_core, yield_if_needed, yield_now, CoreSpec,
-};
+use shard_executor::rt::{sleep, spawn_core, yield_if_needed, yield_now, CoreSpec};
 use shard_executor::Signal;
 
 use super::{failed, open_logs, thread_cpu, Percentiles};
@@ -146,11 +144,9 @@ fn run(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
         config.prewritten_segments = bench.spares;
         config.refill_below_segments = 1;
     }
-    let warm_up = prepare_warm_up_file(dir);
     let spec = CoreSpec {
         cpu: bench.cpu,
         name: "bench-append".to_owned(),
-        warm_up_file: Some(warm_up.map_err(|error| StorageError::io("writing", dir, error))?),
         ..CoreSpec::new(0)
     };
     let bench = bench.clone();

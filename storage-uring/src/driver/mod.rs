@@ -1,7 +1,7 @@
 //! The driver: one core's storage over a private io_uring, on the core's executor.
 //!
 //! Duty: carry out the commit machine's actions, feed results back, and answer reads. Decides nothing about
-//! groups. glommio appears only as the executor that watches the ring's eventfd.
+//! groups. A task of the executor watches the ring's eventfd.
 //!
 //! Invariants: single-threaded; no call blocks on the device; results are taken in at the next `turn`, which
 //! every public call that could need them makes.
@@ -17,14 +17,12 @@ mod ring;
 
 use std::cell::RefCell;
 use std::ops::Range;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
-use glommio::io::BufferedFile;
-use shard_executor::rt::{spawn_local, yield_now, Task};
+use shard_executor::rt::{spawn_local, yield_now, EventFd, Task};
 use shard_executor::Signal;
 
 use crate::config::StorageConfig;
@@ -63,7 +61,8 @@ impl Storage {
         config.check()?;
         let mut core = Core::open(config, recovered)?;
         core.adopt_logs();
-        let eventfd = core.clone_eventfd().map_err(StorageError::Ring)?;
+        let eventfd = core.clone_eventfd().and_then(EventFd::new);
+        let eventfd = eventfd.map_err(StorageError::Ring)?;
         let shared = Rc::new(Shared {
             core: RefCell::new(core),
             completions: Signal::new(),
@@ -429,11 +428,9 @@ async fn reclaim(shared: Weak<Shared>) {
 }
 
 /// Turns the storage whenever the ring or the segment thread rings the bell.
-async fn watch(eventfd: OwnedFd, shared: Weak<Shared>) {
-    // SAFETY: the descriptor is owned and passes to the file.
-    let bell = unsafe { BufferedFile::from_raw_fd(eventfd.into_raw_fd()) };
+async fn watch(mut eventfd: EventFd, shared: Weak<Shared>) {
     loop {
-        if let Err(error) = bell.read_at(0, 8).await {
+        if let Err(error) = eventfd.wait().await {
             tracing::error!(%error, "the storage's bell cannot be read");
             break;
         }
@@ -445,8 +442,5 @@ async fn watch(eventfd: OwnedFd, shared: Weak<Shared>) {
         }
         turn(&shared);
         shared.progress.set();
-    }
-    if let Err(error) = bell.close().await {
-        tracing::warn!(%error, "the storage's bell cannot be closed");
     }
 }

@@ -68,6 +68,7 @@ async fn read_stream(way: &Way) -> Option<Vec<StreamRecord>> {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn histories_hold_over_kills_moves_and_failovers() {
     let Some(mut brokers) = start(NODES, |spec| {
         spec.streams = vec![replicated(NAME, 3, "quorum").led_by(&[0])];

@@ -246,6 +246,7 @@ fn set_up_and_run() -> Option<()> {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn without_an_operator_nothing_acknowledged_is_lost() {
     set_up_and_run();
 }

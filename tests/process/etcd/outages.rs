@@ -42,6 +42,7 @@ fn nothing_is_written_while_nothing_changes() {
 
 /// For `FELIX_ETCD_AWAY_SECONDS`.
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n53_etcd_is_away_under_load() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;

@@ -7,6 +7,7 @@ mod health;
 mod lag;
 mod links;
 mod logging;
+mod partition;
 mod ports;
 mod rings;
 mod settings;

@@ -1,4 +1,4 @@
-//! The kernel refuses submissions now and then, to the executor's rings and the storage ring alike.
+//! What a core asks of the kernel, and what it does when the kernel refuses a submission.
 
 use std::time::Duration;
 
@@ -24,4 +24,31 @@ async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
     brokers.assert_alive(0);
     let trace = std::fs::read_to_string(trace).expect("the trace");
     assert!(trace.matches("INJECTED").count() > 20);
+}
+
+/// `membarrier` interrupts every running core of the process, under a mutex of the whole host.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_core_sleeps_without_a_membarrier() {
+    if !has_strace() {
+        return;
+    }
+    let dir = scratch();
+    let trace = dir.path().join("trace");
+    let brokers = Brokers::start_with(1, |spec| {
+        under_strace(spec, "-e trace=membarrier,ppoll".split(' '), &trace);
+    });
+    let (_client, mut stream) = client(&brokers, 0).await;
+    for _ in 0..50 {
+        stream.must_publish(FIRST, "record").await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let trace = std::fs::read_to_string(trace).expect("the trace");
+    assert_eq!(
+        trace.matches("(MEMBARRIER_CMD_PRIVATE_EXPEDITED").count(),
+        0
+    );
+    assert!(
+        trace.matches("ppoll(").count() >= 50,
+        "the core never slept"
+    );
 }

@@ -21,7 +21,7 @@ impl ProbeIdentity {
             .map_err(|e| ProbeError::Tls(e.to_string()))?;
         Ok(Self {
             certificate: made.cert.der().to_vec(),
-            key: made.key_pair.serialize_der(),
+            key: made.signing_key.serialize_der(),
         })
     }
 

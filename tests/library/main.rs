@@ -1,0 +1,30 @@
+//! The library through its public items, without a broker process.
+
+mod allocator;
+mod auth_permission;
+mod auth_token;
+mod catalog_allocation;
+mod catalog_file;
+mod catalog_placement;
+mod catalog_reload;
+mod mutation_cases;
+mod proto_cache;
+mod proto_client_session;
+mod proto_compaction;
+mod proto_correlation;
+mod proto_forward;
+mod proto_group;
+mod proto_handshake;
+mod proto_peer;
+mod proto_subscription;
+#[cfg(feature = "runtime")]
+mod quic_loopback;
+#[cfg(feature = "runtime")]
+mod quic_pump;
+mod simulation;
+mod structure;
+#[cfg(feature = "runtime")]
+mod tls_handshake;
+mod tls_material;
+mod wire_client;
+mod wire_internal;
