@@ -3,8 +3,9 @@
 //! Duty: read the machine ([`Topology::read`]), understand `--cores` ([`CoreRequest`]) and choose
 //! ([`place`]). Choosing is pure. It starts no thread; it only pins them.
 //!
-//! Invariants of a [`Placement`]: data CPUs are online, allowed and distinct; there is at least one
-//! control CPU; control CPUs avoid the data CPUs whenever another one is allowed.
+//! Invariants of a [`Placement`]: data CPUs are online, allowed and, unless oversubscribed, distinct;
+//! there is at least one control CPU; control CPUs avoid the isolated CPUs, and after that the data
+//! CPUs, whenever another one is allowed.
 
 mod control;
 mod place;
@@ -13,9 +14,9 @@ mod sys;
 
 pub(crate) use control::control_cpus;
 pub use control::{leave_data_cpus, use_control_cpus};
-pub use place::{place, Placement, PlacementError};
+pub use place::{place, place_oversubscribed, Placement, PlacementError};
 pub use request::{parse_cpu_list, CoreRequest, CoreRequestError};
-pub use sys::{allowed_cpus, pin_current_thread, Topology};
+pub use sys::{allowed_cpus, pin_current_thread, usable_cpus, Topology};
 
 /// One online CPU.
 #[derive(Clone, Debug, PartialEq, Eq)]

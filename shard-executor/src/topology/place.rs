@@ -56,9 +56,9 @@ pub enum PlacementError {
 
 /// Chooses CPUs for `request` out of those online and `allowed`.
 ///
-/// A count takes distinct physical cores first, of one memory node as far as they reach, and
-/// leaves the core of CPU 0 (where most interrupts and the kernel's own work land) for the last of
-/// its node.
+/// A count takes isolated CPUs before the others. Of each kind it takes distinct physical cores
+/// first, of one memory node as far as they reach, and leaves the core of CPU 0 (where most
+/// interrupts and the kernel's own work land) for the last of its node.
 ///
 /// # Errors
 /// When the machine or the process's CPU set does not have what is asked for.
@@ -73,16 +73,50 @@ pub fn place(
         .filter(|c| allowed.contains(&c.id))
         .collect();
     let data = match request {
-        CoreRequest::Count(count) => choose(*count, &usable)?,
+        CoreRequest::Count(count) => choose(*count, &usable, topology)?,
         CoreRequest::List(cpus) => check_listed(cpus, topology, allowed)?,
     };
-    let control = control_cpus(&data, &usable);
+    // The scheduler does not spread threads over isolated CPUs, and they are kept free on purpose.
+    let mut ordinary = usable.clone();
+    ordinary.retain(|cpu| !topology.is_isolated(cpu.id));
+    let control = control_cpus(
+        &data,
+        if ordinary.is_empty() {
+            &usable
+        } else {
+            &ordinary
+        },
+    );
     let warnings = warnings(&data, &control, topology);
     Ok(Placement {
         data,
         control,
         warnings,
     })
+}
+
+/// As [`place`], but a count above the usable CPUs is met by giving each of them several cores.
+///
+/// # Errors
+/// When no CPU is usable, or a listed one is not.
+pub fn place_oversubscribed(
+    request: &CoreRequest,
+    topology: &Topology,
+    allowed: &[usize],
+) -> Result<Placement, PlacementError> {
+    match place(request, topology, allowed) {
+        Err(PlacementError::TooFew { wanted, usable, .. }) if (1..wanted).contains(&usable) => {
+            let all = place(&CoreRequest::Count(usable), topology, allowed)?;
+            Ok(Placement {
+                data: all.data.into_iter().cycle().take(wanted).collect(),
+                control: all.control,
+                warnings: vec![format!(
+                    "{wanted} data cores share {usable} CPUs, which is slower than one core for each CPU"
+                )],
+            })
+        }
+        placed => placed,
+    }
 }
 
 fn check_listed(
@@ -105,7 +139,11 @@ fn check_listed(
     Ok(cpus.to_vec())
 }
 
-fn choose(count: usize, usable: &[&Cpu]) -> Result<Vec<usize>, PlacementError> {
+fn choose(
+    count: usize,
+    usable: &[&Cpu],
+    topology: &Topology,
+) -> Result<Vec<usize>, PlacementError> {
     if count == 0 || count > usable.len() {
         let allowed = usable.iter().map(|cpu| cpu.id).collect();
         return Err(PlacementError::TooFew {
@@ -114,7 +152,14 @@ fn choose(count: usize, usable: &[&Cpu]) -> Result<Vec<usize>, PlacementError> {
             allowed,
         });
     }
-    let mut order = preference(usable);
+    let mut isolated = usable.to_vec();
+    isolated.retain(|cpu| topology.is_isolated(cpu.id));
+    let mut order = preference(&isolated);
+    order.extend(
+        preference(usable)
+            .into_iter()
+            .filter(|cpu| !topology.is_isolated(*cpu)),
+    );
     order.truncate(count);
     // Core numbers follow CPU numbers: easier to read in `top` beside the logs.
     order.sort_unstable();
@@ -177,7 +222,7 @@ fn warnings(data: &[usize], control: &[usize], topology: &Topology) -> Vec<Strin
     let mut warnings = Vec::new();
     if control.iter().all(|cpu| data.contains(cpu)) {
         warnings.push(
-            "every usable CPU runs a data core: control threads and the kernel's work share them; \
+            "control threads and the kernel's work have no CPU without a data core; \
              leave one CPU free for steadier latency"
                 .to_owned(),
         );
@@ -319,6 +364,32 @@ mod tests {
             error.contains("3 cores") && error.contains("2 CPUs (0,1)"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn isolated_cpus_go_to_data_cores_and_never_to_control_threads() {
+        let machine = machine(1, 4).with_isolated(vec![2, 3, 6, 7]);
+        let placed = |request: &str, allowed: &[usize]| {
+            let placed = place(&request.parse().expect("cores"), &machine, allowed).expect("fits");
+            format!("{:?} {:?}", placed.data, placed.control)
+        };
+        let all = every(&machine);
+        assert_eq!(placed("1", &all), "[2] [0, 1, 4, 5]");
+        assert_eq!(placed("2", &all), "[2, 3] [0, 1, 4, 5]");
+        assert_eq!(placed("5", &all), "[1, 2, 3, 6, 7] [0, 4]");
+        assert_eq!(placed("0-0", &[0, 2]), "[0] [0]");
+        assert_eq!(placed("1", &[2, 3]), "[2] [3]", "nothing else is allowed");
+    }
+
+    #[test]
+    fn oversubscribed_cores_take_the_cpus_in_turn() {
+        let machine = machine(1, 4);
+        let placed = |count, allowed: &[usize]| {
+            place_oversubscribed(&CoreRequest::Count(count), &machine, allowed).map(|it| it.data)
+        };
+        assert_eq!(placed(5, &[1, 2]), Ok(vec![1, 2, 1, 2, 1]));
+        assert_eq!(placed(1, &[0, 1]), Ok(vec![1]));
+        assert!(placed(1, &[]).is_err() && placed(0, &[0]).is_err());
     }
 
     proptest! {

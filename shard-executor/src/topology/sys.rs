@@ -10,13 +10,26 @@ use super::Cpu;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
     cpus: Vec<Cpu>,
+    isolated: Vec<usize>,
 }
 
 impl Topology {
     /// Builds a topology from known CPUs (sorted by number here).
     pub fn from_cpus(mut cpus: Vec<Cpu>) -> Self {
         cpus.sort_by_key(|cpu| cpu.id);
-        Self { cpus }
+        Self {
+            cpus,
+            isolated: Vec::new(),
+        }
+    }
+
+    pub(super) fn with_isolated(self, isolated: Vec<usize>) -> Self {
+        Self { isolated, ..self }
+    }
+
+    /// Whether `isolcpus` has taken this CPU away from the scheduler.
+    pub(super) fn is_isolated(&self, id: usize) -> bool {
+        self.isolated.contains(&id)
     }
 
     /// Reads `<root>/sys/devices/system`; `root` is `/` outside of tests.
@@ -43,7 +56,9 @@ impl Topology {
                 Cpu { id, node, siblings }
             })
             .collect();
-        Ok(Self::from_cpus(cpus))
+        // Without `isolcpus` the file is empty, which is no list.
+        let isolated = read_list(&system.join("cpu/isolated")).unwrap_or_default();
+        Ok(Self::from_cpus(cpus).with_isolated(isolated))
     }
 
     /// Reads the running machine.
@@ -101,6 +116,39 @@ fn read_nodes(dir: &Path) -> Vec<(usize, Vec<usize>)> {
 pub fn allowed_cpus() -> io::Result<Vec<usize>> {
     let cpus = core_affinity::get_core_ids().ok_or_else(io::Error::last_os_error)?;
     Ok(cpus.into_iter().map(|cpu| cpu.id).collect())
+}
+
+/// The CPUs that data cores may be pinned to: [`allowed_cpus`], and the isolated CPUs of the process's
+/// cpuset unless somebody has narrowed the affinity mask.
+///
+/// # Errors
+/// When the kernel does not tell.
+pub fn usable_cpus(topology: &Topology) -> io::Result<Vec<usize>> {
+    let mask = allowed_cpus()?;
+    if topology.isolated.is_empty() {
+        return Ok(mask);
+    }
+    // A filter may forbid the probe; no core could be pinned outside the mask then.
+    let cpuset = cpuset_cpus(topology).unwrap_or_else(|_| mask.clone());
+    Ok(widen(mask, cpuset, topology))
+}
+
+/// Under `isolcpus` a process inherits its cpuset less the isolated CPUs. Any other mask was set on purpose.
+fn widen(mask: Vec<usize>, cpuset: Vec<usize>, topology: &Topology) -> Vec<usize> {
+    let inherited = cpuset.iter().filter(|cpu| !topology.is_isolated(**cpu));
+    match inherited.eq(&mask) {
+        true => cpuset,
+        false => mask,
+    }
+}
+
+/// The kernel cuts a requested mask down to the cpuset, under either version of cgroups. A thread of its own
+/// asks, so that the caller's mask stays.
+fn cpuset_cpus(topology: &Topology) -> io::Result<Vec<usize>> {
+    let online: Vec<usize> = topology.cpus.iter().map(|cpu| cpu.id).collect();
+    let probe = move || pin_thread(0, &online).and_then(|()| allowed_cpus());
+    let outcome = std::thread::Builder::new().spawn(probe)?.join();
+    outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Lets the calling thread, and threads it starts later, run on these CPUs only.
@@ -165,6 +213,7 @@ mod tests {
         write(root.path(), "node/node0/cpulist", "0-1,4-5\n");
         write(root.path(), "node/node1/cpulist", "2-3\n");
         write(root.path(), "node/node2/cpulist", "\n");
+        write(root.path(), "cpu/isolated", "1-2\n");
         let topology = Topology::read(root.path()).expect("readable");
         let cpu = |id, node, siblings: &[usize]| Cpu {
             id,
@@ -179,6 +228,20 @@ mod tests {
         ];
         assert_eq!(topology.cpus(), expected);
         assert_eq!(topology.cpu(4), None, "offline");
+        assert_eq!(topology.isolated, [1, 2]);
+    }
+
+    #[test]
+    fn only_an_inherited_mask_is_widened_and_only_to_the_cpuset() {
+        let topology = Topology::from_cpus(Vec::new()).with_isolated(vec![2, 3]);
+        let usable =
+            |mask: &[usize], cpuset: &[usize]| widen(mask.into(), cpuset.into(), &topology);
+        assert_eq!(usable(&[0, 1], &[0, 1, 2, 3]), [0, 1, 2, 3]);
+        assert_eq!(usable(&[1], &[1, 2]), [1, 2]);
+        assert_eq!(usable(&[0, 1], &[0, 1]), [0, 1]);
+        for taskset in [&[0][..], &[3], &[0, 1, 2]] {
+            assert_eq!(usable(taskset, &[0, 1, 2, 3]), taskset);
+        }
     }
 
     #[test]
