@@ -3,6 +3,8 @@
 //! A large batch leaves with its buffer, and the buffer comes back once every slice of it is dropped. A
 //! small batch is copied, so that a stray acknowledgement does not hold 64 KiB.
 //!
+//! A pump starts with two buffers and gets more when a receive call fills all of them.
+//!
 //! Invariant: at most [`SLOTS`] + [`LENT_AT_MOST`] buffers exist a pump. When all are lent to slow readers,
 //! batches are copied: memory stays bounded by what flow control lets in.
 
@@ -11,8 +13,10 @@ use std::io::IoSliceMut;
 
 use bytes::BytesMut;
 
-/// Batches one receive call takes.
+/// Batches one receive call takes at most.
 pub(super) const SLOTS: usize = 16;
+/// With one slot, every single datagram would look like a backlog.
+const FIRST_SLOTS: usize = 2;
 /// A batch is one coalesced datagram to the kernel, so 64 KiB hold any.
 pub(super) const BATCH_BYTES: usize = 64 * 1024;
 /// Batches below this are copied.
@@ -30,9 +34,23 @@ pub(super) struct ReceiveBuffers {
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
         Self {
-            slots: (0..SLOTS).map(|_| BytesMut::zeroed(BATCH_BYTES)).collect(),
+            slots: (0..FIRST_SLOTS)
+                .map(|_| BytesMut::zeroed(BATCH_BYTES))
+                .collect(),
             lent: VecDeque::new(),
         }
+    }
+
+    /// How many of [`Self::io_slices`] have room.
+    pub(super) fn slot_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Doubles the slots, up to [`SLOTS`].
+    pub(super) fn grow(&mut self) {
+        let count = (2 * self.slots.len()).min(SLOTS);
+        self.slots
+            .resize_with(count, || BytesMut::zeroed(BATCH_BYTES));
     }
 
     pub(super) fn io_slices(&mut self) -> [IoSliceMut<'_>; SLOTS] {
@@ -82,8 +100,8 @@ mod tests {
     #[test]
     fn a_buffer_comes_back_when_its_last_slice_is_dropped() {
         let mut buffers = ReceiveBuffers::new();
-        fill(&mut buffers, 3, 7, 20_000);
-        let mut batch = buffers.take(3, 20_000);
+        fill(&mut buffers, 1, 7, 20_000);
+        let mut batch = buffers.take(1, 20_000);
         let address = batch.as_ptr();
         let slice = batch.split_to(100).freeze();
         drop(batch);
@@ -111,12 +129,26 @@ mod tests {
         let mut buffers = ReceiveBuffers::new();
         let mut held = Vec::new();
         for n in 0..200u8 {
-            fill(&mut buffers, 5, n, 10_000);
-            held.push(buffers.take(5, 10_000));
+            fill(&mut buffers, 1, n, 10_000);
+            held.push(buffers.take(1, 10_000));
         }
         assert_eq!(buffers.lent.len(), LENT_AT_MOST);
         for (n, batch) in held.iter().enumerate() {
             assert!(batch.iter().all(|&b| usize::from(b) == n), "batch {n}");
+        }
+    }
+
+    #[test]
+    fn slots_are_allocated_as_they_are_needed() {
+        let mut buffers = ReceiveBuffers::new();
+        for expected in [2, 4, 8, 16, 16] {
+            let with_room = buffers
+                .io_slices()
+                .iter()
+                .filter(|it| !it.is_empty())
+                .count();
+            assert_eq!((buffers.slot_count(), with_room), (expected, expected));
+            buffers.grow();
         }
     }
 

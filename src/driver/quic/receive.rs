@@ -22,8 +22,12 @@ impl Pump {
         let mut meta = [RecvMeta::default(); SLOTS];
         let mut full = false;
         for _ in 0..self.config.receive_calls_per_turn.max(1) {
+            let slots = self.buffers.slot_count();
             let mut slices = self.buffers.io_slices();
-            let received = self.endpoints[index].outbox.io.recv(&mut slices, &mut meta);
+            let received = self.endpoints[index]
+                .outbox
+                .io
+                .recv(&mut slices[..slots], &mut meta[..slots]);
             let batches = match received {
                 Ok(n) => n,
                 Err(e) => {
@@ -40,10 +44,11 @@ impl Pump {
                 let bytes = self.buffers.take(slot, meta.len);
                 self.split_batch(EndpointId(index as u8), now, meta, bytes);
             }
-            full = batches == SLOTS;
+            full = batches == slots;
             if !full {
                 break;
             }
+            self.buffers.grow();
         }
         self.endpoints[index].more_to_receive = full;
         full
