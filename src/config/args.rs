@@ -31,6 +31,16 @@ impl ServeArgs {
         self.given.insert(setting.name, value.into());
         true
     }
+
+    fn take_settings(&mut self, matches: &ArgMatches) {
+        self.config = matches.get_one::<PathBuf>("config").cloned();
+        for setting in SETTINGS {
+            if let Some(values) = matches.get_many::<String>(setting.name) {
+                self.given
+                    .insert(setting.name, join(values.cloned().collect()));
+            }
+        }
+    }
 }
 
 /// `[default: 1] [from 1 to 4] [env: FELIX_X]`
@@ -89,13 +99,16 @@ fn flag(setting: &'static Setting) -> Arg {
     }
 }
 
+fn config_flag() -> Arg {
+    Arg::new("config")
+        .long("config")
+        .value_name("FILE")
+        .help("Configuration file (TOML; keys are the flags' names) [env: FELIX_CONFIG]")
+        .value_parser(value_parser!(PathBuf))
+}
+
 impl Args for ServeArgs {
     fn augment_args(command: Command) -> Command {
-        let config = Arg::new("config")
-            .long("config")
-            .value_name("FILE")
-            .help("Configuration file (TOML; keys are the flags' names) [env: FELIX_CONFIG]")
-            .value_parser(value_parser!(PathBuf));
         let check = Arg::new("check-config")
             .long("check-config")
             .help("Check the configuration, the catalog and the certificates, then exit")
@@ -105,7 +118,7 @@ impl Args for ServeArgs {
             .help("Print the effective configuration as TOML, then exit")
             .action(ArgAction::SetTrue);
         command
-            .args([config, check, print])
+            .args([config_flag(), check, print])
             .args(SETTINGS.iter().map(flag))
     }
 
@@ -122,15 +135,47 @@ impl FromArgMatches for ServeArgs {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
-        self.config = matches.get_one::<PathBuf>("config").cloned();
         self.check_config = matches.get_flag("check-config");
         self.print_config = matches.get_flag("print-config");
-        for setting in SETTINGS {
-            if let Some(values) = matches.get_many::<String>(setting.name) {
-                self.given
-                    .insert(setting.name, join(values.cloned().collect()));
+        self.take_settings(matches);
+        Ok(())
+    }
+}
+
+/// The settings of `serve` as flags of `check`. Its help shows only the usual ones.
+#[cfg(feature = "runtime")]
+#[derive(Debug, Default)]
+pub(crate) struct HostArgs(pub ServeArgs);
+
+#[cfg(feature = "runtime")]
+impl Args for HostArgs {
+    fn augment_args(command: Command) -> Command {
+        let flags = SETTINGS.iter().map(|setting| {
+            let is_usual = [DATA_DIR, "cores", "queue-depth"].contains(&setting.name);
+            let flag = flag(setting).help_heading(None).hide(!is_usual);
+            match setting.absent {
+                Absent::Required(_) => flag.help(setting.help),
+                Absent::Unset | Absent::Default(_) => flag,
             }
-        }
+        });
+        command.arg(config_flag()).args(flags)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+#[cfg(feature = "runtime")]
+impl FromArgMatches for HostArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
+        let mut args = Self::default();
+        args.update_from_arg_matches(matches)?;
+        Ok(args)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
+        self.0.take_settings(matches);
         Ok(())
     }
 }

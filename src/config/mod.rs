@@ -28,6 +28,8 @@ mod read;
 mod settings;
 mod variables;
 
+#[cfg(feature = "runtime")]
+pub(crate) use args::HostArgs;
 pub use args::ServeArgs;
 pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};

@@ -26,7 +26,7 @@ pub struct ExecutorSettings {
     pub cores: CoreSelection,
     /// Submission entries of each ring.
     pub queue_depth: u32,
-    /// Registered memory of each ring.
+    /// Has no effect.
     pub io_memory_bytes: usize,
     /// Time slice.
     pub preempt: Duration,
@@ -190,6 +190,9 @@ pub struct Config {
     pub(crate) member: super::etcd::MemberSettings,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) groups: crate::proto::group::GroupLimits,
+    /// There may be more data cores than CPUs.
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) oversubscribe: bool,
     pub(crate) more_data_dirs: Vec<PathBuf>,
     pub(super) values: Values,
 }

@@ -45,6 +45,28 @@ impl Config {
         }
     }
 
+    /// As [`Self::resolve`] for a look at the host, which needs none of the required settings. Without
+    /// `data-dir` the path of the data directory is empty.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn resolve_partial(
+        args: &ServeArgs,
+        environment: &[(String, String)],
+    ) -> Result<Self, ConfigErrors> {
+        use super::settings::{Absent, Setting};
+
+        let mut errors = Vec::new();
+        let config = resolve(args, environment, &mut errors)?.config;
+        errors.retain(|error| {
+            let absent = Setting::find(&error.key).map(|setting| setting.absent);
+            !(matches!(absent, Some(Absent::Required(_))) && error.origin.is_empty())
+        });
+        if errors.is_empty() {
+            Ok(config)
+        } else {
+            Err(ConfigErrors(errors))
+        }
+    }
+
     /// The text of a setting that has one.
     #[cfg(feature = "runtime")]
     pub(crate) fn text(&self, name: &str) -> Option<&str> {

@@ -279,6 +279,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         internal_listen: reader.address("internal-listen"),
         admin_listen: reader.address("admin-listen"),
         executor: read_executor(reader),
+        oversubscribe: reader.switch("oversubscribe"),
         storage: read_storage(reader),
         peer: read_peer(reader),
         forward: ForwardSettings {

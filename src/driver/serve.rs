@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec};
 use shard_executor::topology::{
-    allowed_cpus, place, use_control_cpus, CoreRequest, Placement, Topology,
+    place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 use storage_uring::{RecoveredSet, Storage};
@@ -30,7 +30,7 @@ use crate::catalog::Catalog;
 use crate::config::{Config, CoreSelection, Loaded};
 use crate::ids::NodeId;
 use crate::metrics::{CoreMetrics, MetricsHub};
-use crate::preflight::{self, PreflightInput};
+use crate::preflight::{self, Demand, PreflightInput};
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
 
 /// Control messages a core may have unread.
@@ -116,13 +116,27 @@ fn core_request(selection: &CoreSelection) -> CoreRequest {
 
 /// Whether the host has what a broker of this configuration needs.
 pub(crate) fn preflight_report(config: &Config) -> preflight::PreflightReport {
-    let mut input = PreflightInput::new(
-        Some(config.data_dir.clone()),
+    let (cores, storage) = (config.executor.cores.count(), &config.storage);
+    let share = settings::CoreShare::new(&config.client, cores);
+    let mut data_dirs = config.data_dirs();
+    // `check` may be given none.
+    data_dirs.retain(|dir| !dir.as_os_str().is_empty());
+    let input = PreflightInput::new(
+        data_dirs.first().cloned(),
         core_request(&config.executor.cores),
         config.executor.queue_depth as usize,
     );
-    input.io_memory_bytes = config.executor.io_memory_bytes;
-    preflight::run_also_in(&input, &config.more_data_dirs)
+    let demand = Demand {
+        cores: cores as u64,
+        oversubscribe: config.oversubscribe,
+        data_dirs,
+        log_bytes_per_core: (storage.recent_bytes + storage.max_queued_bytes) as u64,
+        client_bytes_per_core: (share.buffered_bytes + share.queued_bytes) as u64,
+        segment_bytes: storage.segment_bytes,
+        prewritten_segments: storage.prewritten_segments as u64,
+        reserve_bytes: storage.reserve_bytes,
+    };
+    preflight::run_for(&input, &demand)
 }
 
 fn check_host(config: &Config) -> Result<(), ServeError> {
@@ -409,7 +423,13 @@ async fn run_core(
 fn placement(config: &Config) -> Result<Placement, ServeError> {
     let topology = Topology::read_host()
         .map_err(|error| start_error("cannot read the CPU topology", &error))?;
-    let allowed = allowed_cpus().map_err(|error| start_error("cannot read the CPU set", &error))?;
+    let allowed =
+        usable_cpus(&topology).map_err(|error| start_error("cannot read the CPU set", &error))?;
+    let place = if config.oversubscribe {
+        place_oversubscribed
+    } else {
+        place
+    };
     place(&core_request(&config.executor.cores), &topology, &allowed)
         .map_err(|error| ServeError::HostUnfit(error.to_string()))
 }

@@ -7,7 +7,9 @@ use storage_uring::{FaultPlan, Retention, StorageConfig, SyncMethod};
 
 use super::core::{bulk_queued_bytes, RebuildBudget, Settings};
 use super::quic::TransportSettings;
-use crate::config::{self, Config, FAULTS_VARIABLE};
+use crate::catalog::MAX_SHARDS;
+use crate::config::{self, ClientSettings, Config, FAULTS_VARIABLE};
+use crate::limits::MAX_CLIENT_FRAME_BYTES;
 use crate::proto::backoff::BackoffLimits;
 use crate::proto::client_session::StreamLimits;
 use crate::proto::forward::ForwardLimits;
@@ -21,10 +23,43 @@ const CLIENT_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// Streams without answers a client may have open; it announces itself on one, and may publish on some.
 const CLIENT_UNI_STREAMS: u32 = 64;
 
+/// Room beside one frame of the largest size for the incomplete small frames of other clients.
+const BUFFERED_MARGIN_BYTES: usize = 1 << 20;
+
+/// One core's part of the limits that are set for the whole broker.
+///
+/// A connection lives on one core, so each part keeps room for the largest request of a single client.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct CoreShare {
+    pub connections: usize,
+    pub subscriptions: usize,
+    pub buffered_bytes: usize,
+    pub queued_bytes: usize,
+}
+
+impl CoreShare {
+    pub(super) fn new(client: &ClientSettings, cores: usize) -> Self {
+        // A limit that is set below a request refuses it with any number of cores.
+        let share = |total: usize, request: usize| match total >= request {
+            true => total.div_ceil(cores).max(request),
+            false => total.div_ceil(cores),
+        };
+        let frame_bytes = client.max_frame_bytes as usize + BUFFERED_MARGIN_BYTES;
+        Self {
+            connections: share(client.max_connections, 1),
+            // A client subscribes to each shard of a stream.
+            subscriptions: share(client.max_subscriptions, MAX_SHARDS as usize),
+            buffered_bytes: client.buffered_bytes.div_ceil(cores).max(frame_bytes),
+            queued_bytes: share(client.queued_bytes, MAX_CLIENT_FRAME_BYTES as usize),
+        }
+    }
+}
+
 pub(super) fn core_settings(config: &Config) -> Settings {
     let peer = &config.peer;
     let client = &config.client;
     let cores = u16::try_from(config.executor.cores.count()).unwrap_or(u16::MAX);
+    let share = CoreShare::new(client, cores.into());
     Settings {
         node_id: config.node_id.clone(),
         cores,
@@ -79,10 +114,10 @@ pub(super) fn core_settings(config: &Config) -> Settings {
         max_peer_connections: peer.connections,
         max_peer_connections_per_node: peer.connections_per_node,
         client_in_flight_bytes: CLIENT_IN_FLIGHT_BYTES,
-        max_subscriptions: client.max_subscriptions.div_ceil(usize::from(cores)),
-        client_buffered_bytes: client.buffered_bytes.div_ceil(usize::from(cores)),
-        client_queued_bytes: client.queued_bytes.div_ceil(usize::from(cores)),
-        max_client_connections: client.max_connections.div_ceil(usize::from(cores)),
+        max_subscriptions: share.subscriptions,
+        client_buffered_bytes: share.buffered_bytes,
+        client_queued_bytes: share.queued_bytes,
+        max_client_connections: share.connections,
         stream_limits: StreamLimits {
             answer_timeout: client.publish_answer_timeout,
             ..StreamLimits::default()
@@ -138,4 +173,40 @@ fn injected_faults() -> Option<FaultPlan> {
 
 fn micros(span: Duration) -> u32 {
     u32::try_from(span.as_micros()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ServeArgs;
+
+    fn settings(flags: &[(&str, &str)]) -> Settings {
+        let mut args = ServeArgs::default();
+        for (name, value) in flags {
+            assert!(args.set(name, *value));
+        }
+        core_settings(&Config::resolve_partial(&args, &[]).expect("valid"))
+    }
+
+    #[test]
+    fn every_core_has_room_for_the_largest_request() {
+        let frame_bytes = MAX_CLIENT_FRAME_BYTES as usize;
+        for cores in 1..=256 {
+            let cores = cores.to_string();
+            for buffered in ["16MiB", "1GiB"] {
+                let core = settings(&[("cores", &cores), ("client-buffered-bytes", buffered)]);
+                assert!(core.client_buffered_bytes > frame_bytes + 12, "{cores}");
+                assert!(core.client_queued_bytes >= frame_bytes, "{cores}");
+                assert!(core.max_subscriptions >= MAX_SHARDS as usize, "{cores}");
+                assert!(core.max_client_connections >= 1, "{cores}");
+            }
+        }
+    }
+
+    #[test]
+    fn limits_are_divided_above_their_floor_and_small_ones_stay_small() {
+        let core = settings(&[("cores", "4"), ("max-subscriptions", "100")]);
+        assert_eq!(core.client_buffered_bytes, 256 << 20);
+        assert_eq!(core.max_subscriptions, 25);
+    }
 }

@@ -1,10 +1,12 @@
 //! CPUs and file descriptors.
 
-use shard_executor::topology::{place, Placement};
+use shard_executor::topology::{place, place_oversubscribed, Placement};
 
 use super::facts::{HostFacts, Limit, Resource};
-use super::{system, Check, PreflightInput, Remedy, Status};
+use super::{requested, system, Check, PreflightInput, Remedy, Status};
 
+/// A connection id has one byte for the core.
+const MAX_CORES: usize = 256;
 /// Rings, sockets, event descriptors, segments and a margin for one core.
 const OPEN_FILES_PER_CORE: u64 = 64;
 /// Admin connections, log files, catalog, libraries.
@@ -15,6 +17,7 @@ const OPEN_FILES_COMFORTABLE: u64 = 4_096;
 pub(super) fn check_cores(
     facts: &dyn HostFacts,
     input: &PreflightInput,
+    oversubscribe: bool,
 ) -> (Check, Option<Placement>) {
     let needed = format!("--cores {}", input.cores);
     let known = facts
@@ -44,6 +47,17 @@ pub(super) fn check_cores(
         topology.cpus().len(),
         allowed.len()
     );
+    if requested(&input.cores) > MAX_CORES {
+        let cause = format!("a broker has at most {MAX_CORES} data cores");
+        let remedy = Remedy::new("ask for fewer --cores, or run several brokers", "", "");
+        let check = Check::ok("cores", current, needed);
+        return (check.bad(Status::Fail, cause, remedy), None);
+    }
+    let place = if oversubscribe {
+        place_oversubscribed
+    } else {
+        place
+    };
     let placement = match place(&input.cores, &topology, &allowed) {
         Ok(placement) => placement,
         Err(error) => {

@@ -23,9 +23,8 @@ pub(super) fn check_locked_memory(
         format!("{} (not charged: CAP_IPC_LOCK)", kib(needed_bytes))
     } else {
         format!(
-            "{} for {executors} executors with {} of I/O memory and queue depth {}",
+            "{} for {executors} executors with queue depth {}",
             kib(needed_bytes),
-            kib(input.io_memory_bytes as u64),
             input.queue_depth
         )
     };

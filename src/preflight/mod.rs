@@ -1,6 +1,6 @@
 //! Can this host run the broker? Asked before anything is opened.
 //!
-//! Duty: check what the broker needs from the kernel, the process limits and the data directory,
+//! Duty: check what the broker needs from the kernel, the process's limits, memory and data directories,
 //! and say for everything missing what it is now, what it must be, why, and how to change it from a
 //! shell, in a service unit and for a container. It changes nothing except, in
 //! [`raise_soft_limits`], the process's own soft limits.
@@ -11,11 +11,14 @@
 //! Invariants: a failed check means that the broker would not start or would lose data, and `serve`
 //! refuses; a warning never stops it. `check` and `serve` run the same checks and print the same.
 
+mod capacity;
+mod cgroup;
 mod data_dir;
 mod facts;
 mod io_uring;
 mod limits;
 mod memory;
+mod owner;
 mod render;
 mod system;
 mod tuning;
@@ -25,16 +28,18 @@ mod tests_hosts;
 #[cfg(test)]
 mod tests_process;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use shard_executor::memlock::DEFAULT_IO_MEMORY_BYTES;
 use shard_executor::topology::CoreRequest;
 
+pub(crate) use capacity::Demand;
 pub use data_dir::{DirectIoFailure, DirectoryFacts};
 pub use facts::{HostFacts, Limit, Resource, RingFailure};
 pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
 pub use limits::raise_soft_limits;
+pub(crate) use owner::Owner;
 pub use system::SystemFacts;
 
 /// Exit status of `check` and `serve` on a host that cannot run the broker. Apart from 1 so that a
@@ -50,7 +55,7 @@ pub struct PreflightInput {
     pub cores: CoreRequest,
     /// `--queue-depth`: submission entries of each ring.
     pub queue_depth: usize,
-    /// Memory each executor registers for file I/O.
+    /// Has no effect.
     pub io_memory_bytes: usize,
     /// Socket buffer the UDP sockets ask for, each way.
     pub udp_buffer_bytes: u64,
@@ -155,6 +160,25 @@ pub struct PreflightReport {
 }
 
 impl PreflightReport {
+    fn of(checks: Vec<Check>) -> Self {
+        let ok = checks.iter().all(|check| check.status != Status::Fail);
+        Self { ok, checks }
+    }
+
+    /// Adds what `serve` makes of the catalog, the certificates and the data. A refusal is only a warning here,
+    /// because a host is often checked before those are in place.
+    pub(crate) fn add_configuration(&mut self, refusal: Option<String>) {
+        let needed = "catalog, certificates and data directories that fit together";
+        self.checks.push(match refusal {
+            None => Check::ok("configuration", "good", needed),
+            Some(why) => {
+                let remedy = Remedy::new("serve --check-config lists every mistake", "", "");
+                let cause = format!("serve would refuse to start: {why}");
+                Check::ok("configuration", "refused", needed).bad(Status::Warn, cause, remedy)
+            }
+        });
+    }
+
     /// The checks that ended with `status`.
     pub fn with_status(&self, status: Status) -> impl Iterator<Item = &Check> {
         self.checks
@@ -182,22 +206,29 @@ pub fn run(input: &PreflightInput) -> PreflightReport {
     run_with(&SystemFacts, input)
 }
 
-/// Looks at the real host, and at further data directories.
-pub(crate) fn run_also_in(input: &PreflightInput, dirs: &[PathBuf]) -> PreflightReport {
-    let mut report = run(input);
-    for check in dirs
-        .iter()
-        .map(|dir| data_dir::check_data_dir(&SystemFacts, dir))
-    {
-        report.ok &= check.status != Status::Fail;
-        report.checks.push(check);
-    }
-    report
+/// Looks at the real host for a whole configuration. `input` names the first of its data directories.
+pub(crate) fn run_for(input: &PreflightInput, demand: &Demand) -> PreflightReport {
+    let mut checks = basic_checks(&SystemFacts, input, demand.oversubscribe);
+    let dirs = demand.data_dirs.iter();
+    checks.extend(
+        dirs.clone()
+            .skip(1)
+            .map(|dir| data_dir::check_data_dir(&SystemFacts, dir)),
+    );
+    checks.extend(dirs.map(|dir| owner::check_owner(dir)));
+    checks.extend(capacity::check_free_space(demand));
+    checks.push(capacity::check_memory(Path::new("/"), demand));
+    checks.push(capacity::check_threads(Path::new("/"), demand));
+    PreflightReport::of(checks)
 }
 
 /// Looks at a given host. Costs a few system calls and one 4 KiB write in the data directory.
 pub fn run_with(facts: &dyn HostFacts, input: &PreflightInput) -> PreflightReport {
-    let (cores_check, placed) = limits::check_cores(facts, input);
+    PreflightReport::of(basic_checks(facts, input, false))
+}
+
+fn basic_checks(facts: &dyn HostFacts, input: &PreflightInput, oversubscribe: bool) -> Vec<Check> {
+    let (cores_check, placed) = limits::check_cores(facts, input, oversubscribe);
     let executors = placed
         .as_ref()
         .map_or_else(|| requested(&input.cores), |p| p.data.len());
@@ -214,8 +245,7 @@ pub fn run_with(facts: &dyn HostFacts, input: &PreflightInput) -> PreflightRepor
     checks.push(tuning::check_udp_buffers(facts, input));
     checks.push(tuning::check_governor(facts, placed.as_ref()));
     checks.push(tuning::check_huge_pages(facts));
-    let ok = checks.iter().all(|check| check.status != Status::Fail);
-    PreflightReport { ok, checks }
+    checks
 }
 
 fn requested(cores: &CoreRequest) -> usize {

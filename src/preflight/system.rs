@@ -77,7 +77,7 @@ impl HostFacts for SystemFacts {
     }
 
     fn allowed_cpus(&self) -> Result<Vec<usize>, String> {
-        topology::allowed_cpus().map_err(|error| error.to_string())
+        topology::usable_cpus(&self.topology()?).map_err(|error| error.to_string())
     }
 
     fn governor(&self, cpu: usize) -> Option<String> {
@@ -241,7 +241,7 @@ fn mount_of(mountinfo: &str, path: &Path) -> (String, String) {
 }
 
 /// The kernel writes space, tab, newline and backslash as three octal digits.
-fn unescape(field: &str) -> PathBuf {
+pub(super) fn unescape(field: &str) -> PathBuf {
     let replaced = [
         ("\\040", " "),
         ("\\011", "\t"),
