@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::owner::ActingAs;
 use super::serve::command_error;
 use crate::catalog::guard::{Grace, Guard};
 use crate::catalog::layout::Layout;
@@ -199,6 +200,7 @@ fn write_pins(edit: &Edit, lines: &mut Vec<String>) -> Result<(), CommandError> 
     if text == file.text() {
         lines.push(format!("{name} is unchanged"));
     } else {
+        let _acting = ActingAs::owner_of_file(&edit.file);
         // Through a symbolic link, not over it.
         let target = std::fs::canonicalize(&edit.file);
         let written = target.and_then(|target| files::replace(&target, text.as_bytes()));
@@ -234,6 +236,7 @@ fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
         (true, _) => "nothing to override".to_owned(),
         (false, false) => "nothing was changed; --yes overrides all of the above".to_owned(),
         (false, true) => {
+            let _acting = ActingAs::owner_of_data(&[dir])?;
             let text = files::override_for(&node, &catalog);
             files::write_override(dir, &text).map_err(unwritable(dir))?;
             format!("{node} will accept this catalog when it reads it, or at its next start")

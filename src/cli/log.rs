@@ -20,6 +20,7 @@ use storage_uring::recovery::{CoreVerdict, Damage, SettleStep};
 use storage_uring::{ReadError, RecoveryProgress, RecoveryReport, StorageError};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::owner::ActingAs;
 use super::serve::command_error;
 use crate::driver::disks::Disks;
 use crate::wire::internal::hex::to_hex;
@@ -83,7 +84,7 @@ enum LogCommand {
     #[command(after_help = "Examples:\n  \
         felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --dry-run\n  \
         felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --yes\n\n\
-        Run it as the broker's user. It can be run again after an interruption.")]
+        Run it as root or as the broker's user. It can be run again after an interruption.")]
     Spread(spread::SpreadArgs),
 }
 
@@ -134,14 +135,28 @@ enum PayloadForm {
     None,
 }
 
+impl LogCommand {
+    /// The data directories that the command is going to write into.
+    fn written_dirs(&self) -> &[PathBuf] {
+        match self {
+            Self::Inspect(_) | Self::Verify(_) | Self::Dump(_) => &[],
+            Self::AcceptLoss(args) => args.target.written_dirs(),
+            Self::Delete(args) => args.target.written_dirs(),
+            Self::Disown(target) => target.written_dirs(),
+            Self::Spread(args) => args.written_dirs(),
+        }
+    }
+}
+
 /// Runs the subcommand.
 pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let acting = ActingAs::owner_of_data(args.command.written_dirs())?;
     match &args.command {
         LogCommand::Inspect(args) => inspect(args, out),
         LogCommand::Verify(args) => verify(args, out),
         LogCommand::Dump(args) => dump(args, out),
         LogCommand::AcceptLoss(args) => give_up::accept_loss(args, out),
-        LogCommand::Spread(args) => spread::run(args, out),
+        LogCommand::Spread(args) => spread::run(args, acting.as_ref(), out),
         LogCommand::Disown(target) => give_up::disown(target, out),
         LogCommand::Delete(args) => give_up::delete(args, out),
     }

@@ -14,6 +14,7 @@ mod generate;
 mod log;
 mod logging;
 mod manage;
+mod owner;
 mod serve;
 mod status;
 mod token;

@@ -42,7 +42,7 @@ pub(super) struct Target {
 #[derive(Debug, Args)]
 pub(super) struct AcceptLossArgs {
     #[command(flatten)]
-    target: Target,
+    pub target: Target,
     /// Which records stay of a log with holes
     #[arg(long, value_enum, default_value_t = Side::Newest)]
     keep: Side,
@@ -60,7 +60,7 @@ enum Side {
 #[command(group = ArgGroup::new("name").required(true))]
 pub(super) struct DeleteArgs {
     #[command(flatten)]
-    target: Target,
+    pub target: Target,
     /// The stream to delete
     #[arg(long, group = "name", value_name = "TENANT/NAMESPACE/NAME")]
     stream: Option<String>,
@@ -76,6 +76,13 @@ pub(super) struct DeleteArgs {
 }
 
 impl Target {
+    pub(super) fn written_dirs(&self) -> &[PathBuf] {
+        match self.yes {
+            true => std::slice::from_ref(&self.dir),
+            false => &[],
+        }
+    }
+
     /// With `--yes` the directory is locked first, so that what is printed is what is done.
     fn open(&self) -> Result<(Option<Editor>, Reader), CommandError> {
         Ok((self.lock()?, open(&self.dir)?))

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 
 use crate::cli::exit::{output_error, CommandError, Exit};
+use crate::cli::owner::ActingAs;
 use crate::cli::serve::command_error;
 use crate::driver::disks::Disks;
 
@@ -26,7 +27,20 @@ pub(super) struct SpreadArgs {
     yes: bool,
 }
 
-pub(super) fn run(args: &SpreadArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+impl SpreadArgs {
+    pub(super) fn written_dirs(&self) -> &[PathBuf] {
+        match self.yes {
+            true => &self.dirs,
+            false => &[],
+        }
+    }
+}
+
+pub(super) fn run(
+    args: &SpreadArgs,
+    acting: Option<&ActingAs>,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
     if let Some(dir) = args.dirs.iter().find(|dir| !dir.is_dir()) {
         return Err(CommandError::usage(format!(
             "{} is not a directory; mount or create it",
@@ -48,6 +62,16 @@ pub(super) fn run(args: &SpreadArgs, out: &mut dyn Write) -> Result<Exit, Comman
     writeln!(out, "{}", plan.join("\n"))
         .and_then(|()| out.flush())
         .map_err(CommandError::failed)?;
+    if let Some(acting) = acting {
+        for dir in &args.dirs {
+            acting.adopt(dir).map_err(|error| {
+                CommandError::failed(format!(
+                    "cannot give {} to the broker's user: {error}",
+                    dir.display()
+                ))
+            })?;
+        }
+    }
     let outcome = match args.yes {
         true => disks.spread().map(|()| "done").map_err(command_error)?,
         false => "nothing was changed; --yes does it",

@@ -91,7 +91,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Files that another user makes would be closed to the broker.
+    /// Files that another user makes would be closed to the broker. Root makes them in the broker's name.
     fn check_owner(&self) -> Result<()> {
         // SAFETY: the call has no arguments and cannot fail.
         let me = unsafe { libc::geteuid() };
@@ -100,7 +100,7 @@ impl Disks {
             .paths
             .values()
             .filter_map(|dir| dir.join("core-log").metadata().ok());
-        match logs.find(|it| it.uid() != me) {
+        match logs.find(|it| me != 0 && it.uid() != me) {
             Some(it) => refuse(format!(
                 "the logs belong to user {}; run this as that user",
                 it.uid()
