@@ -66,8 +66,8 @@ pub struct ForwardArgs {
     /// Broker processes to start
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub brokers: u16,
-    /// Data cores of each
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    /// Data cores of each; more than there are CPUs share them, and get small segments
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub cores_per_broker: u16,
     /// Submissions in flight a core's ring can hold
     #[arg(long, default_value_t = 128, value_name = "N", value_parser = clap::value_parser!(u32).range(32..=32_768))]

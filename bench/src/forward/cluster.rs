@@ -66,7 +66,29 @@ pub fn spec_of_own(
     };
     let mut spec = ClusterSpec::new(dir.join("cluster"), brokers, program);
     spec.cpus = plan.brokers.clone();
+    if let Some(cpus) = plan.brokers.iter().find(|cpus| has_repeats(cpus)) {
+        oversubscribe(&mut spec, cpus.len());
+    }
     Ok((spec, owners))
+}
+
+fn has_repeats(cpus: &[usize]) -> bool {
+    (0..cpus.len()).any(|at| cpus[..at].contains(&cpus[at]))
+}
+
+/// Has the brokers place more cores than there are CPUs. The settings are variables, so that flags override them.
+fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
+    eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
+    spec.cpus.fill(Vec::new());
+    spec.cores_per_node = cores;
+    // With the defaults every core would write 384 MiB of zeros before the first record.
+    let settings = [
+        ("FELIX_OVERSUBSCRIBE", "true"),
+        ("FELIX_SEGMENT_BYTES", "12MiB"),
+        ("FELIX_PREWRITTEN_SEGMENTS", "1"),
+    ];
+    spec.env
+        .extend(settings.map(|(name, value)| (name.into(), value.into())));
 }
 
 /// The names and a token for a cluster of our own.
@@ -343,6 +365,20 @@ mod tests {
             }
         }
         assert_eq!(keys_for(1, Routing::Modulo), [None]);
+    }
+
+    #[test]
+    fn brokers_with_more_cores_than_cpus_are_oversubscribed() {
+        let spec = |cores| {
+            let plan = crate::cpu::plan_cpus(&[0, 1], 2, cores);
+            spec_of_own(Path::new("run"), &plan, 2).unwrap().0
+        };
+        let (pinned, shared) = (spec(2), spec(64));
+        assert!(pinned.env.is_empty() && pinned.cpus.iter().all(|cpus| cpus.len() == 2));
+        assert!(shared
+            .env
+            .contains(&("FELIX_OVERSUBSCRIBE".into(), "true".into())));
+        assert_eq!((shared.cores_per_node, shared.cpus), (64, vec![vec![]; 2]));
     }
 
     #[test]
