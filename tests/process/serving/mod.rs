@@ -1,12 +1,16 @@
 //! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
 
+mod capacity;
 mod clock;
 mod disks;
 mod files;
 mod health;
+mod isolated_cpus;
 mod lag;
 mod links;
 mod logging;
+mod many_cores;
+mod owners;
 mod partition;
 mod ports;
 mod rings;

@@ -1,0 +1,89 @@
+//! A broker with far more data cores than this host has CPUs.
+
+use bytes::Bytes;
+use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::limits::{MAX_CLIENT_FRAME_BYTES, MAX_RECORD_BYTES};
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::{
+    AckGranularity, AckRequest, Payloads, PublishBatch, PublishOutcome,
+};
+use felix_uring::wire::routing::{shard_for_key, Routing};
+
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::replica_set::client;
+
+const CORES: usize = 64;
+const SHARDS: u32 = 256;
+const WIDE: &str = "wide";
+
+fn peak_resident_mib(brokers: &Brokers) -> u64 {
+    let pid = brokers.cluster.node(0).pid().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    line.unwrap()
+        .trim_end_matches("kB")
+        .trim()
+        .parse::<u64>()
+        .unwrap()
+        >> 10
+}
+
+fn publish_to(shard: u32) -> Bytes {
+    let key = (0..)
+        .map(|n| Bytes::from(format!("key-{n}")))
+        .find(|key| shard_for_key(Some(key), SHARDS, Routing::Modulo) == shard);
+    let batch = PublishBatch {
+        ack: Some(AckRequest {
+            request_id: shard.into(),
+            granularity: AckGranularity::PerBatch,
+        }),
+        producer: None,
+        key,
+        tenant_id: TENANT.into(),
+        namespace: NAMESPACE.into(),
+        stream: WIDE.into(),
+        payloads: Payloads::from_slices([shard.to_string()]).unwrap(),
+    };
+    batch.encode().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_shards() {
+    // Each core prepares four segments of 12 MiB: 3 GiB in all.
+    let mut brokers = Brokers::start_with(1, |spec| {
+        spec.cores_per_node = CORES;
+        // Small rings leave the user's lockable memory to the brokers of other tests.
+        spec.queue_depth = Some(32);
+        spec.streams.push(ShardedSpec::new(WIDE, SHARDS));
+        // An even share of these buffers is 4 MiB, as that of the default is with 256 cores.
+        let flags = ["--oversubscribe", "--client-buffered-bytes=256MiB"];
+        spec.extra_args.extend(flags.map(String::from));
+    });
+    let resident_mib = peak_resident_mib(&brokers);
+    assert!(resident_mib < 600, "{resident_mib} MiB");
+
+    let (client, mut stream) = client(&brokers, 0).await;
+    for shard in 0..SHARDS {
+        stream.send(publish_to(shard)).await;
+        let outcome = stream.answers.ack().await.outcome;
+        let is_first = matches!(outcome, PublishOutcome::Accepted { offset: Some(0) });
+        assert!(is_first, "shard {shard}: {outcome:?}");
+    }
+
+    let largest = vec![7; MAX_RECORD_BYTES as usize];
+    let rest = vec![8; (MAX_CLIENT_FRAME_BYTES - MAX_RECORD_BYTES) as usize - 1024];
+    stream.start_publish(FIRST, &[&largest, &rest]).await;
+    let outcome = stream.answers.ack().await.outcome;
+    assert!(
+        matches!(outcome, PublishOutcome::Accepted { .. }),
+        "{outcome:?}"
+    );
+    let mut events = client
+        .subscribe(&brokers.token(), FIRST, StartAt::Earliest)
+        .await;
+    let records = events.take(2).await;
+    assert!(records[0].1 == largest && records[1].1 == rest);
+
+    let exit = brokers.cluster.node_mut(0).stop().unwrap();
+    assert!(exit.is_clean(), "{exit}");
+}

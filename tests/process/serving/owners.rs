@@ -1,0 +1,99 @@
+//! What root writes into the files of a broker's user stays that user's.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{serve, Running, PATIENCE};
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::command::{felix, run};
+use crate::support::replica_set::client;
+
+const OWNER: (u32, u32) = (65_534, 65_533);
+
+fn give_away(path: &Path) -> bool {
+    let owner = format!("{}:{}", OWNER.0, OWNER.1);
+    let ran = Command::new("chown")
+        .args(["-hR", &owner])
+        .arg(path)
+        .output();
+    ran.unwrap().status.success()
+}
+
+/// What belongs to somebody else at or below `path`.
+fn foreign(path: &Path) -> Vec<PathBuf> {
+    let found = path.symlink_metadata().unwrap();
+    let below = found.is_dir().then(|| fs::read_dir(path).unwrap());
+    let below = below
+        .into_iter()
+        .flatten()
+        .flat_map(|entry| foreign(&entry.unwrap().path()));
+    let own = ((found.uid(), found.gid()) != OWNER).then(|| path.to_owned());
+    own.into_iter().chain(below).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offline_commands_of_root_keep_the_owner() {
+    let brokers = Brokers::prepare_with(1, |_| {});
+    if !give_away(brokers.cluster.node(0).data_dir()) {
+        return eprintln!("SKIPPED: needs root");
+    }
+    let broker = Running::ready(
+        &brokers,
+        serve(&brokers)
+            .env("FELIX_CORES", "2")
+            .arg("--oversubscribe"),
+    );
+    client(&brokers, 0)
+        .await
+        .1
+        .must_publish(FIRST, "record")
+        .await;
+    broker.stop_in_order();
+
+    let (home, data, more) = (
+        brokers.file(0, ""),
+        brokers.file(0, "data"),
+        brokers.file(0, "more"),
+    );
+    let command = |line: &str, told: &str| {
+        let words: Vec<&str> = line.split(' ').collect();
+        let ran = run(felix(&words).current_dir(&home), PATIENCE);
+        assert!(
+            ran.code() == 0 && ran.stdout.contains(told),
+            "{line}: {ran:?}"
+        );
+    };
+    command("check --data-dir data", "WARN file-owners");
+    assert!(give_away(&data));
+    // The owner cannot even reach the directory, as in a backup below root's home.
+    fs::set_permissions(&home, fs::Permissions::from_mode(0o700)).unwrap();
+    fs::remove_file(data.join("lock")).unwrap();
+    fs::create_dir(&more).unwrap();
+    let keeps_owner = |line: &str, told: &str| {
+        command(line, told);
+        assert_eq!(foreign(&data), Vec::<PathBuf>::new(), "{line}");
+    };
+    keeps_owner("check --data-dir data", "ok   file-owners");
+    keeps_owner("log verify data", "good");
+    keeps_owner("log delete data --stream t1/default/first --yes", "done");
+    keeps_owner("log disown data --yes", "done");
+    keeps_owner(
+        "catalog accept ../catalog.toml --data-dir data --node-id other --yes",
+        "will accept",
+    );
+    keeps_owner("log spread data more --yes", "done");
+    assert_eq!(foreign(&more), Vec::<PathBuf>::new());
+    fs::remove_dir_all(&more).unwrap();
+    keeps_owner("log spread data --give-up-missing --yes", "LOST");
+    keeps_owner("log accept-loss data --yes", "done");
+
+    let (catalog, edited) = (brokers.cluster.catalog(), home.join("../edited.toml"));
+    let text = fs::read_to_string(catalog).unwrap();
+    let node = "[[node]]\nid = 'node-2'\nclient = '127.0.0.1:1'\ninternal = '127.0.0.1:2'\n";
+    fs::write(&edited, format!("{text}\n{node}")).unwrap();
+    assert!(give_away(&edited));
+    command("catalog pin ../edited.toml --from ../catalog.toml", "wrote");
+    assert_eq!(foreign(&edited), Vec::<PathBuf>::new());
+}
