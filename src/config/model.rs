@@ -24,7 +24,7 @@ pub enum SyncMethod {
 pub struct ExecutorSettings {
     /// Which cores.
     pub cores: CoreSelection,
-    /// Submission entries of each ring.
+    /// Submission entries of a core's storage ring.
     pub queue_depth: u32,
     /// Has no effect.
     pub io_memory_bytes: usize,

@@ -206,7 +206,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(EXECUTOR, "oversubscribe", Switch, Default("false"),
         "Allow a number of cores above the usable CPUs, which they then share; for tests"),
     setting(EXECUTOR, "queue-depth", Whole(32, 32_768), Default("128"),
-        "Submission entries of each ring of a core"),
+        "Submission entries of a core's storage ring"),
     setting(EXECUTOR, "io-memory-bytes", Whole(64 * KIB, GIB), Default("1048576"),
         "Accepted for older configurations; has no effect"),
     setting(EXECUTOR, "preempt-ms", Whole(1, 100), Default("1"),

@@ -53,7 +53,7 @@ pub struct PreflightInput {
     pub data_dir: Option<PathBuf>,
     /// `--cores`.
     pub cores: CoreRequest,
-    /// `--queue-depth`: submission entries of each ring.
+    /// `--queue-depth`: submission entries of a core's storage ring.
     pub queue_depth: usize,
     /// Has no effect.
     pub io_memory_bytes: usize,

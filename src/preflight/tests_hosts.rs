@@ -339,7 +339,7 @@ fn locked_memory_counts_all_executors() {
         .ok
     );
     let check = only_bad(&Host {
-        locked_bytes: Some(needed / 2),
+        locked_bytes: Some(needed / 8 * 5),
         ..Host::default()
     });
     assert_eq!((check.name, check.status), ("locked-memory", Status::Fail));

@@ -11,6 +11,8 @@ use super::*;
 
 const CASE: &str = "FELIX_PREFLIGHT_TEST_CASE";
 const MARK: &str = "preflight-report: ";
+/// A queue depth at which one core needs more than the executor's minimum.
+const DEEP: usize = 4096;
 const NOBODY: libc::uid_t = 65_534;
 
 /// Not a test of its own: what the child processes run; returns at once without the variable.
@@ -23,7 +25,7 @@ fn child_body() {
     match case.as_str() {
         "small-memlock" => set_memlock(64 << 10),
         "half-memlock" => {
-            set_memlock(required_bytes(2, one_core.io_memory_bytes, 128) / 2);
+            set_memlock(required_bytes(2, 0, DEEP) / 2);
             become_nobody();
         }
         "filter" => refuse_rings(),
@@ -32,6 +34,7 @@ fn child_body() {
     raise_soft_limits();
     let two_cores = PreflightInput {
         cores: CoreRequest::Count(2),
+        queue_depth: DEEP,
         ..one_core.clone()
     };
     let input = if case == "half-memlock" {

@@ -135,7 +135,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
     // Enough for half of the executors only.
     let mut many = serve;
     many.push("--cores=2".into());
-    many.push("--io-memory-bytes=1048576".into());
+    many.push("--queue-depth=32768".into());
     let ran = run(starve(&mut felix(&many), 4 << 20), limit);
     assert_unfit(
         &brokers,

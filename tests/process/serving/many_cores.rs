@@ -10,7 +10,9 @@ use felix_uring::wire::client::{
 use felix_uring::wire::routing::{shard_for_key, Routing};
 
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
+use crate::support::SOON;
 
 const CORES: usize = 64;
 const SHARDS: u32 = 256;
@@ -49,11 +51,14 @@ fn publish_to(shard: u32) -> Bytes {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_shards() {
-    // Each core prepares four segments of 12 MiB: 3 GiB in all.
+    let mut check = felix(&["check", "--oversubscribe", &format!("--cores={CORES}")]);
+    let checked = run(&mut check, SOON);
+    if checked.stdout.contains("FAIL locked-memory") || checked.stdout.contains("FAIL open-files") {
+        return eprintln!("SKIPPED: needs 15 MiB of lockable memory and 4,352 open files");
+    }
+    // Each core prepares up to four segments of 12 MiB: 3 GiB in all.
     let mut brokers = Brokers::start_with(1, |spec| {
         spec.cores_per_node = CORES;
-        // Small rings leave the user's lockable memory to the brokers of other tests.
-        spec.queue_depth = Some(32);
         spec.streams.push(ShardedSpec::new(WIDE, SHARDS));
         // An even share of these buffers is 4 MiB, as that of the default is with 256 cores.
         let flags = ["--oversubscribe", "--client-buffered-bytes=256MiB"];

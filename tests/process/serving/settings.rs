@@ -201,7 +201,7 @@ fn check_knows_that_root_of_a_user_namespace_is_charged_for_locked_memory() {
     if !has_namespaces() {
         return;
     }
-    let script = r#"ulimit -l 1024 && exec "$0" check"#;
+    let script = r#"ulimit -l 1024 && exec "$0" check --queue-depth 32768"#;
     let ran = run(
         Command::new("unshare").args(["-Ur", "sh", "-c", script, BROKER]),
         SOON,
