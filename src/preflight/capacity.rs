@@ -14,9 +14,9 @@ use super::cgroup::lowest_limit;
 use super::{Check, Remedy, Status};
 
 // `docs/tuning.md` gives the same figures.
-const BASE_BYTES: u64 = 32 << 20;
-const IDLE_BYTES_PER_CORE: u64 = 1 << 20;
-const IDLE_BYTES_PER_LANE: u64 = 512;
+const BASE_BYTES: u64 = 40 << 20;
+const IDLE_BYTES_PER_CORE: u64 = 2 << 20;
+const IDLE_BYTES_PER_LANE: u64 = 1 << 10;
 /// Buffers for disk reads, received datagrams and the commit being filled.
 const BUFFER_BYTES_PER_CORE: u64 = 24 << 20;
 /// The executor, four helper threads and one io_uring worker of the kernel.
