@@ -141,6 +141,19 @@ impl<H: Host> EventLoop<H> {
                 self.serve(Ticket { core, id }, *request);
             }
             CoreMessage::Reply { id, reply } => self.deliver(id, reply),
+            #[allow(deprecated)]
+            CoreMessage::Append(_)
+            | CoreMessage::AppendDone { .. }
+            | CoreMessage::Cache(_)
+            | CoreMessage::CacheDone { .. }
+            | CoreMessage::Group(_)
+            | CoreMessage::GroupDone { .. }
+            | CoreMessage::CancelPoll { .. }
+            | CoreMessage::Read(_)
+            | CoreMessage::ReadDone { .. }
+            | CoreMessage::Replicate(_)
+            | CoreMessage::Replicated { .. }
+            | CoreMessage::CancelRead { .. } => self.cx.metrics.internal_faults.inc(),
         }
     }
 

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use crate::ids::Generation;
 use crate::proto::cache::{CacheFailure, CacheRequest};
+use crate::proto::convert::PeerReply;
 use crate::proto::group::GroupOp;
 use crate::proto::outcome::PeerCode;
+use crate::proto::replication::follower::FollowerRequest;
 use crate::proto::replication::leader::{AskId, FollowerIdx, ReportId};
+use crate::proto::replication::ReplicateAnswer;
 use crate::sim::consumers::GroupAt;
 use crate::sim::disk::{GroupEnd, LogKey};
 use crate::sim::network::{Arrival, ConnId, Side};
@@ -102,7 +105,33 @@ impl std::fmt::Debug for MemberMsg {
 }
 
 /// A message in flight from one core to another.
-pub struct LaneMsg(pub(super) crate::driver::core::LaneMsg);
+pub enum LaneMsg {
+    /// What the broker's event loop has sent.
+    Message(crate::driver::core::LaneMsg),
+    #[deprecated(since = "0.2.0", note = "cores send `Message`")]
+    Serve {
+        ticket: u64,
+        shard: usize,
+        generation: Generation,
+        work: Work,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Message`")]
+    Done {
+        ticket: u64,
+        result: Result<PeerReply, ServeRefusal>,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Message`")]
+    Replicate {
+        ticket: u64,
+        key: LogKey,
+        request: FollowerRequest,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Message`")]
+    Replicated {
+        ticket: u64,
+        answer: ReplicateAnswer,
+    },
+}
 
 impl std::fmt::Debug for LaneMsg {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -113,7 +113,10 @@ impl Core {
             }
             CoreInput::GroupEnds(end) => self.finish_write(env, end),
             CoreInput::Lane { from, message } => {
-                self.io.borrow_mut().messages.push_back((from, message.0))
+                let LaneMsg::Message(message) = message else {
+                    panic!("a simulated core takes only LaneMsg::Message");
+                };
+                self.io.borrow_mut().messages.push_back((from, message))
             }
             CoreInput::Member(MemberMsg(Some(version), Control::Catalog(catalog)))
                 if self.running.is_none() =>
@@ -323,7 +326,7 @@ impl Core {
     }
 
     fn send_to_core(&self, env: &mut Env, core: usize, message: crate::driver::core::LaneMsg) {
-        let (from, message) = (self.at.core, LaneMsg(message));
+        let (from, message) = (self.at.core, LaneMsg::Message(message));
         let queue = (self.at.node, from, core);
         *env.lane_load.entry(queue).or_default() += 1;
         let ready_us = env.lane_ready_us.entry(queue).or_default();

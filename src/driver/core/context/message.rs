@@ -5,6 +5,7 @@ use std::sync::Arc;
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
+use super::former;
 use crate::auth::Grant;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
@@ -21,7 +22,7 @@ use crate::wire::client::messages::{
 };
 use crate::wire::internal::{Payloads, RecordRole, ReplicaLog};
 
-/// Core to core.
+/// Core to core. A core counts a deprecated variant as an internal fault and drops it.
 pub enum CoreMessage {
     /// A datagram whose connection lives on the receiving core.
     Stray {
@@ -32,6 +33,45 @@ pub enum CoreMessage {
     Request { id: u64, request: Box<Request> },
     /// The reply to the receiving core's request.
     Reply { id: u64, reply: Reply },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Append(Box<former::LaneAppend>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    AppendDone {
+        ticket: u64,
+        result: former::AppendResult,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Cache(Box<former::LaneCache>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    CacheDone {
+        ticket: u64,
+        result: Result<CacheReply, CacheFailure>,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Group(Box<former::LaneGroup>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    GroupDone {
+        ask: u64,
+        result: Result<GroupReply, GroupRefusal>,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    CancelPoll { ask: u64 },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Read(Box<former::LaneRead>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    ReadDone {
+        ticket: u64,
+        result: former::EventRead,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Replicate(Box<former::LaneReplicate>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    Replicated {
+        ticket: u64,
+        answer: ReplicateAnswer,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    CancelRead { shard: Arc<ShardId>, ticket: u64 },
 }
 
 /// Work for the core that owns a shard.

@@ -5,6 +5,7 @@
 
 mod event_run;
 mod exchange;
+mod former;
 mod message;
 mod retention;
 mod slots;
