@@ -216,6 +216,12 @@ test_unit() {
     [ ! -s "$work/out" ] || fail "the unit: $(cat "$work/out")"
 }
 
+# systemd restarts after any failure of another command than the main one, whatever its status.
+test_only_the_main_process_can_fail_the_unit() {
+    failing=$(grep -E '^Exec[A-Za-z]+=[^-]' "$here/felix-uring.service" | cut -d = -f 1)
+    [ "$failing" = ExecStart ] || fail "commands that can fail the unit: $failing"
+}
+
 test_sysctl_file_agrees_with_the_script() {
     for setting in net.core.rmem_max net.core.wmem_max net.core.netdev_max_backlog kernel.numa_balancing; do
         value=$(sed -n "s/^$setting = //p" "$here/felix-uring.sysctl.conf")
@@ -234,6 +240,7 @@ for shell in sh bash; do
     test_usage
 done
 test_unit
+test_only_the_main_process_can_fail_the_unit
 test_sysctl_file_agrees_with_the_script
 
 if [ "$failures" -gt 0 ]; then

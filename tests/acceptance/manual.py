@@ -30,7 +30,7 @@ STAND_INS = {
         esac""",
     "systemctl": """
         [ "$*" = "enable --now felix-uring" ]
-        unit() { sed -n "s|/usr/local/bin/||; s/^$1=//p" ../tuning/felix-uring.service; }
+        unit() { sed -n "s|/usr/local/bin/||; s/^$1=-*//p" ../tuning/felix-uring.service; }
         ulimit -l unlimited 2>/dev/null || true
         as="setpriv --reuid $(unit User) --keep-groups"
         $as $(unit ExecStartPre)
