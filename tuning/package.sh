@@ -6,7 +6,7 @@
 #   --programs DIR   take felix-uring and felix-bench from DIR instead of making a release build
 #   --out DIR        where the two files go (default: target/dist)
 #
-# Needs binutils and dpkg-dev, and no privilege. DEB_MAINTAINER sets the package's maintainer.
+# Needs cargo, python3, binutils and dpkg-dev, and no privilege. DEB_MAINTAINER sets the package's maintainer.
 
 set -eu
 umask 022
@@ -24,8 +24,8 @@ while [ $# -gt 0 ]; do
     shift
 done
 
-for tool in strip dpkg-deb dpkg-shlibdeps; do
-    command -v "$tool" >/dev/null || { echo "package.sh: no $tool; install binutils and dpkg-dev" >&2; exit 1; }
+for tool in cargo python3 strip dpkg-deb dpkg-shlibdeps; do
+    command -v "$tool" >/dev/null || { echo "package.sh: no $tool; see --help for what is needed" >&2; exit 1; }
 done
 if [ -z "$programs" ]; then
     (cd "$project" && cargo build --release --locked --workspace --bins --target-dir target)
@@ -53,8 +53,13 @@ stage() {
     for file in alerts.yml alerts.test.yml dashboard.json broker.toml catalog.toml felix-uring.sysctl.conf tune.sh; do
         cp "$project/tuning/$file" "$1/share/felix-uring"
     done
-    cp -R "$project/README.md" "$project/CHANGELOG.md" "$project/docs" "$doc"
+    # The pages keep their places, so that their relative links work.
+    (cd "$project" && cp -R --parents README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md bench/README.md docs "$doc")
     cp "$project/LICENSE" "$doc/copyright"
+    python3 "$project/tuning/licences.py" >"$doc/THIRD-PARTY-LICENSES"
+    cp "$(cd "$project" && rustc --print sysroot)/share/doc/rust/COPYRIGHT-library.html" \
+        "$doc/RUST-LIBRARY-LICENSES.html" 2>/dev/null ||
+        echo "package.sh: this toolchain has no COPYRIGHT-library.html; RUST-LIBRARY-LICENSES.html is left out" >&2
     ln -s ../../felix-uring "$doc/tuning"
     chmod -R u=rwX,go=rX "$1"
 }

@@ -34,6 +34,19 @@ for prefix in "$root/usr" local; do
         [ -s "$prefix/share/felix-uring/$file" ] || fail "no $file"
     done
     zgrep -q FELIX_QUEUE_DEPTH "$prefix/share/man/man1/felix-uring-serve.1.gz" || fail "the man page of serve"
+    python3 "$here/check_links.py" "$prefix" || fail "dead links in the manual of $prefix"
+
+    # Panic messages name the source directories of crates: evidence of what is linked that cargo has no part in.
+    licences=$prefix/share/doc/felix-uring/THIRD-PARTY-LICENSES
+    linked=$(grep -aohE '/registry/src/[^/]+/[A-Za-z0-9_.+-]+/' "$prefix"/bin/* | cut -d / -f 5 | sort -u)
+    [ "$(echo "$linked" | wc -l)" -gt 20 ] || fail "the programs name too few crates: $linked"
+    for crate in $linked; do
+        grep -qxF "Crate: $crate" "$licences" || fail "no licence of $crate"
+    done
+    ! grep -qE '^Crate: (proptest|cc|serde_derive)-[0-9]' "$licences" || fail "licences of crates that are not linked"
+    for text in 'Permission is hereby granted, free of charge' 'TERMS AND CONDITIONS FOR USE' 'Brian Smith'; do
+        grep -q "$text" "$licences" || fail "the licences lack the text: $text"
+    done
 done
 
 # Moves the paths of a packaged file below the unpacked root.
@@ -60,8 +73,21 @@ mv "$etc"/broker-1/* "$etc"
 install -d -m 750 "$root/var/lib/felix-uring"
 
 rooted lib/systemd/system/felix-uring.service >unit
-sh -c "$(sed -n 's/^ExecStartPre=//p' unit)" || fail ExecStartPre
-sh -c "exec $(sed -n 's/^ExecStart=//p' unit)" &
+sh -c "$(sed -n 's/^ExecStartPre=-//p' unit | grep . || echo false)" || fail ExecStartPre
+start=$(sed -n 's/^ExecStart=//p' unit)
+
+# refuses STATUS COMMAND: the main process itself ends with a status after which systemd does not restart it.
+refuses() {
+    status=0
+    timeout 60 sh -c "$2" 2>refusal || status=$?
+    [ "$status" = "$1" ] || fail "status $status, not $1, of $2: $(cat refusal)"
+    grep -qE "^RestartPreventExitStatus=.*\b$1\b" unit || fail "the unit restarts after status $1"
+}
+refuses 2 "FELIX_QUEUE_DEPTH=none exec $start"
+refuses 6 "ulimit -n 20; exec $start"
+
+# With -D the broker stays this shell's child.
+sh -c "exec strace -D -f -qq -o calls $start" &
 broker=$!
 felix-uring status --wait --timeout 30s "$FELIX_ADMIN_LISTEN" || fail "ExecStart gave no healthy broker"
 felix-uring status --json "$FELIX_ADMIN_LISTEN" | grep -q "$commit" || fail "the status lacks $commit"
@@ -69,6 +95,25 @@ kill "$broker"
 stopping=$broker
 broker=''
 wait "$stopping" || fail "the broker did not stop in order"
+
+# The system calls that these names and groups of systemd stand for.
+expand() {
+    for name; do
+        case $name in
+            @*) expand $(systemd-analyze syscall-filter "$name" | sed -n 's/^ \+\([@a-z_]\)/\1/p') ;;
+            *) echo "$name" ;;
+        esac
+    done
+}
+if command -v systemd-analyze >/dev/null; then
+    # shellcheck disable=SC2046
+    expand $(sed -n 's/^SystemCallFilter=//p' unit) >allowed
+    sed -n 's/^[0-9]\+ \+\([a-z0-9_]\+\)(.*/\1/p' calls | sort -u >made
+    grep -qx io_uring_enter made || fail "strace saw no core"
+    ! grep -vxFf allowed made || fail "the unit's filter denies these system calls"
+else
+    echo "SKIPPED: without systemd-analyze the unit's system call filter is not checked"
+fi
 unset FELIX_CLIENT_LISTEN FELIX_INTERNAL_LISTEN FELIX_ADMIN_LISTEN
 
 felix-bench forward --duration 1s --warmup 0s --rounds 1 --no-probe --verify || fail "the packaged load tool"
