@@ -237,6 +237,37 @@ mod tests {
     }
 
     #[test]
+    fn released_flags_and_variables_exist() {
+        let list = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../tests/fixtures/interfaces.txt"
+        );
+        let list = std::fs::read_to_string(list).unwrap();
+        let lines: Vec<_> = list
+            .lines()
+            .filter_map(|line| line.strip_prefix("flag felix-bench "))
+            .collect();
+        assert!(lines.len() > 100);
+        let mut program = Cli::command();
+        program.build();
+        for line in lines {
+            let (name, flag) = line.split_once("--").unwrap();
+            let command = match name.trim() {
+                "" => &program,
+                name => program.find_subcommand(name).expect(line),
+            };
+            let is_it = |arg: &clap::Arg| {
+                arg.get_long() == Some(flag)
+                    || arg.get_all_aliases().is_some_and(|all| all.contains(&flag))
+            };
+            let arg = command.get_arguments().find(|arg| is_it(arg)).expect(line);
+            if flag == "token" {
+                assert_eq!(arg.get_env(), Some("FELIX_TOKEN".as_ref()), "{line}");
+            }
+        }
+    }
+
+    #[test]
     fn every_shown_command_has_examples_and_every_flag_help() {
         for sub in Cli::command()
             .get_subcommands()

@@ -41,6 +41,7 @@ mod ownership;
 mod peer_input;
 mod peer_limits;
 mod recovery;
+mod released;
 mod replica_faults;
 mod replica_rules;
 mod replicas;

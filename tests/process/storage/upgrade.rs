@@ -1,68 +1,159 @@
-//! The data directory and catalog that a released build wrote are opened whole.
+//! The data directories and catalogs that released builds wrote are opened whole.
+//!
+//! `tests/fixtures/README.md` says what the archives hold.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use felix_uring::cluster::ShardedSpec;
-use felix_uring::wire::client::messages::StartAt;
+use bytes::Bytes;
+use felix_uring::cluster::{ClusterSpec, EtcdSpec, ShardedSpec, CACHE, STREAM, TENANT};
+use felix_uring::wire::client::Blob;
+use serde_json::{json, Value};
+use storage_uring::LogKind;
 
 use super::{log, stop};
+use crate::etcd::harness::has_etcd;
+use crate::manage::Operator;
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::CacheClient;
-use crate::support::group_client::GroupClient;
-use crate::support::replica_set::client;
+use crate::support::client::{json_request, Client, Stream};
+use crate::support::replica_set::{equal_copies, read_all, Log, LATER};
 
-/// A stopped cluster of one broker, without its keys.
-const ARCHIVE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/tests/fixtures/data-54b7a8a.tar.gz"
-);
+const SHARDED: &str = "sharded";
+
+fn unpack(archive: &str, spec: &mut ClusterSpec) {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    let unpacked = Command::new("tar")
+        .arg("-xf")
+        .arg(fixtures.join(archive))
+        .arg("-C")
+        .arg(&spec.dir)
+        .status();
+    assert!(unpacked.expect("tar runs").success());
+    spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "16777216".into())];
+    spec.streams = vec![ShardedSpec::new(STREAM, 1), ShardedSpec::new(SHARDED, 4)];
+}
+
+fn blob(bytes: impl AsRef<[u8]>) -> Value {
+    json!(Blob(Bytes::copy_from_slice(bytes.as_ref())))
+}
+
+fn bytes_of(value: &Value) -> Bytes {
+    let blob: Blob = serde_json::from_str(&value.to_string()).expect("base64");
+    blob.0
+}
+
+fn number_of(record: &[u8]) -> u64 {
+    u64::from_be_bytes(record[..8].try_into().unwrap())
+}
+
+/// A client of all brokers, which does not know who leads.
+struct Clients {
+    token: String,
+    streams: Vec<(Client, Stream)>,
+}
+
+impl Clients {
+    async fn connect(brokers: &Brokers) -> Self {
+        let (token, deadline) = (brokers.token(), Instant::now() + LATER);
+        let mut streams = Vec::new();
+        while streams.len() < brokers.cluster.nodes().len() {
+            let client = Client::connect(brokers, streams.len()).await;
+            match client.stream_of(TENANT, &token).await {
+                Ok(stream) => streams.push((client, stream)),
+                // A broker learns of a new token key a moment after etcd has stored it.
+                Err(refusal) => {
+                    assert!(Instant::now() < deadline, "{refusal:?}");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+        }
+        Self { token, streams }
+    }
+
+    /// Tries the brokers in turn while the shard is elsewhere or not open yet.
+    async fn request(&mut self, name: &str, mut request: Value) -> Value {
+        request["request_id"] = 1.into();
+        if request["type"] == "counter_get" {
+            request["cache"] = name.into();
+        }
+        let deadline = Instant::now() + LATER;
+        loop {
+            let (client, stream) = &mut self.streams[0];
+            stream.send(json_request(name, request.clone())).await;
+            let answer = stream.answers.json().await;
+            if answer["type"] != "not_leader" && answer.get("retry").is_none() {
+                return answer;
+            }
+            assert!(Instant::now() < deadline, "{request}: {answer}");
+            // A refusal can end the stream.
+            *stream = client.stream(&self.token).await;
+            self.streams.rotate_left(1);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// All records of a shard, whose offsets must be dense from 0.
+    async fn records(&mut self, name: &str, shard: u32) -> Vec<Bytes> {
+        let mut records = Vec::new();
+        loop {
+            let read = json!({"type": "stream_read", "shard": shard, "from": records.len()});
+            let answer = self.request(name, read).await;
+            assert_eq!(answer["type"], "stream_records", "{answer}");
+            let batch = answer["records"].as_array().unwrap();
+            if batch.is_empty() {
+                return records;
+            }
+            for record in batch {
+                assert_eq!(record["offset"], records.len(), "{name}/{shard}");
+                records.push(bytes_of(&record["payload"]));
+            }
+        }
+    }
+
+    /// Checks what both archives hold, and appends to `events`. Returns the records of `sharded`.
+    async fn check_and_append(&mut self, events: u64) -> BTreeMap<u32, Vec<Bytes>> {
+        let records = self.records(STREAM, 0).await;
+        assert!(records.iter().map(|it| number_of(it)).eq(0..events));
+        for n in 0..300 {
+            let get = json!({"type": "cache_get", "key": format!("k{n}")});
+            let answer = self.request(CACHE, get).await;
+            assert_eq!(answer["type"], "cache_value", "{answer}");
+            assert_eq!(answer["value"].is_null(), n % 5 == 0, "{answer}");
+            assert_ne!(answer["value"], blob("old"), "k{n}");
+        }
+        for n in 0..6i64 {
+            let get = json!({"type": "counter_get", "key": format!("c{n}")});
+            let sum: i64 = (n..60).step_by(6).map(|m| m - 20).sum();
+            assert_eq!(self.request(CACHE, get).await["value"], sum, "c{n}");
+        }
+        let describe = json!({"type": "group_describe", "shard": 0, "group": "readers"});
+        assert_eq!(self.request(STREAM, describe).await["committed"], 40);
+        let appended = self.streams[0].1.must_publish(STREAM, events.to_be_bytes());
+        assert_eq!(appended.await, events);
+        let mut sharded = BTreeMap::new();
+        for shard in 0..4 {
+            sharded.insert(shard, self.records(SHARDED, shard).await);
+        }
+        sharded
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_of_the_first_release_opens_whole() {
-    let mut brokers = Brokers::prepare_with(1, |spec| {
-        let unpacked = Command::new("tar")
-            .args(["-xzf", ARCHIVE, "-C"])
-            .arg(&spec.dir)
-            .status();
-        assert!(unpacked.expect("tar runs").success());
-        spec.streams = vec![
-            ShardedSpec::new("events", 1),
-            ShardedSpec::new("sharded", 4),
-        ];
-        spec.caches = vec![ShardedSpec::new("primary", 1)];
-    });
+    let mut brokers = Brokers::prepare_with(1, |spec| unpack("data-54b7a8a.tar.gz", spec));
     let before = log(&brokers, "dump", 0).stdout;
     assert_eq!(before.matches("stream/t1/default/sharded/").count(), 400);
     // The second start reads what the first has added to the directory.
-    for next in [700u64, 701] {
+    for events in [700, 701] {
         brokers.start_node(0);
-        let (reader, mut stream) = client(&brokers, 0).await;
-        assert_eq!(
-            stream.must_publish("events", next.to_be_bytes()).await,
-            next
-        );
-        let mut events = reader
-            .subscribe(&brokers.token(), "events", StartAt::Earliest)
-            .await;
-        for (n, (offset, record)) in (0u64..).zip(events.take(next as usize).await) {
-            assert_eq!((offset, &record[..8]), (n, &n.to_be_bytes()[..]));
-        }
-        let mut cache = CacheClient::connect(&brokers, 0).await;
-        cache.cache = "primary";
-        for n in 0..300 {
-            assert_eq!(
-                cache.get(&format!("k{n}")).await.is_some(),
-                n % 5 != 0,
-                "k{n}"
-            );
-        }
-        for n in 0..6i64 {
-            let sum = (n..60).step_by(6).map(|m| m - 20).sum();
-            assert_eq!(cache.sum(&format!("c{n}")).await, Some(sum));
-        }
-        let mut group = GroupClient::connect(&brokers, 0, "events").await;
-        group.group = "readers";
-        assert_eq!(group.describe().await.committed, Some(40));
+        let mut clients = Clients::connect(&brokers).await;
+        let sharded = clients.check_and_append(events).await;
+        assert_eq!(sharded.values().flatten().count(), 400);
+        let delivered = read_all(&brokers, 0, STREAM, events as usize + 1).await;
+        let numbers = delivered.iter().map(|(at, it)| (*at, number_of(it)));
+        assert!(numbers.eq((0..=events).zip(0..)));
         stop(&mut brokers);
     }
     log(&brokers, "verify", 0);
@@ -72,4 +163,53 @@ async fn the_data_of_the_first_release_opens_whole() {
         .lines()
         .filter(is_sharded)
         .eq(after.lines().filter(is_sharded)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_on_etcd_opens_whole() {
+    if !has_etcd() {
+        return;
+    }
+    let mut brokers = Brokers::prepare_with(3, |spec| {
+        unpack("data-ad3371f-etcd.tar.xz", spec);
+        spec.etcd = Some(EtcdSpec::new(1));
+    });
+    // The archive's cluster, and not one that the launcher has created in an empty etcd.
+    let keys = brokers.etcd().keys().unwrap();
+    assert_eq!(keys["cluster"]["id"], "94a2efde791f9599");
+    // Otherwise the first broker would dial the archive's ports, which may be another test's now.
+    for node in brokers.cluster.nodes() {
+        let key = format!("node/{}", node.node_id());
+        let mut value = keys[&key].clone();
+        value["internal"] = node.internal_addr().to_string().into();
+        brokers.etcdctl(&format!("put /felix-uring/{key} {value}"));
+    }
+    let stored = |brokers: &Brokers| -> Vec<_> {
+        let logs = (0..4).map(|shard| Log {
+            shard,
+            ..Log::of(LogKind::Stream, SHARDED)
+        });
+        logs.map(|log| equal_copies(brokers, &[0, 1, 2], log).records)
+            .collect()
+    };
+    let before = stored(&brokers);
+    for events in [700, 701] {
+        brokers.start_all();
+        if events == 700 {
+            let keys = brokers.cluster.signing_key().with_extension("jwks.json");
+            Operator::of(&brokers).change(&format!("set tenant/t1 --jwks-file {}", keys.display()));
+        }
+        let mut clients = Clients::connect(&brokers).await;
+        let sharded = clients.check_and_append(events).await;
+        assert_eq!(sharded.values().flatten().count(), 400 + 30);
+        for n in 0..10 {
+            let (entity, key) = (blob(format!("order{n}")), format!("state{n}"));
+            let get = json!({"type": "state_get", "entity_key": entity, "key": key});
+            let answer = clients.request(SHARDED, get).await;
+            assert_eq!(answer["value"], blob(format!("v{}", 20 + n)), "{answer}");
+        }
+        stop(&mut brokers);
+    }
+    assert!(stored(&brokers) == before, "a replica has changed");
+    log(&brokers, "verify", 0);
 }
