@@ -33,7 +33,7 @@ pub enum HostPortError {
     /// Port 0 means "pick one", which nobody can dial.
     #[error("has port 0")]
     PortZero,
-    /// 0.0.0.0 and [::] say where to listen, not where to dial.
+    /// 0.0.0.0 and `[::]` say where to listen, not where to dial.
     #[error("names every interface instead of one address")]
     Unspecified,
     /// The host is neither an IP address nor a DNS name.

@@ -1,6 +1,6 @@
 //! One core's disk: the real storage machine, and what its logs should hold.
 //!
-//! Every change goes to the machine ([`SimStorage`]) and to a plain image of its log. The checkers read the
+//! Every change goes to the machine (`SimStorage`) and to a plain image of its log. The checkers read the
 //! images; whatever the machine reads or recovers is compared with them here.
 
 mod machine;

@@ -4,7 +4,7 @@
 //! A seed draws a cluster, a workload and faults; checkers look at every step and at the disks in
 //! the end. `docs/simulation.md` says how to use it, what it injects, and what it checks.
 //!
-//! * [`world`], [`env`], [`queue`], [`random`], [`trace`]: time, chance, what happened.
+//! * [`world`], [`mod@env`], [`queue`], [`random`], [`trace`]: time, chance, what happened.
 //! * [`network`], [`disk`], [`log`], [`catalog`]: what surrounds a broker.
 //! * [`core`]: hosts the event loop of one core.
 //! * [`workload`], [`consumers`], [`subscribers`], [`faults`], [`operator`], [`moves`], [`figure_eight`],

@@ -2,7 +2,7 @@
 //!
 //! Every core writes one *core log*: a sequence of pre-written segment files into which all shards of the
 //! core append. A commit is one aligned, synced write, however many shards take part in it. The layouts are
-//! in [`format`] (and byte by byte in `docs/storage-format.md`), the decisions in [`machine`] (sans-IO),
+//! in [`mod@format`] (and byte by byte in `docs/storage-format.md`), the decisions in [`machine`] (sans-IO),
 //! start-up in [`recovery`], the device in `driver` (feature `runtime`).
 //!
 //! What this crate does not do: replicate, route, authorise. It stores records per log, in order, and says

@@ -29,7 +29,7 @@ pub struct ShardLedger {
     pub acked_records: u64,
     /// Batches whose answer carried an offset.
     pub placed_batches: u64,
-    /// Sum over those of [`placement`]: tells whether every batch lies where its answer said,
+    /// Sum over those of `placement`: tells whether every batch lies where its answer said,
     /// without keeping every answer.
     pub placement_sum: u64,
 }

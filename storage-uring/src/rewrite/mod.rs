@@ -1,6 +1,6 @@
 //! Rewriting a segment without what nobody needs: the space comes back, positions stay what they were.
 //!
-//! The machine decides which segment and which extents ([`RewritePlan`]); [`Rewriter`] turns the bytes of the
+//! The machine decides which segment and which extents ([`RewritePlan`]); `Rewriter` turns the bytes of the
 //! old file into those of the new one; [`RewrittenMap`] leads readers from positions to the new file. None of
 //! them opens a file.
 

@@ -8,7 +8,7 @@
 //! * [`device`]: the machine over a device in memory.
 //! * [`recovered`]: recovery over images of segments, whole or interrupted.
 //! * [`plain`]: what the contract says a log holds.
-//! * [`rig`], [`checks`], [`synced`]: the three together, and what must hold.
+//! * [`rig`], `checks`, `synced`: the three together, and what must hold.
 //! * [`history`]: what happens. [`violation`]: what a broken check says.
 //!
 //! What it does not do: open files, run the driver or its threads, or serve anybody:

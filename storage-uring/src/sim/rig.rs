@@ -1,5 +1,5 @@
 //! The machine over the model device together with the plain model of every log: what is asked for and what
-//! is answered goes to both. The checks of what comes of it are in [`super::checks`].
+//! is answered goes to both. The checks of what comes of it are in `super::checks`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
