@@ -13,6 +13,12 @@
 //! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
 //! The feature `broker-only`, in place of the default ones, leaves the simulator out.
 
+// Hooks that only the simulator reads.
+#![cfg_attr(
+    all(feature = "broker-only", not(feature = "sim")),
+    allow(dead_code, unused_imports)
+)]
+
 pub mod auth;
 pub mod catalog;
 pub mod config;

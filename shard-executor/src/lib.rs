@@ -1,7 +1,7 @@
 //! One pinned executor a core, and the bounded lanes between them.
 //!
 //! Duty: start and stop the executors ([`rt`]), move items between cores ([`mesh`]) and from
-//! control threads to cores ([`inbox`]), place threads on CPUs ([`topology`]), and notice cores that
+//! control threads to cores ([`mod@inbox`]), place threads on CPUs ([`topology`]), and notice cores that
 //! stop turning ([`stall`]) or panic ([`panic_exit`]).
 //!
 //! It does not know what the items mean, opens no socket and no log. All use of glommio sits

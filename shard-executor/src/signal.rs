@@ -1,7 +1,7 @@
 //! A level-triggered event inside one core.
 //!
 //! Duty: let one part of a core tell the core's task that there is something to do. It crosses no
-//! thread (see [`crate::inbox`] for that) and carries no value.
+//! thread (see [`mod@crate::inbox`] for that) and carries no value.
 //!
 //! Invariants: `set` is remembered until [`Signal::take`], however often it is called and whether
 //! or not anyone waits; one task waits at a time, the last one to poll is the one that is woken.

@@ -8,6 +8,9 @@
 //! What this crate does not do: replicate, route, authorise. It stores records per log, in order, and says
 //! when they are durable.
 
+// Items that only the simulated device uses.
+#![cfg_attr(all(feature = "broker-only", not(feature = "sim")), allow(dead_code))]
+
 #[cfg(feature = "runtime")]
 pub mod bench;
 mod blocking;
@@ -30,6 +33,7 @@ pub mod recovery;
 pub mod rewrite;
 mod segment_index;
 pub mod segment_pool;
+#[cfg(any(feature = "sim", not(feature = "broker-only")))]
 pub mod sim;
 pub mod slab;
 pub mod stats;

@@ -13,7 +13,7 @@ async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
     let dir = scratch();
     let trace = dir.path().join("trace");
     let mut brokers = Brokers::start_with(1, |spec| {
-        let flags = "-e trace=io_uring_enter -e inject=io_uring_enter:error=EAGAIN:when=50+7";
+        let flags = "-e trace=io_uring_enter -e inject=io_uring_enter:error=EAGAIN:when=10+3";
         under_strace(spec, flags.split(' '), &trace);
     });
     let (_client, mut stream) = client(&brokers, 0).await;
