@@ -111,7 +111,7 @@ impl StorageConfig {
     pub fn check(&self) -> Result<(), StorageError> {
         let refuse = |text: String| Err(StorageError::Config(text));
         if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes)
-            || self.segment_bytes % ALIGN as u64 != 0
+            || !self.segment_bytes.is_multiple_of(ALIGN as u64)
         {
             return refuse(format!(
                 "segment bytes must be a multiple of 4096 from {MIN_SEGMENT_BYTES} to {MAX_SEGMENT_BYTES}, not {}",
@@ -130,7 +130,7 @@ impl StorageConfig {
                 self.commits_in_flight
             ));
         }
-        if self.max_transfer_bytes < ALIGN || self.max_transfer_bytes % ALIGN != 0 {
+        if self.max_transfer_bytes < ALIGN || !self.max_transfer_bytes.is_multiple_of(ALIGN) {
             return refuse(format!(
                 "transfer bytes must be a multiple of 4096, not {}",
                 self.max_transfer_bytes

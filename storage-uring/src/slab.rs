@@ -41,7 +41,7 @@ unsafe impl Sync for Slab {}
 
 impl Slab {
     fn is_huge(len: usize) -> bool {
-        len % HUGE_PAGE == 0
+        len.is_multiple_of(HUGE_PAGE)
     }
 
     fn layout(len: usize) -> Layout {

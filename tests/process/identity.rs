@@ -108,7 +108,7 @@ fn swap(one: &Path, other: &Path) {
 /// Sixteen streams placed by hashing, every other one replicated.
 fn hashed_streams(replicas: u16) -> Vec<ShardedSpec> {
     let stream = |n: u16| ShardedSpec {
-        replicas: if n % 2 == 0 { 1 } else { replicas },
+        replicas: if n.is_multiple_of(2) { 1 } else { replicas },
         consistency: Some("quorum".into()),
         ..ShardedSpec::new(&format!("s{n}"), 1)
     };

@@ -72,7 +72,7 @@ impl SpinHistory {
         }
         if self.trial_left > 0 {
             budget * Self::LONG_FACTOR
-        } else if self.waits % Self::SHORT_EVERY == 0 {
+        } else if self.waits.is_multiple_of(Self::SHORT_EVERY) {
             budget
         } else {
             Duration::ZERO

@@ -211,7 +211,7 @@ mod tests {
 
     /// Short ones, and every third a long one.
     fn key(nth: usize) -> String {
-        let tail = if nth % 3 == 0 {
+        let tail = if nth.is_multiple_of(3) {
             "/of a length beyond that of a slot"
         } else {
             ""

@@ -31,7 +31,7 @@ impl Heartbeat {
 
     /// Once in each period of silence.
     pub fn is_redial_due(&self) -> bool {
-        self.is_silent() && self.missed % PINGS_TO_SILENCE == 0
+        self.is_silent() && self.missed.is_multiple_of(PINGS_TO_SILENCE)
     }
 }
 

@@ -325,7 +325,7 @@ fn unawaited(frame: &[u8]) -> Bytes {
 fn damaged(payloads: &Payloads, draw: u64) -> Payloads {
     let mut records: Vec<Vec<u8>> = payloads.iter().map(<[u8]>::to_vec).collect();
     match &mut records[..] {
-        [first, second, ..] if draw % 2 == 0 => drop(second.splice(..0, first.pop())),
+        [first, second, ..] if draw.is_multiple_of(2) => drop(second.splice(..0, first.pop())),
         [.., last] => {
             let at = (draw as usize / 2) % last.len();
             last[at] ^= 1 << (draw % 8);

@@ -12,7 +12,7 @@ pub enum HexError {
 /// The bytes a text of hex digits, upper or lower case, stands for.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, HexError> {
     let digits = text.as_bytes();
-    if digits.len() % 2 != 0 {
+    if !digits.len().is_multiple_of(2) {
         return Err(HexError::OddLength {
             digits: digits.len(),
         });

@@ -398,7 +398,7 @@ fn fill(buffer: &mut SlabWriter, records: usize, payload: &[u8]) {
             payload,
         );
     }
-    debug_assert!(at <= bytes.len() && bytes.len() % ALIGN == 0);
+    debug_assert!(at <= bytes.len() && bytes.len().is_multiple_of(ALIGN));
 }
 
 fn report(started: Instant, cpu: Duration, bytes: u64, writes: u64, samples: &[u32]) -> RawReport {

@@ -138,7 +138,7 @@ impl GroupHeader {
     }
 
     fn check(&self) -> Result<(), HeaderFault> {
-        let sane = self.total_len % ALIGN as u64 == 0
+        let sane = self.total_len.is_multiple_of(ALIGN as u64)
             && self.total_len <= super::segment::MAX_SEGMENT_BYTES
             && self.used_len >= GROUP_HEADER_BYTES as u64
             && self.used_len <= self.total_len

@@ -52,7 +52,7 @@ fn outcome(images: &Images, indexes: &Images) -> impl PartialEq {
 }
 
 fn indexed(seed: u64) -> (Images, Images) {
-    let images = written(&mut Rng(seed), seed % 2 == 0).images;
+    let images = written(&mut Rng(seed), seed.is_multiple_of(2)).images;
     let indexes = indexes_of(&images, &recover(images.clone()).segments);
     (images, indexes)
 }

@@ -94,7 +94,7 @@ fn scripted(rig: &mut Rig, rng: &mut Rng, step: u64) {
         9 => rig.control(shard, Op::Base(base + held / 2)),
         7 => rig.control(shard, Op::Accept(accepted + step % 2)),
         11 => rig.control(shard, Op::Begin(accepted + 1, LEADERS[step as usize % 3])),
-        13 if step % 3 == 0 => rig.control(shard, Op::Place(tail + 10)),
+        13 if step.is_multiple_of(3) => rig.control(shard, Op::Place(tail + 10)),
         _ => {
             let batch: Vec<_> = (0..1 + rng.below(3))
                 .map(|_| {

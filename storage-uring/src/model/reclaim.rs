@@ -110,7 +110,7 @@ pub(super) fn free(world: &mut World, succeeds: bool) {
 fn random_history(seed: u64) -> (u64, bool) {
     let mut rng = Rng(1000 + seed);
     let options = SimOptions {
-        flush: seed % 3 == 0,
+        flush: seed.is_multiple_of(3),
         commits_in_flight: 1 + (seed % 4) as usize,
         ..SimOptions::default()
     };

@@ -77,7 +77,7 @@ struct Seen {
 fn random_history(seed: u64, seen: &mut Seen) {
     let mut rng = Rng(7000 + seed);
     let options = SimOptions {
-        flush: seed % 3 == 0,
+        flush: seed.is_multiple_of(3),
         commits_in_flight: 1 + (seed % 4) as usize,
         ..SimOptions::default()
     };

@@ -94,7 +94,7 @@ fn writer_process() {
     // Many segments are finished, and rewritten, before the kill.
     settings.segment_bytes = 256 << 10;
     // Recovery must tell the end of a log in both kinds of segment.
-    if seed % 2 == 0 {
+    if seed.is_multiple_of(2) {
         settings.segment_zeros = SegmentZeros::Never;
     }
     on_core(settings, move |storage| write_until_killed(storage, seed));

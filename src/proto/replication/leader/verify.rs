@@ -101,7 +101,7 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
     if heard.iter().all(|standing| *standing <= Standing::NotAhead) {
         votes += count(Standing::Blank);
     }
-    if members % 2 == 0 {
+    if members.is_multiple_of(2) {
         // Half of an even set meets every majority: what only the other half holds is not committed.
         votes += count(Standing::Longer).min(1);
     }
