@@ -251,7 +251,7 @@ pub const SETTINGS: &[Setting] = &[
         "Requests of all peers a core works on at once"),
     setting(PEERS, "peer-connections", Whole(1, 65_536), Default("1024"),
         "Connections of other brokers a core accepts; beyond it newcomers are refused"),
-    setting(PEERS, "peer-connections-per-node", Whole(1, 65_536), Default("128"),
+    setting(PEERS, "peer-connections-per-node", Whole(1, 65_536), Default("512"),
         "Of these, connections under one certificate; each core of a peer makes one"),
     setting(PEERS, "peer-request-timeout-ms", Whole(50, 10 * MINUTE_MS), Default("5000"),
         "How long a peer may take to answer, in ms; then the outcome is unknown"),

@@ -199,6 +199,8 @@ mod tests {
                 assert!(core.client_queued_bytes >= frame_bytes, "{cores}");
                 assert!(core.max_subscriptions >= MAX_SHARDS as usize, "{cores}");
                 assert!(core.max_client_connections >= 1, "{cores}");
+                // The widest peer, and the connections of its process before a restart.
+                assert!(core.max_peer_connections_per_node >= 2 * 256, "{cores}");
             }
         }
     }
