@@ -26,7 +26,7 @@ TIMEOUT = ["timeout", "600"]
 
 
 def start(command: list[str], mutation: str = "") -> subprocess.Popen[str]:
-    env = os.environ | {"MUTATION": mutation, "CARGO_TARGET_DIR": str(TARGET), "CARGO_PROFILE_DEV_DEBUG": "0"}
+    env = os.environ | {"MUTATION": mutation, "CARGO_TARGET_DIR": str(TARGET)}
     return subprocess.Popen(
         command, cwd=WORK / "tree", env=env, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )

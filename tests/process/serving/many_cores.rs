@@ -50,6 +50,7 @@ fn publish_to(shard: u32) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 3 GiB; run with --include-ignored"]
 async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_shards() {
     let mut check = felix(&["check", "--oversubscribe", &format!("--cores={CORES}")]);
     let checked = run(&mut check, SOON);
