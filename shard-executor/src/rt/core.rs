@@ -2,8 +2,9 @@
 
 use std::future::Future;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::mpsc::{sync_channel, RecvTimeoutError, SyncSender};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use glommio::{CpuSet, ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement};
@@ -86,8 +87,9 @@ impl CoreSpec {
 pub struct CoreHandle<R: Send + 'static> {
     core: usize,
     heartbeat: Arc<Heartbeat>,
-    /// `None` only from a core that never reported to be ready.
-    join: ExecutorJoinHandle<Option<R>>,
+    join: ExecutorJoinHandle<()>,
+    /// Empty only after a core that never reported to be ready.
+    result: Arc<Mutex<Option<R>>>,
 }
 
 impl<R: Send + 'static> CoreHandle<R> {
@@ -106,14 +108,14 @@ impl<R: Send + 'static> CoreHandle<R> {
     /// # Errors
     /// When something on the core panicked or the executor failed.
     pub fn join(self) -> Result<R, CoreError> {
-        match self.join.join() {
-            Ok(Some(result)) => Ok(result),
-            Ok(None) => Err(CoreError::Executor {
-                core: self.core,
-                cause: "it ended before it was ready".to_owned(),
-            }),
-            Err(error) => Err(CoreError::from_glommio(self.core, error)),
-        }
+        let core = self.core;
+        let joined = self.join.join();
+        joined.map_err(|error| CoreError::from_glommio(core, error))?;
+        let result = self.result.lock().ok().and_then(|mut result| result.take());
+        result.ok_or_else(|| CoreError::Executor {
+            core,
+            cause: "it ended before it was ready".to_owned(),
+        })
     }
 }
 
@@ -129,14 +131,37 @@ where
     Fut: Future<Output = R> + 'static,
     F: FnOnce() -> Fut + Send + 'static,
 {
+    let (core, heartbeat) = (spec.core_index, Arc::new(Heartbeat::default()));
+    let result = Arc::new(Mutex::new(None));
+    let slot = Arc::clone(&result);
+    let main: CoreMain = Box::new(move || {
+        Box::pin(async move {
+            let value = make().await;
+            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+        })
+    });
+    Ok(CoreHandle {
+        core,
+        join: start(spec, Arc::clone(&heartbeat), main)?,
+        heartbeat,
+        result,
+    })
+}
+
+/// Boxed, so that glommio's executor is compiled once and not for every caller.
+type CoreMain = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Send>;
+
+fn start(
+    spec: CoreSpec,
+    pulse: Arc<Heartbeat>,
+    main: CoreMain,
+) -> Result<ExecutorJoinHandle<()>, StartError> {
     spec.validate()?;
     let core = spec.core_index;
     require_locked_memory(core)?;
-    let heartbeat = Arc::new(Heartbeat::default());
-    let pulse = heartbeat.clone();
     let (ready, readied) = sync_channel::<Result<(), StartError>>(1);
     let join = builder(&spec)
-        .spawn(move || run_core(spec, pulse, ready, make))
+        .spawn(move || run_core(spec, pulse, ready, main))
         .map_err(|error| StartError::from_glommio(core, error))?;
     match readied.recv_timeout(START_TIMEOUT) {
         Ok(Ok(())) => {}
@@ -162,11 +187,7 @@ where
             });
         }
     }
-    Ok(CoreHandle {
-        core,
-        heartbeat,
-        join,
-    })
+    Ok(join)
 }
 
 /// glommio refuses by itself, but in a shape that cannot be told from other failures.
@@ -198,16 +219,12 @@ fn builder(spec: &CoreSpec) -> LocalExecutorBuilder {
     builder.blocking_thread_pool_placement(PoolPlacement::Fenced(1, cpus))
 }
 
-async fn run_core<R, Fut, F>(
+async fn run_core(
     spec: CoreSpec,
     pulse: Arc<Heartbeat>,
     ready: SyncSender<Result<(), StartError>>,
-    make: F,
-) -> Option<R>
-where
-    Fut: Future<Output = R> + 'static,
-    F: FnOnce() -> Fut,
-{
+    main: CoreMain,
+) {
     let core = spec.core_index;
     mark_core(core);
     pulse.beat();
@@ -217,16 +234,17 @@ where
             let cause = error.to_string();
             // Fails only when the starter gave up waiting.
             let _ = ready.send(Err(StartError::Executor { core, cause }));
-            return None;
+            return;
         }
     };
-    ready.send(Ok(())).ok()?;
+    if ready.send(Ok(())).is_err() {
+        return;
+    }
     let slice = Duration::from_millis(spec.preempt_ms);
     let spin = Duration::from_micros(spec.spin_us);
     let running = glommio::spawn_local(reactor.clone().run(slice, spin, pulse.clone()));
-    let result = tracked(async { make().await }).await;
+    tracked(main()).await;
     drop(running);
     reactor.tasks.finish();
     pulse.finish();
-    Some(result)
 }
