@@ -1,6 +1,7 @@
 //! The broker and its tools; everything is in the library.
 
 fn main() -> std::process::ExitCode {
+    shard_executor::install_panic_exit();
     felix_uring::version::set_commit(git_version::git_version!(
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
         fallback = ""

@@ -1,6 +1,7 @@
 //! The load tool; everything is in the library.
 
 fn main() -> std::process::ExitCode {
+    shard_executor::install_panic_exit();
     felix_uring::version::set_commit(git_version::git_version!(
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
         fallback = ""

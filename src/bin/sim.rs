@@ -4,8 +4,10 @@
 //! `{"passed","failed","faults","acked_records"}`; the exit code is 1 when a seed failed. Each
 //! failure prints the line that replays it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::sync::{mpsc, Once};
 use std::time::Instant;
 
 use clap::Parser;
@@ -19,7 +21,7 @@ use felix_uring::sim::{
 use storage_uring::sim::HistoryCounts;
 
 /// Simulates clusters on virtual time, one for each seed, and checks what must always be true.
-#[derive(Debug, Parser)]
+#[derive(Debug, Clone, Parser)]
 #[command(name = "sim", version)]
 struct Args {
     /// First seed.
@@ -60,6 +62,20 @@ struct Args {
 
 impl Args {
     fn run(&self, seed: u64, is_shown: bool) -> SeedReport {
+        if cfg!(panic = "unwind") {
+            return self.run_here(seed, is_shown);
+        }
+        let args = self.clone();
+        without_unwinding(move || args.run_here(seed, is_shown)).unwrap_or_else(|panic| {
+            SeedReport {
+                seed,
+                failure: Some(panic),
+                ..SeedReport::default()
+            }
+        })
+    }
+
+    fn run_here(&self, seed: u64, is_shown: bool) -> SeedReport {
         match &self.scenario {
             Some(name) => run_scenario(name, seed, is_shown).expect("the parser knows the names"),
             None if self.unsafe_promotion => run_seed_with_unsafe_promotion(seed, is_shown),
@@ -76,6 +92,41 @@ impl Args {
             None => String::new(),
         }
     }
+}
+
+/// Runs `work` on a thread, and returns the text and place of its panic if it has one. A release build would
+/// abort after the panic hook, so the hook never returns: the thread and its memory stay until the process ends.
+fn without_unwinding<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    const STACK_BYTES: usize = 8 << 20;
+    static HOOK: Once = Once::new();
+    thread_local! {
+        static ON_PANIC: Cell<Option<Box<dyn FnOnce(String)>>> = const { Cell::new(None) };
+    }
+    // Once, because a thread that waits in the hook keeps it from being replaced.
+    HOOK.call_once(|| {
+        std::panic::set_hook(Box::new(|info| {
+            let Some(report) = ON_PANIC.take() else {
+                return eprintln!("{info}");
+            };
+            let text = info.payload_as_str().unwrap_or("without a message");
+            let place = info.location().map(ToString::to_string).unwrap_or_default();
+            report(format!("panic: {text} {place}"));
+            loop {
+                std::thread::park();
+            }
+        }));
+    });
+    let (done, outcome) = mpsc::channel();
+    let panicked = done.clone();
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    let started = thread.spawn(move || {
+        ON_PANIC.set(Some(Box::new(move |text| drop(panicked.send(Err(text))))));
+        drop(done.send(Ok(work())));
+    });
+    started.map_err(|error| format!("no thread for the seed: {error}"))?;
+    outcome.recv().map_err(|error| error.to_string())?
 }
 
 #[derive(Debug, Default)]
@@ -227,4 +278,35 @@ fn summarise(totals: &Totals, started: Instant) {
         "ms_per_seed": (wall_ms / seeds.max(1) as f64 * 1000.0).round() / 1000.0,
     });
     println!("{object}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_is_reported_and_later_work_still_runs() {
+        // In a process of its own: the test harness cannot end while a thread waits in the panic hook.
+        const CHILD: &str = "SIM_TEST_CHILD";
+        const PASSED: i32 = 42;
+        if std::env::var_os(CHILD).is_none() {
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let ran = child.arg("--nocapture").env(CHILD, "1").output().unwrap();
+            return assert_eq!(ran.status.code(), Some(PASSED), "{ran:?}");
+        }
+        let checked = std::thread::spawn(check_panics).join();
+        std::process::exit(if checked.is_ok() { PASSED } else { 1 });
+    }
+
+    fn check_panics() {
+        for seed in 0..3 {
+            let failure =
+                without_unwinding(move || assert!(seed > 9, "I7: seed {seed}")).unwrap_err();
+            assert!(
+                failure.starts_with(&format!("panic: I7: seed {seed} src/bin/sim.rs:")),
+                "{failure}"
+            );
+            assert_eq!(without_unwinding(move || seed), Ok(seed));
+        }
+    }
 }

@@ -54,7 +54,7 @@ use storage_uring::sim::HistoryCounts;
 use world::World;
 
 /// What one seed came to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SeedReport {
     pub seed: u64,
     /// The first broken invariant, or the message of a panic.
