@@ -100,9 +100,10 @@ fn without_unwinding<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
     const STACK_BYTES: usize = 8 << 20;
+    type Report = Box<dyn FnOnce(String)>;
     static HOOK: Once = Once::new();
     thread_local! {
-        static ON_PANIC: Cell<Option<Box<dyn FnOnce(String)>>> = const { Cell::new(None) };
+        static ON_PANIC: Cell<Option<Report>> = const { Cell::new(None) };
     }
     // Once, because a thread that waits in the hook keeps it from being replaced.
     HOOK.call_once(|| {
