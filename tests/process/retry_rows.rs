@@ -317,10 +317,11 @@ async fn every_operation_meets_every_row_of_the_table() {
     let mut brokers = Brokers::prepare_with(cases.len() + 2, |spec| {
         spec.extra_args.extend(
             [
-                "--peer-request-timeout-ms=700",
-                "--peer-connect-timeout-ms=700",
+                // A scripted owner that answers later than this would pass for a silent one.
+                "--peer-request-timeout-ms=2000",
+                "--peer-connect-timeout-ms=1000",
                 // Long enough for a busy machine to find an owner that comes, or a place that is given up.
-                "--forward-budget-ms=5000",
+                "--forward-budget-ms=7000",
                 "--forward-attempts=20",
                 "--peer-in-flight=1",
             ]

@@ -18,6 +18,7 @@ use crate::support::brokers::Brokers;
 use crate::support::cache_client::CACHE;
 use crate::support::client::{Client, Stream};
 use crate::support::linear::{is_linearizable, Call, Operation, Seen};
+use crate::support::replica_set::LATER;
 
 /// Clients of each broker.
 const CLIENTS: usize = 3;
@@ -111,8 +112,22 @@ impl Run {
         self.record(key, operation);
     }
 
-    /// Ends the clients and judges what they saw.
+    /// Waits until `count` more operations are recorded, however busy the machine is.
+    pub async fn wait_operations(&self, count: usize) {
+        let recorded = || -> usize {
+            let histories = self.histories.lock().expect("no client panicked");
+            histories.values().map(Vec::len).sum()
+        };
+        let (least, deadline) = (recorded() + count, Instant::now() + LATER);
+        while recorded() < least {
+            assert!(Instant::now() < deadline, "{} operations", recorded());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Lets the clients ask some more, ends them, and judges what they saw.
     pub async fn judge(&self, clients: Vec<JoinHandle<()>>) {
+        self.wait_operations(200).await;
         self.is_over.store(true, Ordering::Relaxed);
         self.resume();
         for client in clients {
@@ -136,7 +151,6 @@ impl Run {
                 ),
             }
         }
-        assert!(operations > 200, "{operations} operations");
         println!(
             "{operations} operations of {} keys, {unknown} of unknown outcome",
             histories.len()

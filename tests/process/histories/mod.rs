@@ -23,7 +23,7 @@ use crate::support::failover::{CopiedShard, LATER};
 use crate::support::replica_set::{assign, wait_level, wait_mark_past_all, wait_open_at, Log};
 use clients::Run;
 
-/// How long clients ask between two kills; kept short so that the search stays small.
+/// How long clients ask between two moves; kept short so that the search stays small.
 const BETWEEN: Duration = Duration::from_millis(400);
 /// How long they write what may be lost.
 const AT_RISK: Duration = Duration::from_millis(150);
@@ -46,12 +46,11 @@ async fn what_clients_saw_over_kills_of_the_owner_is_linearizable() {
     let run = Run::new();
     let clients = run.start_clients(&brokers);
     for _ in 0..rounds(2) {
-        tokio::time::sleep(BETWEEN).await;
+        run.wait_operations(200).await;
         let killed = brokers.cluster.node_mut(0).kill();
         killed.unwrap_or_else(|e| panic!("{e}"));
         tokio::task::block_in_place(|| brokers.start_node(0));
     }
-    tokio::time::sleep(BETWEEN).await;
     run.judge(clients).await;
 }
 
@@ -159,7 +158,6 @@ async fn judge_moves(consistency: &str) {
             Move::Planned | Move::Paused => shard.hand_over(&run, how).await,
         }
     }
-    tokio::time::sleep(BETWEEN).await;
     run.judge(clients).await;
 }
 
