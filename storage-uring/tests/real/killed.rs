@@ -175,7 +175,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
         if waiting.len() > 1 + random(24) as usize {
             storage.kick();
             for done in outcomes(&storage, 1).await {
-                assert!(done.result.is_ok(), "{done:?}");
+                assert!(done.result.is_ok(), "{done:?}: {:?}", storage.failure());
                 let (shard, ops) = waiting.pop_front().expect("was asked for");
                 say(&format!("@K {shard} {ops}\n"));
             }
