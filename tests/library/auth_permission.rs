@@ -1,7 +1,7 @@
 //! What permissions cover: a table of patterns, the narrowing of group grants, and the matcher
 //! against a slow one that is obviously right.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_uring::auth::{
     mint, Action, Grant, MintRequest, Pattern, Permission, PermissionError, Resource, SigningKey,
@@ -10,6 +10,8 @@ use felix_uring::auth::{
 use felix_uring::catalog::parse_catalog;
 use felix_uring::ids::TenantId;
 use proptest::prelude::*;
+
+use crate::cpu_time::Stopwatch;
 
 fn grant(perms: &[&str]) -> Grant {
     let perms = perms.iter().map(|text| Permission::parse(text));
@@ -369,7 +371,7 @@ proptest! {
 fn hostile_patterns_cost_little() {
     let pattern = Pattern::new(&format!("{}b", "*a".repeat(500)));
     let text = "a".repeat(2_000);
-    let started = Instant::now();
+    let started = Stopwatch::start();
     assert!(!pattern.matches(text.as_bytes()));
     assert!(!Pattern::new(&"a*".repeat(500)).could_match_below(b"b"));
     assert!(
@@ -406,7 +408,7 @@ fn a_remembered_token_and_its_permission_cost_well_under_a_microsecond() {
     const ROUNDS: u32 = 20_000;
     let best = |work: &mut dyn FnMut()| {
         let times = (0..5).map(|_| {
-            let started = Instant::now();
+            let started = Stopwatch::start();
             (0..ROUNDS).for_each(|_| work());
             started.elapsed() / ROUNDS
         });

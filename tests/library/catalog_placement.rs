@@ -2,10 +2,12 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_uring::catalog::{core_of, parse_catalog, rank_nodes, Catalog, NodeIdx, RouteTable};
 use felix_uring::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+
+use crate::cpu_time::Stopwatch;
 
 fn shard(shard: u32) -> ShardId {
     ShardId {
@@ -181,16 +183,16 @@ fn a_table_finds_everything_and_nothing_else() {
 
 #[test]
 fn ten_thousand_shards_build_quickly_and_are_found_quickly() {
-    let started = Instant::now();
+    let started = Stopwatch::start();
     let catalog = big_catalog(1_250, 7);
     let parsed = started.elapsed();
     let me = NodeId::new("broker-1").expect("a name");
-    let started = Instant::now();
+    let started = Stopwatch::start();
     let table = RouteTable::build(&catalog, &me, 4);
     let built = started.elapsed();
     assert_eq!(table.shards().count(), 10_000);
     let names: Vec<String> = (0..1_250).map(|n| format!("s{n}")).collect();
-    let started = Instant::now();
+    let started = Stopwatch::start();
     for _ in 0..80 {
         for name in &names {
             assert!(table.stream("t1", "ns", name).is_some());
