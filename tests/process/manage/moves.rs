@@ -49,13 +49,10 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
             CacheClient::connect(brokers, 1).await.sum("sum").await,
             Some(15)
         );
-        assert_eq!(
-            GroupClient::connect(brokers, leader, "jobs")
-                .await
-                .poll(1, 10_000)
-                .await,
-            [(5, 1)]
-        );
+        let mut group = GroupClient::connect(brokers, leader, "jobs").await;
+        // Each call of this function is one more delivery attempt of the same record.
+        let delivered = group.poll(1, 10_000).await;
+        assert!(matches!(delivered[..], [(5, _)]), "{delivered:?}");
     });
 }
 
