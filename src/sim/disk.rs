@@ -238,6 +238,12 @@ impl Journal {
         self.storage.disk().retention_bound(key)
     }
 
+    /// The limits let the records below `end` go; the event loop may still hold them back.
+    #[allow(dead_code)]
+    pub(crate) fn note_due(&mut self, key: LogKey, end: u64) {
+        self.storage.disk().note_due(key, end);
+    }
+
     /// Retention trims a log, at most to its durable tail. False when nothing is trimmed.
     pub(crate) fn trim(&mut self, key: LogKey, base: u64) -> bool {
         let base = base.min(self.durable_tail(key));

@@ -48,7 +48,7 @@ pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
 pub use faults::{FaultEffect, FaultOp, FaultPlan, FaultRule};
 pub use machine::{
     Completion, ControlEvent, HistoryEntry, LogRef, LogView, MachineStats, ReadBatch, Retention,
-    Stamp,
+    Stamp, Trim,
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{

@@ -193,19 +193,36 @@ impl SegmentTable {
         self.held_bytes
     }
 
-    /// Bytes of a log in the segments where it reaches beyond `offset`.
-    pub(crate) fn bytes_behind(&self, log: LogId, offset: u64) -> u64 {
-        let entries = self.segments.iter().filter_map(|(seq, segment)| {
+    /// The segments in which a log reaches beyond `offset`, oldest first.
+    fn entries_behind(
+        &self,
+        log: LogId,
+        offset: u64,
+    ) -> impl Iterator<Item = (u64, &SegmentUse, &LogUse)> {
+        self.segments.iter().filter_map(move |(seq, segment)| {
             let at = match *seq == self.current {
                 true => *self.slots.get(&log)?,
                 false => segment.logs.binary_search_by_key(&log, |it| it.log).ok()?,
             };
-            segment.logs.get(at)
-        });
-        entries
-            .filter(|it| it.end > offset)
-            .map(|it| it.bytes)
-            .sum()
+            let entry = segment.logs.get(at).filter(|it| it.end > offset)?;
+            Some((*seq, segment, entry))
+        })
+    }
+
+    /// Bytes of a log in the segments where it reaches beyond `offset`.
+    pub(crate) fn bytes_behind(&self, log: LogId, offset: u64) -> u64 {
+        let entries = self.entries_behind(log, offset);
+        entries.map(|(_, _, entry)| entry.bytes).sum()
+    }
+
+    /// Of those segments: the sequence, the time, and where the log's records in it end.
+    pub(crate) fn parts_of(
+        &self,
+        log: LogId,
+        offset: u64,
+    ) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
+        let entries = self.entries_behind(log, offset);
+        entries.map(|(seq, segment, entry)| (seq, segment.newest_time_us, entry.end))
     }
 
     /// Sets what one entry counts with.

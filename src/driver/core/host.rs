@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, ScrubStatus, StorageStats,
+    ReadError, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use super::context::{Control, CoreMessage};
@@ -266,6 +266,12 @@ pub(crate) trait Storage {
 
     fn set_retention(&self, log: LogRef, retention: Retention);
     fn set_retention_bound(&self, log: LogRef, below: u64);
+    fn retention(&self, log: LogRef) -> Retention;
+    fn set_retention_time(&self, time_us: u64);
+    fn retention_due(&self, log: LogRef) -> u64;
+    fn hold_retention(&self, log: LogRef, from: u64);
+    fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
+    fn take_trim(&self, log: LogRef) -> Option<Trim>;
     fn poll_raised(&self, out: &mut Vec<LogRef>);
 
     fn base(&self, log: LogRef) -> u64;

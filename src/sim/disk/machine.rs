@@ -69,6 +69,10 @@ pub(super) struct Disk {
     /// Reads in flight: log, offset, most bytes, ticket.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
+    /// The time that the event loop last gave retention.
+    pub retention_time_us: u64,
+    /// How far retention was asked to trim each log since the start.
+    pub due: BTreeMap<LogRef, u64>,
     pub is_full: bool,
     pub is_writing: bool,
     /// Completions that the event loop has not polled.
@@ -100,6 +104,8 @@ impl Disk {
             observed: VecDeque::new(),
             reads: Vec::new(),
             finished_reads: VecDeque::new(),
+            retention_time_us: 0,
+            due: BTreeMap::new(),
             is_full: false,
             is_writing: false,
 
@@ -128,7 +134,15 @@ impl Disk {
 
     pub fn retention_bound(&self, key: LogKey) -> u64 {
         self.find(key)
-            .map_or(0, |log| self.sim.machine.retention(log).below)
+            .map_or(0, |log| self.sim.machine.retention_bound(log))
+    }
+
+    /// The limits let the records below `end` go.
+    pub fn note_due(&mut self, key: LogKey, end: u64) {
+        if let Some(log) = self.find(key) {
+            let due = self.due.entry(log).or_default();
+            *due = end.max(*due);
+        }
     }
 
     /// The durable state of a log, without its records.
@@ -286,6 +300,7 @@ impl Disk {
         self.sim.keeps_shadows = false;
         self.is_writing = false;
         self.completions.clear();
+        self.due.clear();
         self.reads.clear();
         self.finished_reads.clear();
         self.completed_records = 0;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, StorageStats,
+    ReadError, Retention, StorageStats, Trim,
 };
 
 use super::machine::{key_of, number, Disk, Observed, SimStorage};
@@ -172,6 +172,33 @@ impl Storage for SimStorage {
     fn set_retention_bound(&self, log: LogRef, below: u64) {
         let retention = self.disk().sim.machine.retention(log);
         self.set_retention(log, Retention { below, ..retention });
+    }
+
+    fn retention(&self, log: LogRef) -> Retention {
+        self.disk().sim.machine.retention(log)
+    }
+
+    fn set_retention_time(&self, time_us: u64) {
+        self.disk().retention_time_us = time_us;
+    }
+
+    fn retention_due(&self, log: LogRef) -> u64 {
+        let (disk, tail) = (self.disk(), |disk: &Disk| {
+            disk.sim.machine.durable_tail(log)
+        });
+        disk.due.get(&log).map_or(0, |due| tail(&disk).min(*due))
+    }
+
+    fn hold_retention(&self, log: LogRef, from: u64) {
+        self.disk().sim.machine.hold_retention(log, from);
+    }
+
+    fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
+        self.disk().sim.machine.bytes_from(log, offset)
+    }
+
+    fn take_trim(&self, log: LogRef) -> Option<Trim> {
+        self.disk().sim.machine.take_trim(log)
     }
 
     fn poll_raised(&self, out: &mut Vec<LogRef>) {

@@ -74,6 +74,8 @@ pub(super) struct Core {
     delayed: Vec<(Instant, Done)>,
     delays: HashMap<usize, Duration>,
     origin: Instant,
+    /// The time that retention was given in place of the wall clock, and when.
+    retention_time: Option<(u64, u64)>,
     timer_armed: bool,
     stopped: bool,
     leaving: Option<Leaving>,
@@ -114,6 +116,7 @@ impl Core {
             delayed: Vec::new(),
             delays: HashMap::new(),
             origin: Instant::now(),
+            retention_time: None,
             timer_armed: false,
             stopped: false,
             leaving: None,
@@ -232,6 +235,10 @@ impl Core {
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
     }
 
+    pub fn set_retention_time(&mut self, time_us: u64) {
+        self.retention_time = Some((time_us, self.now_us()));
+    }
+
     /// A stretch of retention and of giving segments back; a longer one when space is short. True when there is
     /// nothing more to look at for now.
     pub fn reclaim(&mut self) -> bool {
@@ -243,11 +250,14 @@ impl Core {
         } else {
             RECLAIM_ENTRIES
         };
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH);
-        let wall_us = wall.map_or(0, |wall| {
-            u64::try_from(wall.as_micros()).unwrap_or(u64::MAX)
-        });
         let now_us = self.now_us();
+        let wall_us = match self.retention_time {
+            Some((time_us, at_us)) => time_us.saturating_add(now_us - at_us),
+            None => {
+                let wall = SystemTime::now().duration_since(UNIX_EPOCH);
+                wall.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
+            }
+        };
         self.machine.expire_elsewhere(wall_us, now_us);
         self.machine.exchange_releases(&self.recovered.releases);
         self.machine.expire_newest_segment(wall_us, now_us);

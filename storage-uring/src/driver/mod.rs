@@ -27,7 +27,7 @@ use shard_executor::Signal;
 
 use crate::config::StorageConfig;
 use crate::error::{AppendError, LogError, ReadError, StorageError};
-use crate::machine::{Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention};
+use crate::machine::{Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim};
 use crate::name::LogName;
 use crate::recovery::{RecoveredSet, RecoveryReport};
 use crate::stats::{ScrubStatus, StorageStats};
@@ -280,6 +280,38 @@ impl Storage {
         let retention = core.machine.retention(log);
         core.machine
             .set_retention(log, Retention { below, ..retention });
+    }
+
+    /// How long records of a log are kept.
+    pub fn retention(&self, log: LogRef) -> Retention {
+        self.shared.core.borrow().machine.retention(log)
+    }
+
+    /// Makes retention go by this time, in microseconds since 1970, and from there on by the monotonic clock.
+    /// Until the first call it goes by the wall clock.
+    pub fn set_retention_time(&self, time_us: u64) {
+        self.shared.core.borrow_mut().set_retention_time(time_us);
+    }
+
+    /// The offset below which the limits would trim a log if nothing held retention back, as far as is known.
+    pub fn retention_due(&self, log: LogRef) -> u64 {
+        self.shared.core.borrow().machine.retention_due(log)
+    }
+
+    /// Keeps retention from trimming at or above `from`, whatever its bound says.
+    pub fn hold_retention(&self, log: LogRef, from: u64) {
+        let mut core = self.shared.core.borrow_mut();
+        core.machine.hold_retention(log, from);
+    }
+
+    /// At least the bytes that a log holds from `offset` on. Looks at every segment.
+    pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
+        self.shared.core.borrow().machine.bytes_from(log, offset)
+    }
+
+    /// What retention has durably trimmed of a log since the last call.
+    pub fn take_trim(&self, log: LogRef) -> Option<Trim> {
+        self.shared.core.borrow_mut().machine.take_trim(log)
     }
 
     /// Takes the logs whose base rose durably since the last call, by retention or by an event; each once.

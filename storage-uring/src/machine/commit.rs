@@ -253,13 +253,13 @@ impl CommitMachine {
             prev_end: self.sealed_end.1,
             extents: closed.lists.extents.len() as u32,
             records: closed.records,
-            time_us: closed
-                .lists
-                .extents
-                .iter()
-                .find(|extent| extent.kind == ExtentKind::Records)
-                .or(closed.lists.extents.first())
-                .map_or(0, |extent| extent.time_us),
+            time_us: (closed.lists.extents.iter())
+                .map(|extent| match closed.records {
+                    0 => extent.time_us,
+                    _ => extent.latest_time_us,
+                })
+                .max()
+                .unwrap_or(0),
             core: self.config.core,
             flags: closed.flags,
             body_crc,
@@ -363,12 +363,10 @@ impl CommitMachine {
         self.closed |= flight.header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
         self.count(&flight, now_us);
         // Events do not make the records of a segment younger.
-        let newest = flight
-            .lists
-            .extents
-            .iter()
-            .rfind(|it| it.kind == ExtentKind::Records);
-        let time_us = newest.map_or(0, |last| last.time_us);
+        let time_us = match flight.header.records {
+            0 => 0,
+            _ => flight.header.time_us,
+        };
         let group = GroupUse {
             group: flight.group,
             link: flight.prev_end,

@@ -39,6 +39,8 @@ pub(crate) struct ExtentMeta {
     pub name_len: u16,
     pub generation: u64,
     pub time_us: u64,
+    /// The latest time of its records; 0 without any.
+    pub latest_time_us: u64,
     /// Events of the log so far, this one included.
     pub changes: u32,
     /// The log's tail and generation before this extent, for undoing it.
@@ -235,6 +237,7 @@ impl OpenGroup {
             name_len: name_len as u16,
             generation,
             time_us,
+            latest_time_us: 0,
             changes: state.changes,
             tail_before: state.tail,
             generation_before: state.generation,
@@ -368,6 +371,7 @@ impl OpenGroup {
         let out = &mut bytes[self.used..];
         let record_len = record::encode_labelled(out, state.id, offset, delta, label, payload);
         self.used += record_len;
+        extent.latest_time_us = extent.latest_time_us.max(time_us);
         extent.record_count += 1;
         extent.records_len += record_len as u32;
         self.records += 1;

@@ -125,8 +125,7 @@ pub(crate) struct LogState {
     /// Bytes of durable records not given up, as far as segments are finished.
     pub held_bytes: u64,
     pub retention: Retention,
-    /// Wall-clock microseconds of its newest durable extent of records; 0: none since the start.
-    pub newest_time_us: u64,
+    pub expiry: super::expiry::Expiry,
     /// The base rose and nobody asked since.
     pub base_is_news: bool,
     /// Last sweep of the segments that found something to keep.
@@ -171,7 +170,7 @@ impl LogState {
             commit_is_unsaved: false,
             held_bytes: seed.held_bytes,
             retention: Retention::default(),
-            newest_time_us: 0,
+            expiry: Default::default(),
             base_is_news: false,
             kept_in_sweep: u64::MAX,
             last_sealed: seed.index.last(),
@@ -197,6 +196,7 @@ impl LogState {
     pub fn on_cut_queued(&mut self, offset: u64) {
         self.cuts = self.cuts.wrapping_add(1);
         self.cuts_on_way += 1;
+        self.expiry.due = 0;
         self.cut_floor = self.cut_floor.min(offset);
     }
 
@@ -216,7 +216,9 @@ impl LogState {
         self.index
             .on_extent(extent.first_offset, extent.place, extent.prev, bytes);
         self.held_bytes += bytes;
-        self.newest_time_us = extent.time_us;
+        let has_age_limit = self.retention.age_us > 0;
+        self.expiry
+            .on_records(extent.place.segment, extent.latest_time_us, has_age_limit);
     }
 }
 

@@ -16,9 +16,8 @@ mod batch;
 mod commit;
 mod commit_offsets;
 pub(crate) mod control;
+mod expiry;
 pub(crate) mod group;
-#[cfg(feature = "runtime")]
-mod idle;
 pub(crate) mod logs;
 pub(crate) mod moved;
 mod recent;
@@ -32,6 +31,7 @@ use std::ops::Range;
 
 pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
+pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
 
 use crate::error::{CommitError, LogError};
@@ -247,7 +247,7 @@ pub struct CommitMachine {
     reclaim: reclaim::Reclaim,
     moved: moved::MovedLogs,
     /// Next entry of the newest segment whose age is looked at.
-    #[cfg(feature = "runtime")]
+    #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
     /// Entries (log and segment) the sweep looks at in one step.
@@ -301,7 +301,7 @@ impl CommitMachine {
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
             moved: moved::MovedLogs::default(),
-            #[cfg(feature = "runtime")]
+            #[cfg(any(test, feature = "runtime"))]
             newest_entry: 0,
             commit_offsets: commit_offsets::CommitOffsets::default(),
             step_entries: reclaim::STEP_ENTRIES,

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 
-use super::{CommitMachine, ControlEvent, LogRef};
+use super::{CommitMachine, LogRef};
 use crate::name::LogId;
 
 /// Logs looked at in one call.
@@ -114,27 +114,45 @@ impl CommitMachine {
         }
     }
 
-    /// The end of the oldest remnant of a log, if retention gives it up.
-    fn expired_end(&self, log: LogRef, wall_us: u64) -> Option<u64> {
+    /// The end of the oldest remnant of a log if retention gives it up, and whether the age limit does.
+    fn expired_end(&mut self, log: LogRef, wall_us: u64) -> Option<(u64, bool)> {
         let state = self.logs.get(log);
         let keep = state.retention;
-        let oldest = self.moved.remnants.get(&log)?.first()?;
+        let oldest = *self.moved.remnants.get(&log)?.first()?;
         let elsewhere = self.moved.bytes_behind(log, oldest.end);
         // The first sum is an upper bound that needs no look at the segments.
         let is_surplus = keep.bytes > 0
             && elsewhere + state.held_bytes >= keep.bytes
             && elsewhere + self.segments.bytes_behind(state.id, oldest.end) >= keep.bytes;
-        (is_surplus || keep.is_expired(oldest.newest_time_us, wall_us)).then_some(oldest.end)
+        let is_old = keep.is_expired(oldest.newest_time_us, wall_us)
+            && self.expired_below(log, wall_us) >= oldest.end;
+        (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 
-    /// Raises the base of a log to `end`, as far as its retention bound allows.
-    pub(super) fn trim_to(&mut self, log: LogRef, end: u64, wall_us: u64, now_us: u64) {
+    /// How far a log has expired, given that its records here have below `end`, and that its next part here, which
+    /// has not, ends at `next`.
+    pub(super) fn expired_elsewhere_below(
+        &self,
+        log: LogRef,
+        end: u64,
+        next: u64,
+        wall_us: u64,
+    ) -> u64 {
         let state = self.logs.get(log);
-        let base = end.min(state.retention.below).min(state.durable_tail);
-        if base > state.base && !state.is_in_flux() && !self.is_too_busy_to_reclaim() {
-            let queued = self.queue_control(log, ControlEvent::Base(base), wall_us, now_us);
-            self.stats.retention_raises += u64::from(queued.is_ok());
+        let remnants = self.moved.remnants.get(&log).into_iter().flatten();
+        let mut expired = state.base;
+        for remnant in remnants.filter(|it| it.end > state.base && it.end < next) {
+            if !state.retention.is_expired(remnant.newest_time_us, wall_us) {
+                // Where a remnant begins is not known.
+                return if remnant.end <= end {
+                    expired
+                } else {
+                    expired.max(end)
+                };
+            }
+            expired = remnant.end;
         }
+        expired.max(end)
     }
 
     /// Publishes this core's releases and learns those of the others. Never waits: the next call does as well.

@@ -308,6 +308,7 @@ mod tests {
                     name_len: 0,
                     generation: 1,
                     time_us: 0,
+                    latest_time_us: 0,
                     changes: 0,
                     tail_before: first_offset,
                     generation_before: 1,

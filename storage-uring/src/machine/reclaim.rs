@@ -16,7 +16,7 @@
 //! - INV-S7: what reclaiming queues never makes an append wait for room in the queue.
 
 use super::append::state_name_bytes;
-use super::control::{ControlEvent, Restated};
+use super::control::Restated;
 use super::logs::LogRef;
 use super::rewriting::Rewriting;
 use super::{Action, CommitMachine, Health};
@@ -123,6 +123,9 @@ impl CommitMachine {
         let state = self.logs.get_mut(log);
         let has_bounds = retention.bytes > 0 || retention.age_us > 0;
         let is_news = has_bounds && state.retention != retention;
+        if (state.retention.bytes, state.retention.age_us) != (retention.bytes, retention.age_us) {
+            state.expiry.due = 0;
+        }
         state.retention = retention;
         if is_news {
             self.reclaim.note_news();
@@ -291,7 +294,7 @@ impl CommitMachine {
             return (entry.bytes, Need::Unsure);
         }
         if entry.end > state.base {
-            let given_up = self.expire(log, entry, newest_us, wall_us, now_us);
+            let given_up = self.expire(log, entry, (segment, newest_us), wall_us, now_us);
             // Until the raised base is durable its bytes do not count, and are needed all the same.
             let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
             return match (given_up, is_raising) {
@@ -307,6 +310,9 @@ impl CommitMachine {
         };
         let state = self.logs.get_mut(log);
         state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
+        if entry.end > 0 {
+            state.expiry.forget_through(segment);
+        }
         (0, need)
     }
 
@@ -315,36 +321,29 @@ impl CommitMachine {
         &mut self,
         log: LogRef,
         entry: LogUse,
-        newest_us: u64,
+        segment: (u64, u64),
         wall_us: u64,
         now_us: u64,
     ) -> bool {
-        let state = self.logs.get(log);
-        let keep = state.retention;
-        let too_old = keep.is_expired(newest_us, wall_us);
+        let too_old = self.is_expired_in(log, segment, wall_us)
+            && self.expired_elsewhere_below(log, entry.end, entry.end, wall_us) >= entry.end;
+        let (state, sweep) = (self.logs.get(log), self.reclaim.sweep);
+        let kept = state.retention.bytes;
         let left = state.held_bytes.saturating_sub(entry.bytes);
-        let too_much =
-            || keep.bytes > 0 && left + self.moved.bytes_behind(log, entry.end) >= keep.bytes;
-        let base = entry.end.min(keep.below).min(state.durable_tail);
+        let too_much = || kept > 0 && left + self.moved.bytes_behind(log, entry.end) >= kept;
         // The log may have grown since this sweep kept something older: what is kept ends a log's turn, so that
         // the base never passes bytes that still count.
-        let may_go = state.kept_in_sweep != self.reclaim.sweep && (too_old || too_much());
-        // Behind an event that is not durable yet the log may be another one than what the segment's end tells.
-        let is_raised = may_go && !state.is_in_flux() && base > state.queued_base && {
-            // A full queue or disk leaves it to the next sweep.
-            let event = ControlEvent::Base(base);
-            self.queue_control(log, event, wall_us, now_us).is_ok()
-        };
-        let sweep = self.reclaim.sweep;
+        let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
+        let is_gone =
+            may_go && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
         let state = self.logs.get_mut(log);
-        if !is_raised || base < entry.end {
+        if !is_gone {
             if entry.bytes > 0 {
                 state.kept_in_sweep = sweep;
             }
             return false;
         }
         state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
-        self.stats.retention_raises += 1;
         self.reclaim.note_news();
         true
     }

@@ -1,0 +1,208 @@
+//! Which records of a log retention lets go, and trimming them.
+//!
+//! Times need not ascend along a log, since clocks are set and replicas store their leaders' times. So a part of
+//! a log expires only together with everything before it.
+
+use std::ops::Range;
+
+use super::{CommitMachine, ControlEvent, LogRef};
+
+/// A time this far ahead is that of a wrong clock. It would keep its log for as long.
+const FAR_AHEAD_US: u64 = 60_000_000;
+
+/// Records that retention has removed from a log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Trim {
+    /// Their offsets.
+    pub offsets: Range<u64>,
+    /// The age limit let the last of them go; otherwise the byte limit did.
+    pub is_by_age: bool,
+}
+
+/// What retention knows of one log.
+#[derive(Debug, Default)]
+pub(crate) struct Expiry {
+    /// The segment of the newest records since the start, and the latest time of the log's records in it.
+    newest: (u64, u64),
+    /// The same for earlier segments, ascending. One that is missing counts with the latest time of all its logs.
+    earlier: Vec<(u64, u64)>,
+    /// The limits let everything below this offset go.
+    pub due: u64,
+    held_from: Option<u64>,
+    trim: Option<Trim>,
+}
+
+impl Expiry {
+    #[inline]
+    pub fn on_records(&mut self, segment: u64, time_us: u64, has_age_limit: bool) {
+        if self.newest.0 != segment {
+            if has_age_limit && self.newest.0 != 0 {
+                self.set_time(self.newest.0, self.newest.1, true);
+            }
+            self.newest = (segment, 0);
+        }
+        self.newest.1 = self.newest.1.max(time_us);
+    }
+
+    fn time_in(&self, segment: u64) -> Option<u64> {
+        let found = || self.earlier.binary_search_by_key(&segment, |it| it.0).ok();
+        match self.newest.0 == segment {
+            true => Some(self.newest.1),
+            false => found().map(|at| self.earlier[at].1),
+        }
+    }
+
+    fn set_time(&mut self, segment: u64, time_us: u64, is_earlier: bool) {
+        if !is_earlier {
+            return self.newest.1 = time_us;
+        }
+        match self.earlier.binary_search_by_key(&segment, |it| it.0) {
+            Ok(at) => self.earlier[at].1 = time_us,
+            Err(at) => self.earlier.insert(at, (segment, time_us)),
+        }
+    }
+
+    /// The log has no records in this segment or before it any more.
+    pub fn forget_through(&mut self, segment: u64) {
+        let passed = self.earlier.partition_point(|it| it.0 <= segment);
+        self.earlier.drain(..passed);
+    }
+}
+
+impl CommitMachine {
+    /// The offset below which the limits would trim a log if nothing held retention back, as far as the sweep
+    /// has looked. While retention is held back, that is one segment ahead of the base.
+    pub fn retention_due(&self, log: LogRef) -> u64 {
+        self.logs.get(log).expiry.due
+    }
+
+    /// Keeps retention from trimming at or above `from`, whatever [`Retention::below`](super::Retention) says.
+    pub fn hold_retention(&mut self, log: LogRef, from: u64) {
+        let before = self.logs.get_mut(log).expiry.held_from.replace(from);
+        if before.is_some_and(|before| before < from) {
+            self.reclaim.note_news();
+        }
+    }
+
+    /// The offset from which retention may not trim a log.
+    pub fn retention_bound(&self, log: LogRef) -> u64 {
+        let state = self.logs.get(log);
+        let held_from = state.expiry.held_from.unwrap_or(u64::MAX);
+        held_from.min(state.retention.below).min(state.durable_tail)
+    }
+
+    /// At least the bytes that a log holds from `offset` on. Looks at every segment.
+    pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
+        let here = self.segments.bytes_behind(self.logs.get(log).id, offset);
+        here + self.moved.bytes_behind(log, offset)
+    }
+
+    /// What retention has durably trimmed of a log since the last call.
+    pub fn take_trim(&mut self, log: LogRef) -> Option<Trim> {
+        let state = self.logs.get_mut(log);
+        let mut trim = state.expiry.trim.take()?;
+        if state.queued_base > state.base {
+            let offsets = state.base..trim.offsets.end;
+            state.expiry.trim = Some(Trim { offsets, ..trim });
+        }
+        trim.offsets.end = trim.offsets.end.min(state.base);
+        (!trim.offsets.is_empty()).then_some(trim)
+    }
+
+    /// The offset below which all records of a log have reached its age limit at `wall_us`. Looks at every segment.
+    pub fn expired_below(&mut self, log: LogRef, wall_us: u64) -> u64 {
+        let (id, base) = (self.logs.get(log).id, self.logs.get(log).base);
+        let parts: Vec<_> = self.segments.parts_of(id, base).collect();
+        let mut end = base;
+        for (segment, time_us, part_end) in parts {
+            if !self.is_expired_in(log, (segment, time_us), wall_us) {
+                // Other directories may hold what lies between the parts here.
+                return self.expired_elsewhere_below(log, end, part_end, wall_us);
+            }
+            end = end.max(part_end);
+        }
+        self.expired_elsewhere_below(log, end, u64::MAX, wall_us)
+    }
+
+    /// Whether a log's records in a segment, given with its time, have reached the age limit.
+    pub(super) fn is_expired_in(&mut self, log: LogRef, segment: (u64, u64), wall_us: u64) -> bool {
+        let state = self.logs.get_mut(log);
+        if state.retention.age_us == 0 {
+            return false;
+        }
+        let time_us = state.expiry.time_in(segment.0).unwrap_or(segment.1);
+        if time_us > wall_us.saturating_add(FAR_AHEAD_US) {
+            let is_earlier = segment.0 != state.expiry.newest.0;
+            state.expiry.set_time(segment.0, wall_us, is_earlier);
+        }
+        state.retention.is_expired(time_us, wall_us)
+    }
+
+    /// Raises the base of a log towards `end`, as far as its bound allows. Returns the base that is on its way.
+    pub(super) fn trim_to(
+        &mut self,
+        log: LogRef,
+        (end, is_by_age): (u64, bool),
+        wall_us: u64,
+        now_us: u64,
+    ) -> Option<u64> {
+        let base = end.min(self.retention_bound(log));
+        let state = self.logs.get_mut(log);
+        // Behind an event that is not durable yet the log may be another one than what its segments tell.
+        if state.is_in_flux() {
+            return None;
+        }
+        state.expiry.due = state.expiry.due.max(end.min(state.durable_tail));
+        let from = state.base;
+        if base <= from || self.is_too_busy_to_reclaim() {
+            return None;
+        }
+        // A full queue or disk leaves it to the next sweep.
+        self.queue_control(log, ControlEvent::Base(base), wall_us, now_us)
+            .ok()?;
+        self.stats.retention_raises += 1;
+        let trim = &mut self.logs.get_mut(log).expiry.trim;
+        let offsets = trim.as_ref().map_or(from, |it| it.offsets.start)..base;
+        *trim = Some(Trim { offsets, is_by_age });
+        Some(base)
+    }
+
+    /// Applies the age limit in the newest segment, which the sweep leaves out and an idle broker never finishes.
+    /// Looks at a bounded number of logs in each call.
+    #[cfg(any(test, feature = "runtime"))]
+    pub(crate) fn expire_newest_segment(&mut self, wall_us: u64, now_us: u64) {
+        let seq = self.durable_segment;
+        let Some(segment) = self.segments.get_mut(seq) else {
+            return;
+        };
+        let (count, segment) = (segment.logs.len(), (seq, segment.newest_time_us));
+        for _ in 0..count.min(self.step_entries) {
+            let at = self.newest_entry % count;
+            self.newest_entry = at + 1;
+            let Some(entry) = self.entry(seq, at) else {
+                return;
+            };
+            let Some(log) = self.logs.by_id(entry.log) else {
+                continue;
+            };
+            let bound = self.retention_bound(log);
+            let state = self.logs.get_mut(log);
+            if entry.end <= state.base {
+                state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
+                self.segments.set_bytes(seq, at, 0);
+                continue;
+            }
+            let is_held = bound <= state.base && state.expiry.due > state.base;
+            let is_all_here = state.held_bytes <= entry.bytes;
+            if is_held || !self.is_expired_in(log, segment, wall_us) {
+                continue;
+            }
+            let end = match is_all_here {
+                true => self.expired_elsewhere_below(log, entry.end, entry.end, wall_us),
+                false => self.expired_below(log, wall_us),
+            };
+            self.trim_to(log, (end, true), wall_us, now_us);
+        }
+    }
+}
