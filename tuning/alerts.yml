@@ -95,6 +95,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Something blocked a core; the log names the operation.
+      - alert: FelixClockWrong
+        expr: felix_wrong_clocks > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A wall clock has stepped or differs from the others; the log names the broker.
+      - alert: FelixRetentionDefaultsDiffer
+        expr: felix_retention_defaults_differing > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Brokers have different retention defaults; those that keep most apply.
       - alert: FelixReloadRefused
         expr: increase(felix_catalog_reload_errors_total[10m]) > 0 or increase(felix_tls_reload_errors_total[10m]) > 0
         labels: {severity: warning}

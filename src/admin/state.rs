@@ -83,6 +83,7 @@ pub struct SharedState {
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
     pub(crate) disks: OnceLock<DiskLayout>,
+    pub(crate) agreement: Arc<crate::driver::core::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
 
@@ -112,6 +113,7 @@ impl SharedState {
             inquiries: Mutex::default(),
             lag: Mutex::default(),
             disks: OnceLock::new(),
+            agreement: Arc::default(),
             accepted: Mutex::new(HashMap::new()),
         })
     }

@@ -353,6 +353,7 @@ fn watch_dirs(
     disks: &Disks,
     state: &SharedState,
 ) -> Result<Vec<WatchedDir>, ServeError> {
+    state.agreement.grace.get_or_init(|| config.retention_grace);
     let layout = state.disks.get_or_init(|| DiskLayout {
         dirs: disks.layout(config.executor.cores.count()),
         min_free_bytes: config.storage.reserve_bytes + config.storage.segment_bytes,

@@ -197,6 +197,9 @@ metrics! {
         counter storage_rewrite_failures "storage_segment_rewrite_failures_total" "Attempts to rewrite a segment that failed; the segment stays as it was.";
         counter storage_restatements "storage_log_states_restated_total" "Log states written again so that a segment could be given back.";
         counter storage_retention_raises "storage_retention_raises_total" "Times retention gave up the oldest records of a log.";
+        gauge clocks_wrong "wrong_clocks" "Wall clocks, this broker's included, that are more than 2 s from the time it goes by.";
+        gauge retention_delay "retention_delay_seconds" "How much longer than their age limit records are kept because a clock is or was behind.";
+        gauge retention_defaults_differing "retention_defaults_differing" "Other brokers whose retention-bytes or retention-age-s differ from this one's.";
         gauge storage_segments "storage_segments" "Segments that hold data.";
         gauge storage_segment_bytes "storage_segment_bytes" "Bytes of the files of those segments.";
         gauge storage_held_bytes "storage_held_record_bytes" "Bytes of untrimmed records.";

@@ -23,7 +23,7 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// `None` is a miss, and the answer to every put.
+    /// `None` is a miss, and the answer to every put. A report on clocks and limits is also passed on as this.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
@@ -77,6 +77,13 @@ pub(crate) fn next_answer(
             status,
         })) => {
             let reply = PeerReply::Status(Box::new(status));
+            return Some(Ok((correlation, Answer::ReplicateOk(reply))));
+        }
+        Some(Ok(internal::Extension::SurveyOk {
+            correlation,
+            report,
+        })) => {
+            let reply = PeerReply::Cached(Some(report));
             return Some(Ok((correlation, Answer::ReplicateOk(reply))));
         }
         Some(Ok(internal::Extension::ConditionalOk(ok))) => {

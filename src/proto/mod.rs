@@ -18,6 +18,7 @@
 //! * [`group`]: one consumer group of one stream shard.
 //! * [`convert`]: from the internal codec's messages to these machines' inputs.
 
+pub(crate) mod agreement;
 pub mod backoff;
 pub mod cache;
 pub mod client_code;

@@ -30,6 +30,8 @@ struct Operation {
     key: LogKey,
     change: Change,
     token: u64,
+    /// Of an append by the event loop.
+    time_us: Option<u64>,
     /// Of an append: the index of a record, and its label. The images hold none.
     labels: Vec<(usize, Vec<u8>)>,
 }
@@ -41,6 +43,7 @@ impl Operation {
             key,
             change,
             token,
+            time_us: None,
             labels,
         }
     }
@@ -238,8 +241,12 @@ impl Journal {
         self.storage.disk().retention_bound(key)
     }
 
+    /// How far the age limit lets a log go, by the time that the event loop has given the storage.
+    pub(crate) fn expired_below(&mut self, key: LogKey) -> u64 {
+        self.storage.disk().expired_below(key)
+    }
+
     /// The limits let the records below `end` go; the event loop may still hold them back.
-    #[allow(dead_code)]
     pub(crate) fn note_due(&mut self, key: LogKey, end: u64) {
         self.storage.disk().note_due(key, end);
     }

@@ -260,6 +260,7 @@ pub struct Env {
     pub consumers: Consumers,
     pub reports: Reports,
     pub(super) etcd: super::etcd::Etcd,
+    pub(super) ageing: super::ageing::Ageing,
     pub(super) wiretap: super::scenarios::Wiretap,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,

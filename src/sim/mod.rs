@@ -15,6 +15,7 @@
 //! * `administration`: an operator's edits and mix-ups against the real catalog rules.
 
 mod administration;
+mod ageing;
 pub mod applications;
 pub mod catalog;
 pub mod check;

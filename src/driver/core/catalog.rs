@@ -96,7 +96,7 @@ impl<H: Host> EventLoop<H> {
         self.caches.handle_catalog(cx);
         self.groups.handle_catalog(cx, &mut self.caches);
         self.forwards.handle_catalog(&mut self.cx, &mut self.links);
-        self.links.handle_catalog(&self.cx);
+        self.links.handle_catalog(&mut self.cx);
     }
 }
 

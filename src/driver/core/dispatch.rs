@@ -181,7 +181,7 @@ impl<H: Host> EventLoop<H> {
         }
         self.completions = completions;
         self.leader.handle_completions_done(&mut self.cx);
-        self.cx.storage.poll_raised(&mut self.moved_logs);
+        self.cx.poll_raised(&mut self.moved_logs);
         self.moved_logs.sort_unstable();
         self.moved_logs.dedup();
         for log in self.moved_logs.drain(..) {
@@ -242,6 +242,9 @@ impl<H: Host> EventLoop<H> {
                 }
                 Reader::Replica { replica, work } => {
                     self.follower.handle_read(cx, replica, work, read)
+                }
+                Reader::BeforeStart { led, epoch } => {
+                    leader.handle_before_start(cx, (led, epoch), read)
                 }
                 Reader::Leader { fetch } => {
                     if let Some((node, request)) = leader.handle_fetched(cx, fetch, read) {

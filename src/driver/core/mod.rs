@@ -39,6 +39,7 @@ use host::Host;
 
 #[cfg(feature = "runtime")]
 pub(crate) use context::shard_of;
+pub(crate) use context::SharedAgreement;
 pub use context::{Control, CoreMessage as LaneMsg};
 #[cfg(feature = "runtime")]
 pub use runtime::{Core, CoreEnd, CoreParts};

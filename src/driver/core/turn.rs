@@ -96,6 +96,8 @@ impl<H: Host> EventLoop<H> {
     /// Checks the slow deadlines.
     fn housekeep(&mut self) {
         self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
+        self.links.survey(&mut self.cx);
+        self.cx.log_trims();
         self.peers.housekeep(&mut self.cx);
         self.clients.subscriptions_mut().housekeep();
         self.forwards.housekeep();

@@ -85,6 +85,8 @@ pub struct CacheIndex {
     expiries: BinaryHeap<Reverse<(u64, u64, Key)>>,
     sweep_expiries_at: usize,
     copies_keep_versions: bool,
+    /// By how much the clock was set since the index was made. Its entries keep the time from before.
+    clock_set_ms: i64,
 }
 
 impl CacheIndex {
@@ -161,6 +163,15 @@ impl CacheIndex {
         self.copies_keep_versions = keep;
     }
 
+    /// The clock has been set forward by so much. Each entry lives as long as it would have.
+    pub(crate) fn on_clock_set(&mut self, by_ms: i64) {
+        self.clock_set_ms += by_ms;
+    }
+
+    fn own_time(&self, time_ms: u64) -> u64 {
+        time_ms.saturating_add_signed(-self.clock_set_ms)
+    }
+
     /// Whether a write to the key is in flight.
     pub(crate) fn is_staged(&self, key: &str) -> bool {
         self.staged.contains_key(key)
@@ -169,7 +180,7 @@ impl CacheIndex {
     /// The version of what a get finds.
     pub(crate) fn version(&self, key: &str, now_ms: u64) -> Option<u64> {
         let entry = self.entries.get(key)?;
-        (!entry.is_expired(now_ms)).then_some(entry.version)
+        (!entry.is_expired(self.own_time(now_ms))).then_some(entry.version)
     }
 
     /// The live values that a watch follows, oldest first; `None` if there are more than `most`. For a
@@ -180,7 +191,8 @@ impl CacheIndex {
         now_ms: u64,
         most: usize,
     ) -> Option<Vec<Held>> {
-        let held = |it: &Entry| (!it.is_expired(now_ms)).then_some((it.version, it.offset));
+        let held =
+            |it: &Entry| (!it.is_expired(self.own_time(now_ms))).then_some((it.version, it.offset));
         if !filter.is_prefix {
             return Some(Vec::from_iter(self.entries.get(&filter.key).and_then(held)));
         }
@@ -214,12 +226,14 @@ impl CacheIndex {
     /// What a get finds: durable, and not expired.
     pub fn get(&self, key: &str, now_ms: u64) -> Lookup {
         match self.entries.get(key) {
-            Some(entry) if !entry.is_expired(now_ms) => match self.values.get(&entry.offset) {
-                Some(value) => Lookup::Value(value.clone()),
-                None => Lookup::InLog {
-                    offset: entry.offset,
-                },
-            },
+            Some(entry) if !entry.is_expired(self.own_time(now_ms)) => {
+                match self.values.get(&entry.offset) {
+                    Some(value) => Lookup::Value(value.clone()),
+                    None => Lookup::InLog {
+                        offset: entry.offset,
+                    },
+                }
+            }
             Some(_) | None => Lookup::Miss,
         }
     }
@@ -250,6 +264,7 @@ impl CacheIndex {
             expires_at_ms,
             value,
         };
+        let expires_at_ms = ttl_ms.map_or(0, |_| self.own_time(expires_at_ms).max(1));
         self.stage(key, record.encode(), Change::Put { expires_at_ms })
     }
 
@@ -259,7 +274,7 @@ impl CacheIndex {
         let is_live = self
             .entries
             .get(key)
-            .is_some_and(|entry| !entry.is_expired(now_ms));
+            .is_some_and(|entry| !entry.is_expired(self.own_time(now_ms)));
         if !is_live && !self.staged.contains_key(key) {
             return None;
         }
@@ -286,7 +301,7 @@ impl CacheIndex {
             let is_due = self
                 .expiries
                 .peek()
-                .is_some_and(|Reverse((at, _, _))| *at <= now_ms);
+                .is_some_and(|Reverse((at, _, _))| *at <= self.own_time(now_ms));
             let Some(Reverse((_, offset, key))) = is_due.then(|| self.expiries.pop()).flatten()
             else {
                 break;

@@ -74,6 +74,8 @@ impl RequestFrame {
                 Self::new(m.correlation, m.shard, m.log, body)
             }
             Extension::StatusOk { .. }
+            | Extension::Survey { .. }
+            | Extension::SurveyOk { .. }
             | Extension::ConditionalOp(..)
             | Extension::ConditionalOk(_) => return None,
         })

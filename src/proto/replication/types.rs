@@ -68,7 +68,7 @@ pub const fn is_main(log: ReplicaLog) -> bool {
 }
 
 /// Whether the log says the same without its head once that was written anew: it is compacted by its leader
-/// alone, its followers taking its base over. How long a stream's records are kept, each holder decides itself.
+/// alone, its followers taking its base over. A stream's follower trims by the limits, and no further than its leader.
 pub const fn is_a_state(log: ReplicaLog) -> bool {
     match log {
         ReplicaLog::Cache

@@ -55,6 +55,7 @@ pub(crate) fn plain_label<'a>(publisher: &str, room: &'a mut [u8; PLAIN_LABEL_BY
 pub(crate) struct Labels {
     bytes: Vec<u8>,
     runs: Vec<(usize, Range<usize>)>,
+    latest_time_us: Option<u64>,
 }
 
 impl Labels {
@@ -64,6 +65,7 @@ impl Labels {
         Self {
             bytes: Vec::with_capacity(batches * (OPENS_BYTES + publisher_bytes)),
             runs: Vec::with_capacity(batches),
+            latest_time_us: None,
         }
     }
 
@@ -86,7 +88,13 @@ impl Labels {
         if let Some(time_us) = time_us {
             self.bytes.put_u64(time_us);
         }
+        self.latest_time_us = self.latest_time_us.max(time_us);
         self.runs.push((index, start..self.bytes.len()));
+    }
+
+    /// The latest of the times in them.
+    pub fn latest_time_us(&self) -> Option<u64> {
+        self.latest_time_us
     }
 
     /// As the storage takes them.

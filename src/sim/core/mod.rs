@@ -181,6 +181,11 @@ impl Core {
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
         env.reports = std::mem::take(&mut self.io.borrow_mut().reports);
         self.replay(env);
+        let led = (0..self.shards.len()).filter(|shard| self.leads_any(env, *shard));
+        let led: Vec<_> = led.collect();
+        if self.running.is_some() && env.sweep(self.at, &mut self.journal, &led) {
+            self.replay(env);
+        }
         self.send_reports(env);
         self.start_io(env);
         let Some(Running {
@@ -212,6 +217,7 @@ impl Core {
     fn prepare_turn(&mut self, env: &mut Env) {
         let (CoreAt { node, core, .. }, mut io) = (self.at, self.io.borrow_mut());
         (io.now_us, io.wall_us) = (env.clock_us(node), env.wall_us(node));
+        env.before_turn(node);
         io.next_conn = env.network.next_conn().0;
         for (from, _) in &io.messages {
             *env.lane_load.entry((node, *from, core)).or_default() -= 1;
@@ -244,9 +250,14 @@ impl Core {
         }
         let mut choices = Choices::new(env.random.schedule.number(), 0);
         let (node, metrics) = (env.catalog.nodes[self.at.node].clone(), Arc::default());
+        let (agreement, epoch) = env.process_of(self.at);
+        self.io.borrow_mut().wall_us = env.wall_us(self.at.node);
+        let mut settings = settings::settings(node, self.cores, &mut choices);
+        settings.retention.age_us = env.default_age_us(self.at.node);
         let setup = Setup {
             index: self.at.core as u16,
-            settings: settings::settings(node, self.cores, &mut choices).into(),
+            settings: settings.into(),
+            agreement,
             catalog,
             metrics: Arc::clone(&metrics),
             state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
@@ -257,7 +268,7 @@ impl Core {
                 .state
                 .note_accepted(&self.shards[key.shard], Generation(log.accepted));
         }
-        let (storage, epoch) = (self.journal.storage(self.shards.clone()), Instant::now());
+        let storage = self.journal.storage(self.shards.clone());
         let host = SimHost {
             io: Rc::clone(&self.io),
             storage: storage.clone(),

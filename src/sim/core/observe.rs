@@ -126,6 +126,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
                     Ok(found) => CacheEffect::Get { found, now_ms },
                     Err(sum) => CacheEffect::Sum { sum },
                 };
+                env.check_ttl_clock(core.at.node, now_ms, false);
                 let read = (core.at.node, at, core.seen.applied.get(&at).copied());
                 let generation = core.seen.led.get(&at.shard).map_or(0, |led| led.generation);
                 env.judge
@@ -139,6 +140,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
         } => {
             let (key, record) = (key_of(shard, SimLog::Cache), record.clone());
             host.after_turn(move |Core { at, journal, .. }, env| {
+                env.check_ttl_clock(at.node, now_ms, true);
                 if !journal.has_failed() {
                     env.judge.on_expire(at.node, key, &record, now_ms, journal);
                 }
@@ -382,6 +384,7 @@ impl Core {
     pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
         let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
         env.note(|| format!("n{node} {key:?}: queues {change:?}"));
+        env.note_append(node, key, change);
         if let Change::RaiseBase { base } = change {
             env.judge.on_base_raised(node, key, *base, journal);
         }

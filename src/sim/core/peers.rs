@@ -102,6 +102,7 @@ impl Core {
             (_, Some(Ok(Extension::ConditionalOp(op, _)))) => {
                 return self.on_forward(wire, Message::CacheOp(op), frame)
             }
+            (_, Some(Ok(Extension::Survey { .. }))) => return wire.send(frame),
             (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
             (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
                 Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),

@@ -69,8 +69,8 @@ pub(super) struct Disk {
     /// Reads in flight: log, offset, most bytes, ticket.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
-    /// The time that the event loop last gave retention.
-    pub retention_time_us: u64,
+    /// The time that the event loop last gave retention, less the virtual time then.
+    pub retention_origin_us: u64,
     /// How far retention was asked to trim each log since the start.
     pub due: BTreeMap<LogRef, u64>,
     pub is_full: bool,
@@ -104,7 +104,7 @@ impl Disk {
             observed: VecDeque::new(),
             reads: Vec::new(),
             finished_reads: VecDeque::new(),
-            retention_time_us: 0,
+            retention_origin_us: 0,
             due: BTreeMap::new(),
             is_full: false,
             is_writing: false,
@@ -135,6 +135,13 @@ impl Disk {
     pub fn retention_bound(&self, key: LogKey) -> u64 {
         self.find(key)
             .map_or(0, |log| self.sim.machine.retention_bound(log))
+    }
+
+    pub fn expired_below(&mut self, key: LogKey) -> u64 {
+        let time_us = self.retention_origin_us + self.sim.now_us;
+        let is_limited = |log: &LogRef| self.sim.machine.retention(*log).age_us > 0;
+        let log = self.find(key).filter(is_limited);
+        log.map_or(0, |log| self.sim.machine.expired_below(log, time_us))
     }
 
     /// The limits let the records below `end` go.
@@ -185,7 +192,8 @@ impl Disk {
             .iter()
             .map(|(at, it)| (*at, &it[..]))
             .collect();
-        self.queue(operation.key, &operation.change, &labels, operation.token)?;
+        let (token, time_us) = (operation.token, operation.time_us);
+        self.queue(operation.key, &operation.change, &labels, (token, time_us))?;
         self.observed.push_back(Observed::Queued(operation));
         Ok(())
     }
@@ -195,7 +203,7 @@ impl Disk {
         key: LogKey,
         change: &Change,
         labels: &[(usize, &[u8])],
-        token: u64,
+        (token, time_us): (u64, Option<u64>),
     ) -> Result<(), AppendError> {
         let log = self.sim.log(number(key));
         let (machine, now_us) = (&mut self.sim.machine, self.sim.now_us);
@@ -207,8 +215,10 @@ impl Disk {
                 ..
             } => {
                 let payloads = records.iter().map(Bytes::as_ref);
+                // What the simulator itself writes is far ahead, and so counts from when retention first sees it.
+                let time_us = time_us.unwrap_or(1 << 60);
                 return machine
-                    .append_labelled(log, generation, (now_us, now_us), payloads, labels, token)
+                    .append_labelled(log, generation, (time_us, now_us), payloads, labels, token)
                     .map(drop);
             }
             Change::Truncate { to } => ControlEvent::Truncate(to),
@@ -313,7 +323,7 @@ impl Disk {
             first: 0,
             records: vec![ROTTING.into()],
         };
-        if self.queue(key, &record, &[], 0) == Err(AppendError::Damaged) {
+        if self.queue(key, &record, &[], (0, None)) == Err(AppendError::Damaged) {
             return;
         }
         self.sim.settle();
@@ -360,7 +370,7 @@ impl Disk {
                     false => old.labels_of(**key, &change),
                 };
                 let labels: Vec<_> = labels.iter().map(Bytes::as_ref).enumerate().collect();
-                self.queue(**key, &change, &labels, 0)
+                self.queue(**key, &change, &labels, (0, None))
                     .expect("an image is a valid log");
             }
             self.sim.settle();

@@ -94,7 +94,7 @@ impl Storage for SimStorage {
         &self,
         log: LogRef,
         generation: u64,
-        _now_us: u64,
+        time_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         labels: &[(usize, &[u8])],
         token: u64,
@@ -111,6 +111,7 @@ impl Storage for SimStorage {
             key,
             change,
             token,
+            time_us: Some(time_us),
             labels,
         })?;
         Ok(first..self.tail(log))
@@ -179,7 +180,8 @@ impl Storage for SimStorage {
     }
 
     fn set_retention_time(&self, time_us: u64) {
-        self.disk().retention_time_us = time_us;
+        let mut disk = self.disk();
+        disk.retention_origin_us = time_us - disk.sim.now_us;
     }
 
     fn retention_due(&self, log: LogRef) -> u64 {

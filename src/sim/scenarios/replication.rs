@@ -17,6 +17,8 @@ scenarios! {
     a_dead_letter_of_a_lost_record: Setup::leader(3),
     a_replica_that_trimmed_a_lost_record: Setup::leader(5),
     retention_under_a_new_leader: Setup::quorum(3),
+    a_follower_that_trimmed_alone: Setup::quorum(3),
+    a_leader_that_trimmed_alone: Setup::quorum(3),
     compaction_with_a_full_follower: Setup::quorum(3),
     a_follower_that_refuses_empty_batches: Setup::quorum(3),
     an_abandoned_read_of_trimmed_records: Setup::quorum(3),
@@ -157,8 +159,47 @@ fn a_replica_that_trimmed_a_lost_record(w: &mut World) {
     assert_eq!(w.log(4, Stream).records, w.log(1, Stream).records);
 }
 
+impl World {
+    /// As a broker of an older release does by its own clock or settings.
+    fn trim_alone(&mut self, node: usize, base: u64) {
+        let key = key(Stream);
+        self.input(node, CoreInput::Trim { key, base });
+        self.until(|w| w.log(node, Stream).base == base);
+    }
+}
+
+fn a_follower_that_trimmed_alone(w: &mut World) {
+    w.until_open();
+    w.publish(0, 3);
+    w.pass(500);
+    w.trim_alone(2, 2);
+    w.kill(2);
+    w.boot(2);
+    let is_whole = |w: &World| w.log(2, Stream).records.len() == 3;
+    assert!(w.within(20_000, is_whole), "I71: it stays incomplete");
+}
+
+fn a_leader_that_trimmed_alone(w: &mut World) {
+    w.until_open();
+    w.publish(0, 3);
+    w.pass(500);
+    w.trim_alone(1, 3);
+    w.reassign(1);
+    w.until_open();
+    w.publish(1, 1);
+    w.pass(3_000);
+    for node in [0, 2] {
+        let held = w.log(node, Stream).records.len();
+        assert_eq!(held, 4, "I71: a leader has what it lacks discarded");
+    }
+    w.reassign(0);
+    w.until(|w| w.log(1, Stream).records.len() == 4);
+}
+
+/// The leaders are of a release that tells no base.
 fn retention_under_a_new_leader(w: &mut World) {
     let bound = |w: &World| w.nodes[2][0].may_forget_below(key(Stream));
+    w.env.plan.legacy_nodes[..2].fill(true);
     w.until_open();
     w.publish(0, 2);
     assert_eq!(bound(w), 2);

@@ -87,6 +87,7 @@ impl World {
             .collect();
         let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        world.env.draw_ageing();
         match is_on_etcd {
             true => world.env.draw_etcd(),
             false => world.plan_reports(),
@@ -123,6 +124,7 @@ impl World {
         let nodes = plan.nodes;
         let env = Env {
             wiretap: Default::default(),
+            ageing: super::ageing::Ageing::new(seed),
             etcd: super::etcd::Etcd::new(seed, nodes),
             now_us: 0,
             queue: Queue::default(),

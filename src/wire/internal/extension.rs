@@ -1,4 +1,4 @@
-//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and three of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and five of this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
@@ -26,13 +26,15 @@ const MAX_GENERATIONS: u32 = 512;
 const STATUS: u16 = 0x4601;
 const STATUS_OK: u16 = 0x4602;
 const TRIM: u16 = 0x4603;
+const SURVEY: u16 = 0x4604;
+const SURVEY_OK: u16 = 0x4605;
 
 /// Room for the fixed fields and for names of the usual length.
 const HEAD_CAPACITY: usize = 128;
 
 /// Whether the kind is one of this module's.
 pub(super) const fn is_extension(kind: u16) -> bool {
-    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=TRIM)
+    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK)
 }
 
 /// What a replica holds of one log, all of it synced.
@@ -168,6 +170,15 @@ pub(crate) enum Extension {
     },
     /// The leader has trimmed its log to this offset.
     Trim(Bootstrap),
+    /// Asks for a broker's clocks and retention limits; `known` is the digest of the limits it last sent.
+    Survey {
+        correlation: CorrelationId,
+        known: u64,
+    },
+    SurveyOk {
+        correlation: CorrelationId,
+        report: Bytes,
+    },
 }
 
 impl Extension {
@@ -230,6 +241,14 @@ impl Extension {
                 log: fields.log()?,
                 base_offset: fields.offset("base_offset")?,
             }),
+            SURVEY => Self::Survey {
+                correlation,
+                known: fields.u64("known")?,
+            },
+            SURVEY_OK => Self::SurveyOk {
+                correlation,
+                report: fields.prefixed("report")?,
+            },
             _ => return Ok(None),
         };
         fields.finish().map(|()| Some(message))
@@ -318,6 +337,19 @@ impl Extension {
                 head.put_u64(trim.base_offset.0);
                 TRIM
             }
+            Self::Survey { correlation, known } => {
+                head.put_u64(correlation.0);
+                head.put_u64(*known);
+                SURVEY
+            }
+            Self::SurveyOk {
+                correlation,
+                report,
+            } => {
+                head.put_u64(correlation.0);
+                put_prefixed(report, head);
+                SURVEY_OK
+            }
         };
         let body_bytes = head.len() - HEADER_BYTES + section.len() + trailer.len();
         head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind, body_bytes)?);
@@ -371,6 +403,14 @@ mod tests {
                 shard: shard.clone(),
                 log,
                 confirm: true,
+            },
+            Extension::Survey {
+                correlation,
+                known: 6,
+            },
+            Extension::SurveyOk {
+                correlation,
+                report: Bytes::from_static(b"report"),
             },
             Extension::Trim(Bootstrap {
                 correlation,

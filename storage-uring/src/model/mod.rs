@@ -6,6 +6,7 @@ mod anew;
 mod commit_offsets;
 mod damage;
 mod damaged_copies;
+mod expiry;
 mod faults;
 mod forged;
 mod histories;

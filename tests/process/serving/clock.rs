@@ -1,28 +1,150 @@
-//! The wall clock is set back under a running broker.
+//! Wall clocks are wrong, and brokers have different retention defaults.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::ShardedSpec;
+use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::faults::WallClock;
-use felix_uring::cluster::ShardedSpec;
+use crate::support::replica_set::{
+    assign, client, replicated, status_of, wait_level, wait_open, wait_open_at, Log, LATER,
+};
+
+const KEPT: Log = Log::of(LogKind::Stream, "kept");
+const WRONG_S: i64 = 2700;
+
+fn uncached(clock: &WallClock) -> impl Iterator<Item = (String, String)> {
+    let uncached = ("FAKETIME_NO_CACHE".into(), "1".into());
+    clock.env().into_iter().chain([uncached])
+}
+
+/// Three brokers with a `quorum` stream and these default ages, and a clock for the second.
+fn three(ages_s: [u64; 3], clock: Option<&WallClock>) -> Brokers {
+    let mut brokers = Brokers::prepare_with(3, |spec| {
+        spec.streams.push(replicated(KEPT.name, 3, "quorum"));
+    });
+    for (at, age_s) in ages_s.into_iter().enumerate() {
+        let command = brokers.cluster.node_mut(at).command_mut();
+        command
+            .args
+            .push(format!("--retention-age-s={age_s}").into());
+        command
+            .env
+            .extend(clock.filter(|_| at == 1).into_iter().flat_map(uncached));
+    }
+    (0..3).for_each(|at| brokers.cluster.node_mut(at).start().unwrap());
+    (0..3).for_each(|at| brokers.cluster.node_mut(at).wait_ready().unwrap());
+    brokers
+}
+
+async fn publish(brokers: &Brokers, node: usize, count: usize) {
+    let (_client, mut stream) = client(brokers, node).await;
+    for _ in 0..count {
+        stream.publish_until_taken(KEPT.name, LATER).await;
+    }
+}
+
+/// Where a replica begins once retention has had several turns.
+async fn base_later(brokers: &Brokers, node: usize) -> u64 {
+    brokers.wait_fresh_status(node).await;
+    brokers.wait_fresh_status(node).await;
+    status_of(brokers, node, KEPT)["base_offset"]
+        .as_u64()
+        .unwrap()
+}
+
+async fn wait_base(brokers: &Brokers, node: usize, base: u64, limit: Duration) {
+    let deadline = Instant::now() + limit;
+    while status_of(brokers, node, KEPT)["base_offset"] != base {
+        assert!(
+            Instant::now() < deadline,
+            "{}",
+            status_of(brokers, node, KEPT)
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_set_back_prolongs_no_ttl() {
+async fn steps_of_the_clock_change_no_ttl_and_delete_no_young_record() {
     let Some(clock) = WallClock::or_skip() else {
         return;
     };
     let brokers = Brokers::start_with(1, |spec| {
         spec.caches = vec![ShardedSpec::new(CACHE, 1)];
-        spec.env.extend(clock.env());
-        spec.env.push(("FAKETIME_NO_CACHE".into(), "1".into()));
+        spec.streams.push(ShardedSpec::new(KEPT.name, 1));
+        spec.extra_args.push("--retention-age-s=1800".into());
+        spec.extra_args.push("--retention-grace-s=0".into());
+        spec.env.extend(uncached(&clock));
     });
-    let mut client = CacheClient::connect(&brokers, 0).await;
-    client.put_for("before", b"v", Some(1_000)).await.unwrap();
-    clock.set_offset(-30);
-    client.put_for("after", b"v", Some(1_000)).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(client.get("before").await, None);
-    assert_eq!(client.get("after").await, None);
-    assert_eq!(brokers.log(0).matches("clock was set back").count(), 1);
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    let (_client, mut stream) = client(&brokers, 0).await;
+    cache.put_for("lock", b"v", Some(600_000)).await.unwrap();
+    cache.put_for("before", b"v", Some(1_000)).await.unwrap();
+    stream.must_publish(KEPT.name, "early").await;
+    clock.set_offset(-WRONG_S);
+    cache.put_for("after", b"v", Some(1_000)).await.unwrap();
+    stream.must_publish(KEPT.name, "late").await;
+    brokers.wait_metric(0, "felix_wrong_clocks", 1.0);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(cache.get("before").await, None);
+    assert_eq!(cache.get("after").await, None);
+    clock.set_offset(WRONG_S);
+    assert_eq!(base_later(&brokers, 0).await, 0);
+    assert!(cache.get("lock").await.is_some());
+    assert_eq!(
+        brokers.log(0).matches("a wall clock has stepped").count(),
+        1
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_or_leader() {
+    let Some(clock) = WallClock::or_skip() else {
+        return;
+    };
+    let mut brokers = three([1800; 3], Some(&clock));
+    wait_open(&brokers, 0, KEPT).await;
+    publish(&brokers, 0, 3).await;
+    wait_level(&brokers, 0, KEPT, 3).await;
+    brokers.cluster.node_mut(1).kill().unwrap();
+    clock.set_offset(WRONG_S);
+    brokers.start_node(1);
+    (0..3).for_each(|node| brokers.wait_metric_for(node, "felix_wrong_clocks", 1.0, LATER));
+    assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
+    wait_open_at(&brokers, 1, KEPT, 5).await;
+    assert_eq!(base_later(&brokers, 1).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_default_that_one_broker_alone_has_deletes_nothing_and_is_reported() {
+    let brokers = three([0, 1, 0], None);
+    wait_open(&brokers, 0, KEPT).await;
+    publish(&brokers, 0, 3).await;
+    wait_level(&brokers, 0, KEPT, 3).await;
+    brokers.wait_metric_for(1, "felix_retention_defaults_differing", 2.0, LATER);
+    assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
+    wait_open_at(&brokers, 1, KEPT, 5).await;
+    assert_eq!(base_later(&brokers, 1).await, 0);
+    assert!(brokers.log(1).contains("other retention defaults"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_replica_trims_after_its_leader_and_logs_it() {
+    let brokers = three([1; 3], None);
+    wait_open(&brokers, 0, KEPT).await;
+    publish(&brokers, 0, 3).await;
+    for node in 0..3 {
+        wait_base(&brokers, node, 3, LATER).await;
+        let role = if node == 0 { "leader" } else { "follower" };
+        let is_it =
+            |line: &str| ["has deleted", "below=3", "age", role].map(|it| line.contains(it));
+        let deadline = Instant::now() + LATER;
+        while !brokers.log(node).lines().any(|it| is_it(it) == [true; 4]) {
+            assert!(Instant::now() < deadline, "{}", brokers.log(node));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
 }

@@ -9,6 +9,7 @@
 //! Bounds: memory of keys and of values for the whole core. At the first, new keys are refused as
 //! overload; at the second, old values leave memory and are read from the log.
 
+mod clock;
 mod compact;
 mod conditional;
 mod load;
@@ -24,8 +25,8 @@ use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
 use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
 use crate::proto::cache::{
-    Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, OwnerClock, Served, Staged,
-    Versioned, Written,
+    Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
+    Written,
 };
 
 /// One log of one shard.
@@ -35,7 +36,7 @@ type CacheKey = (Arc<ShardId>, CacheLog);
 pub(crate) struct Caches {
     caches: NameMap<LogRef, Cache>,
     by_key: NameMap<CacheKey, LogRef>,
-    clock: OwnerClock,
+    clock: clock::TtlClock,
     memory: Memory,
     /// Writes in flight. Nobody waits for the delete of an expired key.
     writes: Slots<(Staged, Option<Asker>)>,
@@ -129,7 +130,7 @@ impl Caches {
     ) -> Result<(), Failure> {
         cx.check_leads(&key.0, generation)?;
         let is_full = self.memory.index_bytes >= CACHE_INDEX_BYTES_PER_CORE;
-        let now_ms = self.clock.at(cx.wall_us, cx.mono);
+        let now_ms = self.now_ms(cx);
         let (log, cache) = self.open(cx, key)?;
         if let Some(loading) = &mut cache.loading {
             return loading.hold(cx.now, ticket, generation, request);
@@ -261,12 +262,12 @@ impl Caches {
         staged: Staged,
         stored: Result<u64, Failure>,
     ) -> Result<(u64, Written), Failure> {
+        let now_ms = self.now_ms(cx);
         let Some(cache) = self.caches.get_mut(&log) else {
             cx.metrics.internal_faults.inc();
             tracing::error!("a cache write came back to a state that is not there");
             return Err(Failure::StorageFailed);
         };
-        let now_ms = self.clock.at(cx.wall_us, cx.mono);
         let written = match stored {
             Ok(offset) => cache.index.applied(staged, offset, now_ms),
             Err(_) => {
@@ -335,13 +336,9 @@ impl Caches {
     }
 
     fn expire(&mut self, cx: &mut Leading<impl Host>) {
-        let now_ms = self.clock.at(cx.wall_us, cx.mono);
-        if let (0, Some(by_ms)) = (cx.index, self.clock.take_step_back(cx.wall_us)) {
-            tracing::warn!(
-                by_ms,
-                "the wall clock was set back; TTLs go on by the monotonic clock"
-            );
-        }
+        let Some(now_ms) = self.deletion_time_ms(cx) else {
+            return;
+        };
         let mut deletes = Vec::new();
         for (log, cache) in &mut self.caches {
             let (Some(generation), Some(index)) = (cache.writable(cx), cache.index.values_mut())

@@ -3,6 +3,7 @@
 //!
 //! The context never calls a part. It queues, and the loop delivers.
 
+mod agreement;
 mod event_run;
 mod exchange;
 mod former;
@@ -27,6 +28,7 @@ use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::proto::MonoTime;
 
+pub(crate) use agreement::SharedAgreement;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
@@ -34,7 +36,7 @@ pub(super) use message::{
     Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
     StreamReply, WatchRead, Work,
 };
-pub(crate) use retention::{follower_bound, shard_of};
+pub(crate) use retention::{follower_bound, key_of_stream, shard_of};
 pub(super) use slots::Slots;
 pub(super) use storage::{clip, log_name, ReadResult, Reader, StreamWrite, Writer};
 pub(super) use timers::Timer;
@@ -61,12 +63,14 @@ pub(crate) struct Context<H: Host> {
     pub now: Instant,
     pub mono: MonoTime,
     pub wall_us: u64,
+    pub agreed: agreement::Agreed,
     pub timers: timers::Timers,
     /// Streams with bytes left unread by a quantum or a bound.
     pub read_again: Vec<(ConnId, StreamId)>,
 
     exchange: exchange::Exchange,
     io: storage::LogIo,
+    retention: retention::State,
 }
 
 impl<H: Host> Context<H> {
@@ -92,6 +96,8 @@ impl<H: Host> Context<H> {
             now,
             mono: MonoTime::ZERO,
             wall_us: host.wall_us(),
+            agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
+            retention: retention::State::default(),
             timers: timers::Timers::default(),
             read_again: Vec::new(),
             exchange: exchange::Exchange::new(settings.cores),
@@ -109,6 +115,7 @@ impl<H: Host> Context<H> {
         self.now = self.host.now();
         self.mono = MonoTime::from_micros(self.elapsed_us(self.started));
         self.wall_us = self.host.wall_us();
+        self.tick_agreement();
     }
 
     pub fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {

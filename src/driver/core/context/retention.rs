@@ -1,21 +1,30 @@
-//! How long the streams of this core keep their records: tells the storage, decides nothing else.
+//! How long the streams of this core keep their records: tells the storage, and logs what it trimmed.
 //!
-//! Invariant INV-10: of a `Quorum` stream nothing is trimmed that a majority may lack. Its bound starts
-//! at 0. The leader raises it to the commit offset. A follower raises it to what matches the leader's log,
-//! but only if the two are a majority: a leader chosen from the others may rewrite those offsets, and a
-//! replica that starts above them could not tell.
+//! The limits are the cluster's ([`Agreement::limits`](crate::proto::agreement::Agreement::limits)). Beside them each
+//! log has a bound, which starts at 0.
+//!
+//! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
+//! that its leader has told it. So a follower deletes only what both its leader and its own limits have let go.
+//!
+//! A leader of an older release tells no base. Its follower goes up to what matches the leader's log, but only if the
+//! two are a majority: a leader chosen from the others may rewrite those offsets, and a replica that starts above them
+//! could not tell.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use storage_uring::{LogKind, LogName, LogRef, Retention};
+use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
 
-use crate::catalog::core_of;
+use crate::catalog::{core_of, StreamRetention};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::proto::agreement::{stream_key, Limits};
 
 use super::storage::log_name;
 use super::Context;
 
+/// Log lines about trims in one round of housekeeping. The others wait, and a log's trims are joined meanwhile.
+const TRIM_LINES: usize = 20;
 /// Most replicas of which a leader and one follower are a majority.
 const REPLICAS_OF_TWO_MAX: usize = 3;
 
@@ -41,23 +50,118 @@ pub fn shard_of(log: &LogName) -> Option<ShardId> {
     })
 }
 
+pub fn key_of_stream(shard: &ShardId) -> u64 {
+    let (tenant, namespace) = (shard.tenant.as_str(), shard.namespace.as_str());
+    stream_key([tenant, namespace, shard.name.as_str()])
+}
+
+impl From<StreamRetention> for Limits {
+    fn from(declared: StreamRetention) -> Self {
+        let micros = |age: std::time::Duration| u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
+        Self {
+            bytes: declared.bytes,
+            age_us: declared.age.map(micros),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The limits that the storage has change with time alone.
+    pub is_transient: bool,
+    /// Trims that wait for their log line, and their order.
+    unlogged: BTreeMap<LogRef, Trim>,
+    order: VecDeque<LogRef>,
+}
+
 impl<H: Host> Context<H> {
+    pub fn default_limits(&self) -> Limits {
+        Limits {
+            bytes: Some(self.settings.retention.bytes),
+            age_us: Some(self.settings.retention.age_us),
+        }
+    }
+
+    pub fn declared_limits(&self, shard: &ShardId) -> Limits {
+        let stream = self.routes.stream_of(shard);
+        stream.map(|it| it.retention.into()).unwrap_or_default()
+    }
+
+    /// The limits of a stream in this cluster, whatever the clocks do.
+    pub fn cluster_limits(&self, shard: &ShardId) -> Limits {
+        let (own, defaults) = (self.declared_limits(shard), self.default_limits());
+        let policy = &self.agreed.latest.policy;
+        policy.limits(key_of_stream(shard), own, defaults)
+    }
+
     /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
     pub fn apply_retention(&self, shard: &ShardId, log: LogRef) {
+        let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
+        self.set_limits(shard, log, if is_unbounded { u64::MAX } else { 0 });
+    }
+
+    fn set_limits(&self, shard: &ShardId, log: LogRef, below: u64) {
         if shard.kind != ShardKind::Stream {
             return;
         }
-        let of_broker = self.settings.retention;
-        let own = self.routes.stream_of(shard).map(|stream| stream.retention);
-        let own = own.unwrap_or_default();
-        let age_us = |age: std::time::Duration| u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
+        let (own, defaults) = (self.declared_limits(shard), self.default_limits());
+        let (agreement, now) = (&self.agreed.latest, self.agreed.now);
+        let limits = agreement.limits(key_of_stream(shard), own, defaults, now);
         let retention = Retention {
-            bytes: own.bytes.unwrap_or(of_broker.bytes),
-            age_us: own.age.map_or(of_broker.age_us, age_us),
-            below: if is_unbounded { u64::MAX } else { 0 },
+            bytes: limits.bytes.unwrap_or(0),
+            age_us: limits.age_us.unwrap_or(0),
+            below,
         };
         self.storage.set_retention(log, retention);
+    }
+
+    /// The agreement has changed; the bounds stay.
+    pub(super) fn update_limits(&self) {
+        for (shard, log) in self.main_logs() {
+            self.set_limits(shard, log, self.storage.retention(log).below);
+        }
+    }
+
+    /// Adds the logs whose base has risen.
+    pub fn poll_raised(&mut self, logs: &mut Vec<LogRef>) {
+        let before = logs.len();
+        self.storage.poll_raised(logs);
+        for &log in &logs[before..] {
+            let Some(mut trim) = self.storage.take_trim(log) else {
+                continue;
+            };
+            match self.retention.unlogged.get(&log) {
+                Some(earlier) => trim.offsets.start = earlier.offsets.start,
+                None => self.retention.order.push_back(log),
+            }
+            self.retention.unlogged.insert(log, trim);
+        }
+    }
+
+    /// Call it in each round of housekeeping.
+    pub fn log_trims(&mut self) {
+        for _ in 0..TRIM_LINES {
+            let next = self.retention.order.pop_front();
+            let Some((log, trim)) = next.and_then(|it| self.retention.unlogged.remove_entry(&it))
+            else {
+                return;
+            };
+            let Some(shard) = self.shard_of(log) else {
+                continue;
+            };
+            let limits = self.storage.retention(log);
+            let (reason, limit) = match trim.is_by_age {
+                true => ("age", limits.age_us / 1_000_000),
+                false => ("bytes", limits.bytes),
+            };
+            let role = if self.is_leader(shard) {
+                "leader"
+            } else {
+                "follower"
+            };
+            let (from, below) = (trim.offsets.start, trim.offsets.end);
+            tracing::info!(%shard, from, below, reason, limit, role, "retention has deleted records");
+        }
     }
 
     /// The catalog changed roles or limits. Replication raises its bounds again afterwards.

@@ -90,6 +90,11 @@ pub(crate) enum Reader {
     Leader {
         fetch: u64,
     },
+    /// For the age of the last record that a follower lacks.
+    BeforeStart {
+        led: u64,
+        epoch: u64,
+    },
 }
 
 pub(crate) type ReadResult = Result<ReadBatch, ReadError>;
@@ -171,12 +176,24 @@ impl<H: Host> Context<H> {
     pub fn write<'a>(
         &mut self,
         log: LogRef,
-        Generation(generation): Generation,
+        generation: Generation,
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         labels: &[(usize, &[u8])],
         writer: Writer,
     ) -> Result<Range<u64>, AppendError> {
-        let (token, now_us) = (self.io.writes.insert(writer), self.wall_us);
+        self.write_at(log, (generation, self.stamp_us()), records, labels, writer)
+    }
+
+    /// The same for records that have their time.
+    pub fn write_at<'a>(
+        &mut self,
+        log: LogRef,
+        (Generation(generation), now_us): (Generation, u64),
+        records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        writer: Writer,
+    ) -> Result<Range<u64>, AppendError> {
+        let token = self.io.writes.insert(writer);
         let queued = self
             .storage
             .append(log, generation, now_us, records, labels, token);

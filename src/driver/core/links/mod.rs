@@ -6,6 +6,7 @@
 mod link;
 mod liveness;
 mod report;
+mod survey;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -34,6 +35,7 @@ const DRAINING_RETRY: Duration = Duration::from_millis(200);
 pub(super) enum Requester {
     Forward(u64),
     Leader(u64),
+    Survey,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +62,8 @@ pub(super) struct Links {
     resolved: NameMap<NodeId, Vec<SocketAddr>>,
     /// Links that had input since they were last polled.
     woken: Vec<LinkId>,
+    /// On core 0.
+    surveyor: Option<survey::Surveyor>,
 }
 
 impl Links {
@@ -187,6 +191,11 @@ impl Links {
                         let frame = leader.encode(cx, token, correlation);
                         self.write(cx, id, stream, correlation, frame);
                     }
+                    Requester::Survey => {
+                        let (surveyor, node) = (self.surveyor.as_mut(), link.machine.peer());
+                        let frame = surveyor.and_then(|it| it.encode(cx, node, correlation));
+                        self.write(cx, id, stream, correlation, frame);
+                    }
                 },
                 Some(LinkAction::Done {
                     token,
@@ -197,6 +206,11 @@ impl Links {
                         return Some((token, ForwardEvent::Done(sent_as, result)))
                     }
                     Requester::Leader(token) => leader.handle_response(cx, token, result),
+                    Requester::Survey => {
+                        if let Some(surveyor) = &mut self.surveyor {
+                            surveyor.handle_answer(cx, link.machine.peer(), result);
+                        }
+                    }
                 },
                 Some(LinkAction::Dial { epoch }) => self
                     .by_conn
@@ -212,7 +226,12 @@ impl Links {
                     let node = link.machine.peer();
                     match report {
                         LinkReport::Up => leader.handle_link_up(cx, node),
-                        LinkReport::Lost { .. } => leader.wake_queue(node),
+                        LinkReport::Lost { .. } => {
+                            leader.wake_queue(node);
+                            if let Some(surveyor) = &mut self.surveyor {
+                                surveyor.machine.on_disconnected(node, cx.agreed.now);
+                            }
+                        }
                         LinkReport::NeverUp(_) => {
                             leader.wake_queue(node);
                             let addrs = self.resolved.get(node).map_or(&[][..], Vec::as_slice);
@@ -276,7 +295,7 @@ impl Links {
     }
 
     /// Links to brokers that left the catalog close once their requests in flight have ended.
-    pub fn handle_catalog(&mut self, cx: &Context<impl Host>) {
+    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         for (node, &id) in &self.by_node {
             let Some(link) = self.links.get_mut(id.0) else {
                 continue;
@@ -291,6 +310,7 @@ impl Links {
             }
             self.woken.push(id);
         }
+        self.survey(cx);
     }
 
     pub fn has_work(&self) -> bool {

@@ -182,6 +182,19 @@ impl<H: Host> Stream<'_, H> {
                     m,
                 );
             }
+            Ok(Extension::Survey { correlation, known }) => {
+                let agreed = &self.cx.agreed;
+                let report = agreed.latest.report(agreed.now, self.cx.wall_us);
+                let report = report.encode(known);
+                let answer = Extension::SurveyOk {
+                    correlation,
+                    report,
+                };
+                return match answer.parts() {
+                    Ok([frame, ..]) => self.send(frame),
+                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                };
+            }
             Ok(Extension::Records(m)) if is_foreign(&m.records) => {
                 self.cx
                     .metrics

@@ -118,6 +118,7 @@ impl Core {
             settings,
             catalog: parts.catalog,
             metrics: parts.metrics,
+            agreement: Arc::clone(&parts.state.agreement),
             state: parts.state,
         };
         let disk = Disk {

@@ -174,6 +174,8 @@ pub struct FollowerLog {
     below_commit: Option<Generation>,
     /// An operator gave up what was committed before this generation and its leader lacked.
     accepted_loss: Option<Generation>,
+    /// The base that the leader of a generation has told.
+    released: Option<(Generation, u64)>,
     waiting: VecDeque<FollowerRequest>,
     waiting_bytes: usize,
     current: Option<Current>,
@@ -200,6 +202,7 @@ impl FollowerLog {
             confirmed: None,
             below_commit: None,
             accepted_loss: None,
+            released: None,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             current: None,
@@ -260,6 +263,13 @@ impl FollowerLog {
     /// The commit offset, as far as this replica has the records below it synced; for storage to keep.
     pub(crate) fn durable_commit(&self) -> u64 {
         self.at.commit.min(self.at.durable_tail)
+    }
+
+    /// The offset below which the present leader has let retention trim this stream.
+    pub(crate) fn released_below(&self) -> u64 {
+        let released = self.released.filter(|it| it.0 == self.at.accepted);
+        let base = released.map(|(_, base)| base);
+        base.min(self.match_mark()).unwrap_or(0)
     }
 
     /// Whether no request waits for an answer.

@@ -33,8 +33,19 @@ impl FollowerLog {
     /// A compacted log that is matched that far follows; the leader says so only once the records
     /// that replace the head are here. A main log that is not matched that far drops the head that
     /// nobody can compare now and keeps the rest, where a rebuild would discard committed records.
+    ///
+    /// A stream keeps what is matched or committed until its own retention lets it go too, so a leader that
+    /// has trimmed too much takes nothing from it.
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
         let is_matched = self.match_mark() >= Some(base);
+        let is_held = self.at.base < base && base <= self.at.durable_tail;
+        if !self.takes_base && is_held && (is_matched || base <= self.at.commit) {
+            if !is_matched {
+                self.match_from(request, base);
+            }
+            self.released = Some((request.generation, base));
+            return self.owe(request, OwedAnswer::Matched);
+        }
         let may = match is_matched {
             true => self.takes_base && base <= self.at.durable_tail,
             false => !self.is_companion && base < self.at.durable_tail,
@@ -83,6 +94,7 @@ impl FollowerLog {
     fn place(&mut self, request: &FollowerRequest, base: u64) {
         let generation = request.generation;
         self.start(DiskWork::Place { generation, base });
+        self.released = None;
         if self.health == LogHealth::Broken {
             // What recovery refused takes no event before it is placed anew.
             self.health = LogHealth::Open;

@@ -213,6 +213,10 @@ pub(super) enum Want {
     Bootstrap,
     /// Tell it where the log begins by now.
     Base,
+    /// Let retention trim its stream below this offset.
+    Release {
+        base: u64,
+    },
     Rebuild,
     Status {
         confirm: bool,
@@ -442,6 +446,10 @@ impl Cursor {
                 };
                 (ask, Sent::Base { base: log.base })
             }
+            Want::Release { base } => {
+                (self.told_base, self.exchange.owed_base) = (base, None);
+                (Ask::Trim { base: Offset(base) }, Sent::Base { base })
+            }
             Want::Rebuild => {
                 if let Some(halt) = &mut self.halt {
                     halt.is_asked = true;
@@ -519,7 +527,8 @@ impl Cursor {
 
     /// The follower's connection has come up anew.
     pub fn on_peer_up(&mut self) {
-        self.is_known_to_take_it = false;
+        // A new process has not been told.
+        (self.is_known_to_take_it, self.told_base) = (false, 0);
         self.pause
             .take_if(|pause| pause.cause == PauseCause::Unreachable);
         let was_unsupported = self

@@ -45,6 +45,11 @@ pub(super) struct Exchange {
     refused_marks: bool,
     pub commit_told: u64,
     pub commit_due: Option<MonoTime>,
+    /// A base of the leader's stream that the follower is told once it has reached the second offset. Later ones
+    /// wait, or a follower that lags would never be told any.
+    pub owed_base: Option<(u64, u64)>,
+    /// The limits allow the follower to begin here.
+    pub allowed_start: u64,
 }
 
 impl Exchange {

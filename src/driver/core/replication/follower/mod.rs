@@ -114,7 +114,10 @@ impl Follower {
     }
 
     fn open(&mut self, cx: &mut Context<impl Host>, key: ReplicaLogKey) -> u64 {
-        let log = cx.open_log(&key.shard, log_kind(key.log)).ok();
+        let log = match key.log {
+            ReplicaLog::Stream => cx.main_log(&key.shard).ok(),
+            other => cx.open_log(&key.shard, log_kind(other)).ok(),
+        };
         if log.is_none() {
             tracing::error!(log = %key, "the copy cannot be opened; its leader is told so");
         }
@@ -277,9 +280,11 @@ impl Replica {
                 let labels = marks
                     .map(|it| Labels::of_marks(it, *skip))
                     .unwrap_or_default();
-                let queued = cx.write(
+                // Retention goes by the leader's time, however late the records are copied.
+                let time_us = labels.latest_time_us().unwrap_or_else(|| cx.stamp_us());
+                let queued = cx.write_at(
                     log,
-                    *generation,
+                    (*generation, time_us),
                     payloads.iter().skip(*skip),
                     &labels.runs(),
                     writer,
@@ -332,7 +337,7 @@ impl Replica {
         tracing::error!(log = %self.key, damage, "the copy is damaged; it waits until its leader has it made anew");
     }
 
-    /// Passes on the commit offset, and lets retention trim what matches the leader's log.
+    /// Passes on the commit offset, and how far retention may trim (INV-10).
     fn update_storage(&mut self, cx: &Context<impl Host>) {
         let Some(log) = self.log else { return };
         cx.storage.note_commit(log, self.machine.durable_commit());
@@ -342,17 +347,24 @@ impl Replica {
         if self.bound.is_none() {
             cx.apply_retention(&self.key.shard, log);
         }
-        let bound = if cx.is_on_etcd() {
-            // What only this replica and the leader hold is not committed unless it is in sync.
-            self.machine.durable_commit()
-        } else {
-            let route = cx.routes.shard(&self.key.shard);
-            let replicas = route.map_or(usize::MAX, |route| route.replicas.len());
-            follower_bound(replicas, self.machine.matched_with_leader())
-        };
+        let mut bound = self.machine.released_below();
+        if cx.agreed.latest.policy.has_older() {
+            bound = bound.max(self.bound_beside_older_leader(cx).unwrap_or(0));
+        }
         if self.bound.replace(bound) != Some(bound) {
             cx.storage.set_retention_bound(log, bound);
         }
+    }
+
+    fn bound_beside_older_leader(&self, cx: &Context<impl Host>) -> Option<u64> {
+        let route = cx.routes.shard(&self.key.shard)?;
+        let leader = &cx.routes.node(route.leader).node_id;
+        let bound = match cx.is_on_etcd() {
+            // What only this replica and the leader hold is not committed unless it is in sync.
+            true => self.machine.durable_commit(),
+            false => follower_bound(route.replicas.len(), self.machine.matched_with_leader()),
+        };
+        cx.agreed.latest.policy.is_older(leader).then_some(bound)
     }
 }
 

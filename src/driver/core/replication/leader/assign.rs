@@ -300,6 +300,7 @@ impl<H: Host> Leader<H> {
             if led.is_some_and(|led| led.is_in(OpeningPhase::Failed)) && self.fault.is_none() {
                 self.start_machine(cx, id);
             }
+            self.check_starts(cx, id);
         }
         let shards = self.shards.values();
         let followers: BTreeSet<_> = shards.flat_map(|led| &led.assignment.followers).collect();

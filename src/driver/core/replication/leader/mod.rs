@@ -13,6 +13,7 @@ mod admission;
 mod assign;
 mod batch;
 mod commit;
+mod completeness;
 mod generation;
 mod health;
 mod inspect;

@@ -2,6 +2,7 @@
 
 mod in_sync;
 mod marking;
+mod starts;
 mod types;
 mod verifying;
 mod views;
@@ -144,6 +145,9 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         if base > shipped.base {
             shipped.restated = synced;
+            for cursor in &mut shipped.cursors {
+                cursor.exchange.owed_base.get_or_insert((base, synced));
+            }
         }
         (shipped.base, shipped.synced) = (base, synced);
         if at == 0 {

@@ -36,6 +36,10 @@ impl<G: ReportGate> ShardLeader<G> {
             let cursor = self.logs[at].cursors.get(usize::from(follower.0))?;
             let mut want = cursor.want(&self.view(at), &self.spec.limits, now);
             if at == 0 && self.is_open() {
+                if matches!(want, Want::Nothing | Want::Fetch { .. }) {
+                    let release = self.logs[0].want_release(cursor, self.view(0).committed);
+                    want = release.unwrap_or(want);
+                }
                 want = cursor.want_of_open(want, self.floor, self.mark.get().unwrap_or(0));
             }
             let may = match want {
@@ -51,7 +55,9 @@ impl<G: ReportGate> ShardLeader<G> {
                     (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
                         && self.is_in_turn(at, follower)
                 }
-                Want::Bootstrap | Want::Base | Want::Rebuild => self.opening.is_open(),
+                Want::Bootstrap | Want::Base | Want::Release { .. } | Want::Rebuild => {
+                    self.opening.is_open()
+                }
             };
             if may {
                 return Some((at, want));

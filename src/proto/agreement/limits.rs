@@ -1,0 +1,92 @@
+//! The retention limits that one broker has in force.
+
+/// How much of a stream is kept. `None` leaves a limit to the broker's settings, and 0 is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub bytes: Option<u64>,
+    pub age_us: Option<u64>,
+}
+
+impl Limits {
+    pub fn or(self, defaults: Self) -> Self {
+        Self {
+            bytes: self.bytes.or(defaults.bytes),
+            age_us: self.age_us.or(defaults.age_us),
+        }
+    }
+
+    pub fn deletes(self) -> bool {
+        self.bytes.max(self.age_us) > Some(0)
+    }
+
+    /// Where `other` has a limit, the one that keeps more.
+    pub(super) fn most_generous(self, other: Self) -> Self {
+        let longer = |own: Option<u64>, other: Option<u64>| match (own, other) {
+            (Some(0), _) | (_, Some(0)) => Some(0),
+            _ => own.max(other),
+        };
+        Self {
+            bytes: longer(self.bytes, other.bytes),
+            age_us: longer(self.age_us, other.age_us),
+        }
+    }
+}
+
+/// A broker's defaults, and what its catalog has in force for each stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LimitTable {
+    pub defaults: Limits,
+    /// Ascending by [`stream_key`].
+    pub(super) streams: Vec<(u64, Limits)>,
+    /// Tells this table from another.
+    pub(super) digest: u64,
+    has_limits: bool,
+}
+
+impl LimitTable {
+    pub fn new(defaults: Limits, mut streams: Vec<(u64, Limits)>) -> Self {
+        streams.sort_unstable_by_key(|(key, _)| *key);
+        let rows = || streams.iter().copied().chain([(0, defaults)]);
+        let words = rows().flat_map(|(key, it)| [key, word_of(it.bytes), word_of(it.age_us)]);
+        Self {
+            defaults,
+            digest: fnv(words.flat_map(u64::to_be_bytes)),
+            has_limits: rows().any(|(_, limits)| limits.deletes()),
+            streams,
+        }
+    }
+
+    pub fn has_limits(&self) -> bool {
+        self.has_limits
+    }
+
+    pub fn longest_age_us(&self) -> u64 {
+        let ages = self.streams.iter().map(|(_, it)| it.age_us);
+        ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
+    }
+
+    /// This broker's limits for a stream. If it does not know the stream, its defaults count where `declared`
+    /// has no limit.
+    pub(super) fn limits(&self, stream: u64, declared: Limits) -> Limits {
+        let at = self.streams.binary_search_by_key(&stream, |(key, _)| *key);
+        at.map_or(declared, |at| self.streams[at].1)
+            .or(self.defaults)
+    }
+}
+
+/// Stands for a stream's name between brokers. A collision can only keep records longer.
+pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
+    fnv(names.iter().flat_map(|name| name.bytes().chain([0])))
+}
+
+/// A limit as it travels.
+pub(super) fn word_of(limit: Option<u64>) -> u64 {
+    limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1))
+}
+
+/// FNV-1a of 64 bits.
+fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}

@@ -1,0 +1,85 @@
+//! Where the followers' logs of a stream begin: telling them how far they may trim, and rebuilding one that has
+//! trimmed too far.
+
+use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader, ShippedLog};
+use crate::proto::replication::leader::answers::{News, Setting};
+use crate::proto::replication::leader::cursor::{Cursor, Want};
+use crate::proto::replication::leader::halt::HaltReason;
+use crate::proto::MonoTime;
+use crate::wire::internal::ReplicaLog;
+
+impl ShippedLog {
+    /// The leader's base, once the follower has all that was written to stand for the records below it.
+    pub(super) fn want_release(&self, cursor: &Cursor, committed: Option<u64>) -> Option<Want> {
+        let exchange = &cursor.exchange;
+        let known = cursor.told_base.max(exchange.status()?.base);
+        let owed = exchange.owed_base.filter(|(base, _)| known < *base);
+        let (base, needed) = owed.unwrap_or((self.base, self.restated));
+        let is_owed = self.log == ReplicaLog::Stream
+            && known < base
+            && cursor.counted() >= Some(needed)
+            && committed.is_none_or(|committed| base <= committed);
+        let is_free = cursor.pause.is_none() && cursor.fetching.is_none() && !exchange.must_ask;
+        (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
+    }
+
+    /// Where the follower begins, if that is later than the leader and has not been allowed.
+    fn late_start(&self, cursor: &Cursor) -> Option<u64> {
+        let exchange = &cursor.exchange;
+        let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
+        let is_late = start > self.base.max(exchange.allowed_start) && start <= self.synced;
+        (self.log == ReplicaLog::Stream && is_late && cursor.counted().is_some()).then_some(start)
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// An offset at which a follower begins, of which [`Self::on_start_judged`] should hear.
+    pub(crate) fn start_to_judge(&self) -> Option<u64> {
+        let main = self.logs.first().filter(|_| self.is_open())?;
+        let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));
+        places
+            .filter_map(|it| main.late_start(&main.cursors[it]))
+            .min()
+    }
+
+    /// Whether the limits allow a replica to lack the records below `start`.
+    pub(crate) fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
+        for place in 0..self.spec.followers.len() {
+            let (view, can_spare) = (self.view(0), self.can_spare(place));
+            let main = &mut self.logs[0];
+            if main.late_start(&main.cursors[place]) != Some(start) {
+                continue;
+            }
+            let cursor = &mut main.cursors[place];
+            if is_allowed {
+                cursor.exchange.allowed_start = start;
+            } else if can_spare {
+                let (reason, follower) = (HaltReason::NeedsBootstrap, FollowerIdx(place as u16));
+                let mut setting = Setting {
+                    log: &view,
+                    generation: self.spec.generation,
+                    limits: &self.spec.limits,
+                    now,
+                    random: &mut self.random,
+                };
+                cursor.halt_for(reason, &mut setting, &mut News::default());
+                self.events.push_back(ShardEvent::Halted {
+                    follower,
+                    log: main.log,
+                    reason,
+                });
+            }
+        }
+    }
+
+    /// A follower that makes the majority for its records is better than none, wherever it begins.
+    fn can_spare(&self, place: usize) -> bool {
+        let cursors = &self.logs[0].cursors;
+        let needed = cursors[place].position.min(self.mark.get());
+        let holders = cursors
+            .iter()
+            .filter(|it| it.counted() >= needed.or(Some(0)));
+        // The leader takes the place of this follower in the count.
+        cursors.len() == 1 || (needed.is_some() && holders.count() >= self.mark.majority())
+    }
+}

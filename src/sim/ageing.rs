@@ -1,0 +1,204 @@
+//! Retention by age and TTLs under wrong clocks and differing settings, judged by the true time (I70 to I72).
+//!
+//! Any wall clock may step while its broker runs. One broker of a seed may also start with a wrong clock, and one may
+//! have a shorter default age than the others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::disk::{Change, Journal, LogKey, SimLog};
+use super::env::{CoreAt, Env, Fault};
+use super::random::Choices;
+use crate::driver::core::SharedAgreement;
+
+const SWEEP_PERIOD_US: u64 = 200_000;
+const ODD_AGE_US: u64 = 100_000;
+/// A broker that takes its time from a peer errs by half a round trip.
+const SLACK_US: u64 = 600_000;
+
+#[derive(Debug)]
+pub(super) struct Ageing {
+    choices: Choices,
+    /// The default age limit of the brokers; 0 is none.
+    age_us: u64,
+    odd_broker: Option<usize>,
+    bad_clock: Option<usize>,
+    processes: BTreeMap<usize, Process>,
+    /// When each record of a stream was first appended; `None` if no broker could know the time then.
+    appended_us: BTreeMap<(usize, Bytes), Option<u64>>,
+    /// The highest base that a leader of each stream has had.
+    leaders_base: BTreeMap<usize, u64>,
+    swept_us: BTreeMap<(usize, usize), u64>,
+}
+
+#[derive(Debug)]
+struct Process {
+    incarnation: u32,
+    agreement: Arc<SharedAgreement>,
+    epoch: Instant,
+    started_wrong: bool,
+    /// It started with a wrong clock, and no peer had corrected it when this turn began.
+    is_misled: bool,
+}
+
+impl Ageing {
+    /// No limits, and right clocks at every start.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            choices: Choices::new(seed, 40),
+            age_us: 0,
+            odd_broker: None,
+            bad_clock: None,
+            processes: BTreeMap::new(),
+            appended_us: BTreeMap::new(),
+            leaders_base: BTreeMap::new(),
+            swept_us: BTreeMap::new(),
+        }
+    }
+}
+
+impl Env {
+    pub(super) fn draw_ageing(&mut self) {
+        // Without peers that answer, a broker has only its own clock and settings.
+        if !self.catalog.is_replicated(0) || self.plan.legacy_nodes.contains(&true) {
+            return;
+        }
+        let (ageing, nodes) = (&mut self.ageing, self.plan.nodes);
+        let choices = &mut ageing.choices;
+        ageing.age_us = *choices.pick(&[0, 0, 300_000, 1_500_000, 240_000_000, 240_000_000]);
+        ageing.odd_broker = choices.chance(400).then(|| choices.index(nodes));
+        ageing.bad_clock = choices.chance(400).then(|| choices.index(nodes));
+        let is_odd = ageing.odd_broker.is_some();
+        self.judge
+            .count("brokers_with_other_defaults", is_odd.into());
+    }
+
+    pub(super) fn default_age_us(&self, node: usize) -> u64 {
+        match self.ageing.odd_broker == Some(node) {
+            true => ODD_AGE_US,
+            false => self.ageing.age_us,
+        }
+    }
+
+    /// What the cores of a process share. The first one to start finds the clock set.
+    pub(super) fn process_of(&mut self, at: CoreAt) -> (Arc<SharedAgreement>, Instant) {
+        let ageing = &mut self.ageing;
+        let known = ageing.processes.get(&at.node);
+        if known.is_none_or(|it| it.incarnation != at.incarnation) {
+            let started_wrong = ageing.bad_clock == Some(at.node) && ageing.choices.chance(600);
+            let offset_us = ageing.choices.between(300_000_000, 3_600_000_000) as i64;
+            let sign = *ageing.choices.pick(&[-1, 1]) * i64::from(started_wrong);
+            self.wall_offset_us[at.node] = sign * offset_us;
+            let process = Process {
+                incarnation: at.incarnation,
+                agreement: Arc::default(),
+                epoch: Instant::now(),
+                started_wrong,
+                is_misled: started_wrong,
+            };
+            let grace = std::time::Duration::from_secs(300);
+            process.agreement.grace.get_or_init(|| grace);
+            ageing.processes.insert(at.node, process);
+            self.judge
+                .count("starts_with_a_wrong_clock", started_wrong.into());
+        }
+        let process = &self.ageing.processes[&at.node];
+        (Arc::clone(&process.agreement), process.epoch)
+    }
+
+    pub(super) fn before_turn(&mut self, node: usize) {
+        if let Some(process) = self.ageing.processes.get_mut(&node) {
+            process.is_misled = process.started_wrong && !process.agreement.is_confirmed();
+        }
+    }
+
+    pub(super) fn note_append(&mut self, node: usize, key: LogKey, change: &Change) {
+        let (SimLog::Stream, Change::Append { records, .. }) = (key.log, change) else {
+            return;
+        };
+        let at_us = Some(self.now_us).filter(|_| !self.ageing.processes[&node].is_misled);
+        for record in records {
+            let entry = self.ageing.appended_us.entry((key.shard, record.clone()));
+            entry.or_insert(at_us);
+        }
+    }
+
+    /// Does what the storage's timer does on a real broker. True if it has queued a trim.
+    pub(super) fn sweep(&mut self, at: CoreAt, journal: &mut Journal, led: &[usize]) -> bool {
+        let stream = |shard| LogKey {
+            shard,
+            log: SimLog::Stream,
+        };
+        for &shard in led {
+            let base = self.ageing.leaders_base.entry(shard).or_default();
+            *base = journal.seen(stream(shard)).base().max(*base);
+        }
+        let swept_us = self.ageing.swept_us.entry((at.node, at.core)).or_default();
+        if !self.may_inject || self.now_us < *swept_us + SWEEP_PERIOD_US {
+            return false;
+        }
+        *swept_us = self.now_us;
+        let mut has_trimmed = false;
+        for key in (0..self.catalog.shards.len()).map(stream) {
+            let due = journal.expired_below(key);
+            journal.note_due(key, due);
+            let (from, base) = (
+                journal.seen(key).base(),
+                journal.retention_bound(key).min(due),
+            );
+            if !journal.trim(key, base) {
+                continue;
+            }
+            has_trimmed = true;
+            self.count_fault(Fault::RaisedBase);
+            self.judge.count("trims_by_age", 1);
+            for offset in from..base {
+                self.check_age(at.node, key, offset, journal);
+            }
+            let told = self.ageing.leaders_base.get(&key.shard).copied();
+            if !led.contains(&key.shard) && Some(base) > told {
+                let seen = format!("n{} trims {key:?} to {base}; leaders: {told:?}", at.node);
+                self.judge.fail(71, seen);
+            }
+        }
+        has_trimmed
+    }
+
+    fn check_age(&mut self, node: usize, key: LogKey, offset: u64, journal: &Journal) {
+        let record = journal.seen(key).record(offset).cloned();
+        let appended = record.and_then(|it| *self.ageing.appended_us.get(&(key.shard, it))?);
+        let limit_us = Some(self.ageing.age_us).filter(|it| *it > 0);
+        let age_us = appended.map(|at_us| self.now_us - at_us);
+        let is_young = |age_us: &u64| limit_us.is_none_or(|it| age_us + self.slack_us() < it);
+        if let Some(age_us) = age_us.filter(is_young) {
+            let seen =
+                format!("n{node} deletes {offset} of {key:?} at {age_us} of {limit_us:?} us");
+            self.judge.fail(70, seen);
+        }
+    }
+
+    /// A cache goes by this time, to answer a request or to delete entries.
+    pub(super) fn check_ttl_clock(&mut self, node: usize, now_ms: u64, is_deleting: bool) {
+        let true_us = self
+            .wall_us(node)
+            .saturating_add_signed(-self.wall_offset_us[node]);
+        let error_us = match is_deleting {
+            true => (now_ms * 1000).saturating_sub(true_us),
+            false if self.ageing.processes[&node].is_misled => 0,
+            false => (now_ms * 1000).abs_diff(true_us),
+        };
+        if error_us > self.slack_us() {
+            let seen = format!("the TTLs of n{node} go by a time that is {error_us} us off");
+            self.judge.fail(72, seen);
+        }
+    }
+
+    /// A monotonic clock may run a quarter too fast.
+    fn slack_us(&self) -> u64 {
+        let fastest = (0..self.plan.nodes).map(|node| self.clock_us(node)).max();
+        SLACK_US + fastest.unwrap_or(0).saturating_sub(self.now_us)
+    }
+}
