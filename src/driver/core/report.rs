@@ -213,7 +213,11 @@ impl<H: Host> EventLoop<H> {
                     in_sync: self.leader.in_sync(shard),
                 }
             })
-            .chain(self.follower.snapshots().take(MAX_LISTED_SHARDS))
+            .chain(
+                self.follower
+                    .snapshots(&self.cx.storage)
+                    .take(MAX_LISTED_SHARDS),
+            )
             .collect()
     }
 

@@ -98,6 +98,7 @@ impl<H: Host> EventLoop<H> {
         self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
         self.links.survey(&mut self.cx);
         self.cx.log_trims();
+        self.follower.housekeep(&self.cx);
         self.peers.housekeep(&mut self.cx);
         self.clients.subscriptions_mut().housekeep();
         self.forwards.housekeep();

@@ -202,7 +202,7 @@ fn retention_under_a_new_leader(w: &mut World) {
     w.env.plan.legacy_nodes[..2].fill(true);
     w.until_open();
     w.publish(0, 2);
-    assert_eq!(bound(w), 2);
+    w.until(|w| bound(w) == 2);
     w.kill(0);
     w.kill(1);
     w.reassign(1);
@@ -214,7 +214,7 @@ fn retention_under_a_new_leader(w: &mut World) {
     w.boot(1);
     w.until_open();
     w.publish(1, 1);
-    assert_eq!(bound(w), 3);
+    w.until(|w| bound(w) == 3);
 }
 
 /// That follower may lead as soon as it has space again.

@@ -308,7 +308,16 @@ impl Cursor {
     }
 
     fn on_rebuild_refused(&mut self, code: PeerCode, at: &mut Setting<'_>, news: &mut News) {
+        let is_shippable =
+            self.position >= Some(at.log.base) && self.halted() == Some(HaltReason::NeedsBootstrap);
+        let start = self.exchange.status().map_or(0, |it| it.base);
         match code {
+            // A follower that only begins too late is better than none.
+            PeerCode::LogConflict if is_shippable && start > at.log.base => {
+                (self.halt, self.exchange.allowed_start) = (None, start);
+                self.start_over();
+                news.rebuild = Some(RebuildNews::Refused);
+            }
             PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => {
                 // It cannot be told to; the halt stays for an operator.
                 if let Some(halt) = &mut self.halt {

@@ -21,6 +21,7 @@ use crate::driver::core::context::{
 };
 use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, ShardId};
+use crate::proto::agreement::Policy;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::follower::{
     answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
@@ -37,6 +38,8 @@ pub(crate) struct Follower {
     by_key: NameMap<ReplicaLogKey, u64>,
     /// By the number the machines know a request by.
     requests: Slots<Ticket>,
+    /// The one by which the replicas have their retention bounds.
+    policy: Arc<Policy>,
 }
 
 struct Replica {
@@ -241,6 +244,16 @@ impl Follower {
             self.run(cx, id);
         }
         cx.metrics.follower_logs.set(self.by_key.len() as u64);
+    }
+
+    /// A leader may have turned out to be of an older release, or have been upgraded.
+    pub fn housekeep(&mut self, cx: &Context<impl Host>) {
+        let policy = &cx.agreed.latest.policy;
+        let before = std::mem::replace(&mut self.policy, Arc::clone(policy));
+        if !Arc::ptr_eq(&before, policy) && (before.has_older() || policy.has_older()) {
+            let open = self.replicas.values_mut().filter(|it| !it.is_closing);
+            open.for_each(|replica| replica.update_storage(cx));
+        }
     }
 
     pub fn pending_requests(&self) -> usize {

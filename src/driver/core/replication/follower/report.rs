@@ -7,7 +7,7 @@ use storage_uring::LogRef;
 use super::Follower;
 use crate::admin::ShardSnapshot;
 use crate::driver::core::context::Context;
-use crate::driver::core::host::Host;
+use crate::driver::core::host::{Host, Storage};
 use crate::ids::ShardId;
 use crate::proto::replication::follower::FollowerNote;
 use crate::proto::replication::types::{logs_of, ReplicaLog};
@@ -34,7 +34,10 @@ impl Follower {
         streams.filter_map(|it| Some((&it.key.shard, it.log?)))
     }
 
-    pub fn snapshots(&self) -> impl Iterator<Item = ShardSnapshot> + '_ {
+    pub fn snapshots<'a>(
+        &'a self,
+        storage: &'a impl Storage,
+    ) -> impl Iterator<Item = ShardSnapshot> + 'a {
         let open = self.replicas.values().filter(|replica| !replica.is_closing);
         open.map(|replica| {
             let state = replica.machine.state();
@@ -42,7 +45,8 @@ impl Follower {
                 shard: replica.key.to_string(),
                 role: "follower".to_owned(),
                 generation: state.accepted.0,
-                base_offset: state.base,
+                // The machine hears of retention only with its next request.
+                base_offset: replica.log.map_or(state.base, |log| storage.base(log)),
                 next_offset: state.tail,
                 durable_offset: state.durable_tail,
                 matched_offset: state.match_mark,
