@@ -251,8 +251,11 @@ impl Follower {
         let policy = &cx.agreed.latest.policy;
         let before = std::mem::replace(&mut self.policy, Arc::clone(policy));
         if !Arc::ptr_eq(&before, policy) && (before.has_older() || policy.has_older()) {
-            let open = self.replicas.values_mut().filter(|it| !it.is_closing);
-            open.for_each(|replica| replica.update_storage(cx));
+            for id in self.by_key.values() {
+                if let Some(replica) = self.replicas.get_mut(*id) {
+                    replica.update_storage(cx);
+                }
+            }
         }
     }
 
