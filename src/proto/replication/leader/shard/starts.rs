@@ -75,11 +75,11 @@ impl<G: ReportGate> ShardLeader<G> {
     /// A follower that makes the majority for its records is better than none, wherever it begins.
     fn can_spare(&self, place: usize) -> bool {
         let cursors = &self.logs[0].cursors;
-        let needed = cursors[place].position.min(self.mark.get());
-        let holders = cursors
-            .iter()
-            .filter(|it| it.counted() >= needed.or(Some(0)));
+        let position = cursors[place].position;
+        let needed = position.min(self.mark.get());
         // The leader takes the place of this follower in the count.
-        cursors.len() == 1 || (needed.is_some() && holders.count() >= self.mark.majority())
+        let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
+        let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
+        needed.is_some() && (is_empty || holders >= self.mark.majority())
     }
 }
