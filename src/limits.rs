@@ -33,6 +33,10 @@ pub const MAX_PRODUCERS_PER_CORE: usize = 65_536;
 
 /// Bytes of what earlier leaders wrote to a shard that are searched for a producer's first batch.
 pub const FIRST_BATCH_SEARCH_BYTES: u64 = 256 << 20;
+/// What they wrote within this time is searched however much it is.
+pub(crate) const FIRST_BATCH_SEARCH_TIME: std::time::Duration = std::time::Duration::from_secs(120);
+/// How long after its last batch a producer is remembered whatever retention trims.
+pub(crate) const PRODUCER_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 
 /// Memory the keys of one core's stream state may take; commits with further keys are refused.
 pub const STATE_INDEX_BYTES_PER_CORE: usize = 1 << 30;

@@ -95,6 +95,8 @@ metrics! {
         counter producer_duplicates "producer_duplicates_total" "Resent batches that were answered without being stored again.";
         gauge stream_state_bytes "stream_state_bytes" "Memory of the keys that commits have written.";
         counter stream_index_records "stream_index_records_total" "Records read back to find producers and state.";
+        counter stream_copied_bytes "stream_copied_bytes_total" "Bytes of state and producers copied ahead of retention.";
+        gauge retention_held_shards "retention_held_shards" "Shards whose retention is held back because their state or producers cannot be copied.";
         counter cache_requests "cache_requests_total" "Cache and counter requests served.";
         gauge cache_keys "cache_keys" "Keys of caches and counters held in memory.";
         gauge_per_core cache_index_bytes "cache_index_bytes" "Memory the keys of caches and counters take; new keys are refused at 1 GiB a core.";

@@ -165,6 +165,8 @@ impl SubscriptionLimits {
 pub struct Subscription {
     limits: SubscriptionLimits,
     next: Offset,
+    /// Offsets just below `next` without an event, of which the client has not been told.
+    skipped: u64,
     readable_end: Offset,
     in_flight_bytes: usize,
     /// Others hold more than all of them may have on their way.
@@ -208,6 +210,7 @@ impl Subscription {
         let subscription = Self {
             limits,
             next,
+            skipped: 0,
             readable_end: log.end,
             in_flight_bytes: 0,
             held_back: false,
@@ -308,10 +311,15 @@ impl Subscription {
         if !is_wanted {
             return Delivery::Discard;
         }
-        let skipped_before = offsets.start.0 - self.next.0;
+        let skipped_before = offsets.start.0 - self.next.0 + std::mem::take(&mut self.skipped);
         self.next = offsets.end;
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
         Delivery::Send { skipped_before }
+    }
+
+    /// So many offsets below the cursor held nothing to send. The next delivery says so.
+    pub(crate) fn on_no_events(&mut self, offsets: u64) {
+        self.skipped = offsets;
     }
 
     /// Bytes were handed over that are not records at the cursor.

@@ -50,6 +50,7 @@ mod retention;
 mod retry_rows;
 mod serving;
 mod soak;
+mod state_retention;
 mod stop;
 mod storage;
 mod stream_resets;

@@ -201,6 +201,8 @@ impl<H: Host> EventLoop<H> {
                 logs::handle_appended(&mut leader.with(cx), ticket, first, done)
             }
             Writer::Stream(write) => logs::handle_stream_write(&mut leader.with(cx), *write, done),
+            // Their log goes on when it becomes readable, and starts over if they are undone.
+            Writer::Copies => {}
             Writer::Piece { batch } => self.logs.handle_piece(cx, batch, done),
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)

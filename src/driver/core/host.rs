@@ -270,6 +270,7 @@ pub(crate) trait Storage {
     fn set_retention_time(&self, time_us: u64);
     fn retention_due(&self, log: LogRef) -> u64;
     fn hold_retention(&self, log: LogRef, from: u64);
+    fn exempt_from_limit(&self, log: LogRef, bytes: u64);
     fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
     fn take_trim(&self, log: LogRef) -> Option<Trim>;
     fn poll_raised(&self, out: &mut Vec<LogRef>);

@@ -102,7 +102,7 @@ impl<H: Host> EventLoop<H> {
         self.peers.housekeep(&mut self.cx);
         self.clients.subscriptions_mut().housekeep();
         self.forwards.housekeep();
-        self.logs.housekeep(&mut self.cx);
+        self.logs.housekeep(&mut self.leader.with(&mut self.cx));
         self.caches.housekeep(&mut self.leader.with(&mut self.cx));
         self.groups.housekeep(&mut self.cx);
         for follower in self.leader.housekeep(&mut self.cx) {

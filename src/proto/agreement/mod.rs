@@ -32,6 +32,8 @@ pub(crate) struct Policy {
     peers: Vec<Arc<LimitTable>>,
     /// The peers that refuse the question.
     older_peers: Vec<NodeId>,
+    /// Those that have answered it.
+    current_peers: Vec<NodeId>,
     /// A majority has answered, or has been silent for the grace period.
     pub is_informed: bool,
     grace_us: u64,
@@ -85,6 +87,19 @@ impl Policy {
             true => of_peers.fold(own.or(defaults), Limits::most_generous),
             false => Limits::default(),
         }
+    }
+
+    /// Whether none of these followers is of an older release, and enough for a majority are known not to be.
+    pub fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
+        let (mut replicas, mut current) = (1, 1);
+        for node in followers {
+            if self.is_older(node) {
+                return false;
+            }
+            replicas += 1;
+            current += usize::from(self.current_peers.contains(node));
+        }
+        2 * current > replicas
     }
 
     pub fn has_older(&self) -> bool {

@@ -145,6 +145,10 @@ impl Survey {
             }
             settled += usize::from(is_silent || peer.is_older || peer.limits.is_some());
             policy.peers.extend(peer.limits.clone());
+            let is_current = peer.limits.is_some();
+            policy
+                .current_peers
+                .extend(is_current.then(|| node.clone()));
             policy
                 .older_peers
                 .extend(peer.is_older.then(|| node.clone()));

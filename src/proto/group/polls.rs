@@ -215,6 +215,15 @@ impl Group {
             if !self.may_take(offset) {
                 continue;
             }
+            if offset == self.next && label.is_some_and(|it| it.is_copy()) {
+                // A copy of state is no event. A poll reads on until it has found one.
+                (self.next, self.skipped) = (offset + 1, self.skipped + 1);
+                if active.taken.is_empty() {
+                    active.reads = 0;
+                }
+                self.advance();
+                continue;
+            }
             let has_room =
                 active.taken.is_empty() || active.bytes + payload.len() <= self.limits.poll_bytes;
             if active.taken.len() >= active.poll.max_records || !has_room {

@@ -41,11 +41,7 @@ impl<'a> CommitRecord<'a> {
         put(&mut out, event);
         for change in changes {
             match change {
-                StateChange::Put { key, value } => {
-                    out.put_u8(PUT);
-                    put(&mut out, key.as_bytes());
-                    put(&mut out, &value.0);
-                }
+                StateChange::Put { key, value } => Self::encode_put(&mut out, key, &value.0),
                 StateChange::Delete { key } => {
                     out.put_u8(DELETE);
                     put(&mut out, key.as_bytes());
@@ -53,6 +49,17 @@ impl<'a> CommitRecord<'a> {
             }
         }
         out
+    }
+
+    pub(super) fn encode_put(out: &mut Vec<u8>, key: &str, value: &[u8]) {
+        out.put_u8(PUT);
+        put(out, key.as_bytes());
+        put(out, value);
+    }
+
+    /// What follows the changes that have been taken.
+    pub(super) fn rest(&self) -> &'a [u8] {
+        self.changes
     }
 
     /// A record in another layout is an event as a whole. Followers refuse those: see [`Self::is_valid`].

@@ -2,16 +2,29 @@
 //!
 //! It knows all it has appended itself. What lies below it reads backwards, and only as far as a
 //! question needs: the newest record about a producer or a key is the first that it meets.
+//!
+//! That way it has to remember deleted keys too. Where those fill its memory, it replays the log forwards.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
 
 use storage_uring::ReadBatch;
 
 use super::commit::CommitRecord;
-use super::label::Labels;
+use super::copy::CopyRecord;
+use super::keys::{Keys, Place};
+use super::label::{Label, Labels};
 use super::producers::{Producers, Unread, Verdict};
 use super::scan::{Found, Scan};
-use crate::proto::cache::{CacheFailure, KeyMap};
+use crate::proto::cache::CacheFailure;
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::internal::{Mark, Payloads, RecordRole};
+
+/// Producers of one copy, which then has 700 KiB at most.
+const PRODUCERS_PER_COPY: usize = 512;
+/// What the storage takes for a copy besides its payload, about.
+const COPY_OVERHEAD_BYTES: u64 = 128;
 
 /// Bounds of the indexes of one core.
 #[derive(Debug, Clone, Copy)]
@@ -20,8 +33,13 @@ pub(crate) struct IndexLimits {
     pub producers: usize,
     /// Memory of the state's keys.
     pub state_bytes: usize,
-    /// How far back a producer's first batch is looked for.
+    /// How far back a producer's first batch is looked for: the further of the two.
     pub recent_bytes: u64,
+    pub recent: Duration,
+    /// How long after its last batch a producer is carried past retention.
+    pub producer_life: Duration,
+    /// Bytes of keys and values in one copy, unless it has only one.
+    pub copy_bytes: usize,
     /// Records of the first range that is read.
     pub first_range: u64,
 }
@@ -32,6 +50,9 @@ impl Default for IndexLimits {
             producers: crate::limits::MAX_PRODUCERS_PER_CORE,
             state_bytes: crate::limits::STATE_INDEX_BYTES_PER_CORE,
             recent_bytes: crate::limits::FIRST_BATCH_SEARCH_BYTES,
+            recent: crate::limits::FIRST_BATCH_SEARCH_TIME,
+            producer_life: crate::limits::PRODUCER_LIFE,
+            copy_bytes: 256 << 10,
             first_range: 256,
         }
     }
@@ -63,8 +84,18 @@ pub(crate) struct Plan {
 pub struct StateAt {
     /// The offset of the commit that wrote it; `None` if it has no value.
     pub version: Option<u64>,
+    /// The offset of the record that holds its value.
+    pub held_at: Option<u64>,
     /// The offset of the last commit.
     pub as_of: Option<u64>,
+}
+
+/// The copies of one run that have been read or appended.
+#[derive(Debug, Default)]
+struct CopyRun {
+    end: u64,
+    records: u64,
+    bytes: u64,
 }
 
 #[derive(Debug)]
@@ -72,11 +103,16 @@ pub(crate) struct StreamIndex {
     limits: IndexLimits,
     scan: Scan,
     producers: Producers,
-    /// The commit that changed each key last, unless it deleted it.
-    keys: KeyMap<Option<u64>>,
+    keys: Keys,
+    /// Runs of consecutive copies by their first offset.
+    copies: BTreeMap<u64, CopyRun>,
+    /// Nothing but plain records has been met.
+    is_plain: bool,
     last_commit: Option<u64>,
     /// Keys of older commits were left out for want of memory.
     lacks_keys: bool,
+    /// What is left of the replay, once one has begun.
+    replay: Option<Range<u64>>,
     end: u64,
 }
 
@@ -121,20 +157,23 @@ impl Plan {
 }
 
 impl StreamIndex {
-    /// Of a log that has no batch of a producer and no commit from `end` on.
+    /// Of a log that has only plain records from `end` on.
     pub fn new(end: u64, limits: IndexLimits) -> Self {
         Self {
             limits,
             scan: Scan::new(end, limits.first_range),
             producers: Producers::default(),
-            keys: KeyMap::default(),
+            keys: Keys::default(),
+            copies: BTreeMap::new(),
+            is_plain: true,
             last_commit: None,
             lacks_keys: false,
+            replay: None,
             end,
         }
     }
 
-    /// No batch of a producer and no commit lies at or above it.
+    /// Only plain records lie at or above it.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -152,6 +191,11 @@ impl StreamIndex {
         self.lacks_keys
     }
 
+    /// Whether a new index of the same log may take much less memory.
+    pub fn is_sparse(&self) -> bool {
+        self.keys.is_sparse()
+    }
+
     pub fn forget_oldest_producers(&mut self) {
         self.producers.forget_oldest();
     }
@@ -161,10 +205,30 @@ impl StreamIndex {
         self.scan.below
     }
 
+    /// Whether a log that starts at `base` has been read whole.
+    pub fn knows_all(&self, base: u64) -> bool {
+        self.scan.below <= base
+    }
+
+    /// Whether the records that are known include no commit, no producer's batch and no copy.
+    pub fn is_plain(&self) -> bool {
+        self.is_plain
+    }
+
+    /// Whether a writer that expects the next offset `expected` has missed no event; `None` until more
+    /// of the log has been read.
+    pub fn is_next(&self, expected: u64, base: u64, tail: u64) -> Option<bool> {
+        let is_last_unread = self.scan.below >= tail && !self.knows_all(base);
+        (expected >= tail || !is_last_unread)
+            .then(|| (self.events_end(tail)..=tail).contains(&expected))
+    }
+
     /// `None` until more of the log, which starts at `base`, has been read.
-    pub fn plan(&self, of: &Sequenced, publisher: &str, base: u64) -> Option<Plan> {
-        let unread = match self.scan.done_bytes < self.limits.recent_bytes {
-            _ if self.scan.below <= base => Unread::Nothing,
+    pub fn plan(&self, of: &Sequenced, publisher: &str, base: u64, now_us: u64) -> Option<Plan> {
+        let is_recent = self.scan.done_bytes < self.limits.recent_bytes
+            || self.scan.reached_us > before(now_us, self.limits.recent);
+        let unread = match is_recent {
+            _ if self.knows_all(base) => Unread::Nothing,
             true => Unread::Recent,
             false => Unread::Old,
         };
@@ -205,47 +269,55 @@ impl StreamIndex {
     }
 
     /// The plan's records were appended at `at`.
-    pub fn on_appended(&mut self, of: &Sequenced, plan: &Plan, mut at: u64) {
+    pub fn on_appended(&mut self, of: &Sequenced, plan: &Plan, mut at: u64, now_us: u64) {
         if plan.records == 0 {
             return;
         }
         let producer = self.producers.entry(of.producer);
         for (verdict, (sequence, batch)) in plan.verdicts.iter().zip(of.numbered()) {
             if let Verdict::Append { skip, .. } = verdict {
-                producer.on_appended(sequence, batch, at);
+                producer.on_appended(sequence, batch, at, now_us);
                 at += (batch.len() - skip) as u64;
-                self.end = at;
+                (self.end, self.is_plain) = (at, false);
             }
         }
     }
 
     /// Whether a commit would make the index larger.
     pub fn lacks_key_of(&self, record: &[u8]) -> bool {
-        CommitRecord::read(record).any(|(key, _)| !self.keys.contains_key(key))
+        CommitRecord::read(record).any(|(key, _)| self.keys.get(key).is_none())
     }
 
     /// A commit was appended to a log that starts at `base`.
     pub fn on_commit(&mut self, offset: u64, record: &[u8], base: u64) {
-        let knows_all = self.scan.below <= base;
+        let knows_all = self.knows_all(base) && !self.lacks_keys && self.next_replayed().is_none();
         for (key, value) in CommitRecord::read(record) {
+            let (version, at) = (offset, offset);
             match value {
                 None if knows_all => self.keys.remove(key),
-                _ => self.keys.insert(key, value.map(|_| offset)),
+                _ => self.keys.set(key, value.map(|_| Place { version, at })),
             };
         }
-        (self.last_commit, self.end) = (Some(offset), offset + 1);
+        (self.last_commit, self.end, self.is_plain) = (Some(offset), offset + 1, false);
     }
 
-    /// `None` until more of the log has been read. A key goes with the commit that wrote it.
+    /// `None` until more of the log has been read.
     pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
-        let version = match self.keys.get(key) {
-            Some(version) => version.filter(|at| *at >= base),
+        // A replay that has not ended knows only the changes since it began.
+        let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
+        let is_sure =
+            |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);
+        let place = match self.keys.get(key).filter(is_sure) {
+            Some(place) => place.filter(|it| it.at >= base),
             None if self.lacks_keys => return Err(CacheFailure::IndexFull),
-            None if self.scan.below > base => return Ok(None),
+            None if !self.knows_all(base) || unsure.is_some() => return Ok(None),
             None => None,
         };
-        let as_of = self.last_commit;
-        Ok(Some(StateAt { version, as_of }))
+        Ok(Some(StateAt {
+            version: place.map(|it| it.version),
+            held_at: place.map(|it| it.at),
+            as_of: self.last_commit,
+        }))
     }
 
     /// Where to read next; `None` when everything from `base` on has been read.
@@ -256,21 +328,210 @@ impl StreamIndex {
     /// What was read at [`Self::next_read`]. With `is_full` no further keys are taken, now or later.
     pub fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
         for found in self.scan.on_records(batch) {
+            self.is_plain = false;
             match found {
                 Found::Batch(Some(opens), run) => self.producers.on_found(opens, run),
                 Found::Batch(None, _) => {}
-                Found::Commit(offset, keys) => {
-                    self.last_commit.get_or_insert(offset);
+                Found::Commit(at, keys) => {
+                    self.last_commit.get_or_insert(at);
                     for (key, is_deleted) in keys.iter().rev() {
-                        if !self.keys.contains_key(key) {
-                            self.lacks_keys |= is_full;
-                            if !self.lacks_keys {
-                                self.keys.insert(key, (!is_deleted).then_some(offset));
-                            }
-                        }
+                        let place = (!is_deleted).then_some(Place { version: at, at });
+                        self.on_found_key(key, place, is_full);
+                    }
+                }
+                Found::Copy(at, bytes, copy) => {
+                    self.note_copy(copy.events_end, at, bytes);
+                    self.last_commit = self.last_commit.or(copy.last_commit);
+                    for &(ref key, version) in &copy.keys {
+                        self.on_found_key(key, Some(Place { version, at }), is_full);
+                    }
+                    for producer in &copy.producers {
+                        self.producers.on_found_copy(at, producer);
                     }
                 }
             }
         }
     }
+
+    fn on_found_key(&mut self, key: &str, place: Option<Place>, is_full: bool) {
+        if self.keys.get(key).is_none() {
+            self.lacks_keys |= is_full;
+            if !self.lacks_keys {
+                self.keys.set(key, place);
+            }
+        }
+    }
+}
+
+/// What [`super::Carry`] needs.
+impl StreamIndex {
+    /// The records that have not been read are plain.
+    pub(super) fn skip_unread(&mut self) {
+        self.scan = Scan::new(0, self.limits.first_range);
+    }
+
+    /// Forgets the keys, to find them again without the deleted ones. False if that has been tried.
+    pub(super) fn begin_replay(&mut self, base: u64) -> bool {
+        let is_first = self.replay.is_none();
+        if is_first {
+            (self.keys, self.lacks_keys) = (Keys::default(), false);
+            self.replay = Some(base..self.end);
+        }
+        is_first
+    }
+
+    /// Where to read for [`Self::on_replayed`].
+    pub(super) fn next_replayed(&self) -> Option<u64> {
+        let left = self.replay.as_ref().filter(|_| !self.lacks_keys)?;
+        (!left.is_empty()).then_some(left.start)
+    }
+
+    /// With `is_full` the replay fails.
+    pub(super) fn on_replayed(&mut self, batch: &ReadBatch, is_full: bool) {
+        self.lacks_keys = is_full;
+        let Some(left) = self.replay.as_mut().filter(|_| !is_full) else {
+            return;
+        };
+        let records = batch.records.iter().zip(Label::of_each(batch));
+        for (at, (record, label)) in (batch.first_offset..left.end).zip(records) {
+            if label.mark.role != RecordRole::Commit {
+                continue;
+            }
+            let changes: Vec<(&str, Option<u64>)> = match CopyRecord::decode(record) {
+                Some(copy) => copy.keys.into_iter().map(|it| (it.0, Some(it.1))).collect(),
+                None => CommitRecord::read(record)
+                    .map(|it| (it.0, it.1.and(Some(at))))
+                    .collect(),
+            };
+            for (key, version) in changes {
+                let known = self.keys.get(key);
+                match version {
+                    _ if known.is_some_and(|it| it.is_none_or(|it| it.at >= left.end)) => {}
+                    Some(version) => self.keys.set(key, Some(Place { version, at })),
+                    None => self.keys.remove(key),
+                }
+            }
+        }
+        left.start = batch.next_offset;
+    }
+
+    pub(super) fn has_commits(&self) -> bool {
+        self.last_commit.is_some()
+    }
+
+    /// The first record at or above `from` that holds a current value.
+    pub(super) fn first_value(&self, from: u64) -> Option<u64> {
+        self.keys.first_record(from)
+    }
+
+    /// The first record that a producer needs which has not expired.
+    pub(super) fn first_producer(&self, now_us: u64) -> Option<u64> {
+        let since_us = before(now_us, self.limits.producer_life);
+        self.producers.needs(since_us).map(|(_, at)| at).min()
+    }
+
+    /// Those that need a record below `end`, in an order that repeats.
+    pub(super) fn producers_below(&self, end: u64, now_us: u64) -> Vec<u64> {
+        let since_us = before(now_us, self.limits.producer_life);
+        let needs = self.producers.needs(since_us).filter(|(_, at)| *at < end);
+        let mut ids: Vec<u64> = needs.map(|(id, _)| id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// One past the last record below `end` that is no copy.
+    pub(super) fn events_end(&self, end: u64) -> u64 {
+        let run = self.copies.range(..end).next_back();
+        run.filter(|(_, it)| it.end >= end)
+            .map_or(end, |(start, _)| *start)
+    }
+
+    /// Bytes of the copies in a log that starts at `base`, about.
+    pub fn copied_bytes(&self, base: u64) -> u64 {
+        let kept = |run: &CopyRun| {
+            run.bytes.div_ceil(run.records) * run.records.min(run.end.saturating_sub(base))
+        };
+        self.copies.values().map(kept).sum()
+    }
+
+    pub(super) fn on_trimmed(&mut self, base: u64) {
+        // The last run may still tell where the events end.
+        while self.copies.len() > 1 {
+            match self.copies.first_entry().filter(|it| it.get().end <= base) {
+                Some(run) => run.remove(),
+                None => return,
+            };
+        }
+    }
+
+    fn empty_copy<'a>(&self, tail: u64) -> CopyRecord<&'a str> {
+        CopyRecord {
+            events_end: self.events_end(tail),
+            last_commit: self.last_commit,
+            ..CopyRecord::default()
+        }
+    }
+
+    /// Copies, for the offsets from `tail` on, of the current values among the records below `end`.
+    pub(super) fn copy_values(&self, batch: &ReadBatch, end: u64, tail: u64) -> Vec<Vec<u8>> {
+        let (mut copies, mut copy) = (Vec::new(), self.empty_copy(tail));
+        let (mut values, mut bytes) = (Vec::new(), 0);
+        let records = batch.records.iter().zip(Label::of_each(batch));
+        for (at, (record, label)) in (batch.first_offset..end).zip(records) {
+            if label.mark.role != RecordRole::Commit {
+                continue;
+            }
+            // A commit may change a key more than once.
+            for (key, value) in CommitRecord::read(record).collect::<BTreeMap<_, _>>() {
+                let place = self.keys.get(key).flatten().filter(|it| it.at == at);
+                let Some((place, value)) = place.zip(value) else {
+                    continue;
+                };
+                // With two lengths, the operation and the version.
+                let size = key.len() + value.len() + 17;
+                if bytes > 0 && bytes + size > self.limits.copy_bytes {
+                    copies.push(copy.encode(&values));
+                    (copy, values, bytes) = (self.empty_copy(tail), Vec::new(), 0);
+                }
+                copy.keys.push((key, place.version));
+                values.push(value);
+                bytes += size;
+            }
+        }
+        copies.extend((bytes > 0).then(|| copy.encode(&values)));
+        copies
+    }
+
+    /// A copy, for the offset `tail`, of some producers that it takes out of `ids`.
+    pub(super) fn copy_producers(&self, ids: &mut Vec<u64>, tail: u64) -> Option<Vec<u8>> {
+        let mut copy = self.empty_copy(tail);
+        let taken = ids.drain(ids.len().saturating_sub(PRODUCERS_PER_COPY)..);
+        copy.producers = taken.filter_map(|id| self.producers.snapshot(id)).collect();
+        (!copy.producers.is_empty()).then(|| copy.encode(&[]))
+    }
+
+    /// A copy was appended.
+    pub(super) fn on_copy(&mut self, at: u64, record: &[u8]) {
+        let Some(copy) = CopyRecord::<&str>::decode(record) else {
+            return;
+        };
+        for &(key, version) in &copy.keys {
+            self.keys.set(key, Some(Place { version, at }));
+        }
+        for producer in &copy.producers {
+            self.producers.on_copied(at, producer);
+        }
+        self.note_copy(copy.events_end, at, record.len());
+        self.end = at + 1;
+    }
+
+    fn note_copy(&mut self, events_end: u64, at: u64, bytes: usize) {
+        let run = self.copies.entry(events_end.min(at)).or_default();
+        (run.end, run.records) = (run.end.max(at + 1), run.records + 1);
+        run.bytes += bytes as u64 + COPY_OVERHEAD_BYTES;
+    }
+}
+
+fn before(now_us: u64, span: Duration) -> u64 {
+    now_us.saturating_sub(span.as_micros() as u64)
 }

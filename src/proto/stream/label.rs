@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes};
 use storage_uring::{ReadBatch, Stamp};
 
 use super::commit::CommitRecord;
+use super::copy::COPY_MARK;
 use crate::wire::internal::{Mark, Marks, RecordRole};
 
 /// Room for the label of a plain record.
@@ -33,6 +34,11 @@ impl<'a> Label<'a> {
     pub fn of_each(batch: &'a ReadBatch) -> impl Iterator<Item = Self> {
         let runs = batch.runs();
         runs.flat_map(|(records, stamp)| std::iter::repeat_n(Self::of(stamp), records.len()))
+    }
+
+    /// Whether the records are copies of state and producers, which no reader is given.
+    pub fn is_copy(&self) -> bool {
+        self.mark == COPY_MARK
     }
 
     pub fn publisher_name(&self) -> Option<String> {

@@ -3,11 +3,15 @@
 //!
 //! Invariants:
 //! * STREAM-1: the log is the only source. A leader that reads it comes to the answers of the leader
-//!   that wrote it, as far as the bounds of [`IndexLimits`] and retention allow.
+//!   that wrote it, as far as the bounds of [`IndexLimits`] allow.
 //! * STREAM-2: each record of a producer's batch is appended once.
+//! * STREAM-3: retention trims no current value and no remembered producer before its copy is replicated.
 
+mod carry;
 mod commit;
+mod copy;
 mod index;
+mod keys;
 mod label;
 mod producers;
 mod scan;
@@ -16,7 +20,9 @@ mod time_search;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use carry::{Carry, CarryStep, CarryView, Obstacle};
 pub(crate) use commit::{CommitRecord, COMMIT_VERSION};
+pub(crate) use copy::{is_valid_commit, COPY_MARK};
 pub(crate) use index::{IndexLimits, Produced, Sequenced, StateAt, StreamIndex};
 pub(crate) use label::{into_events, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES};
 pub(crate) use time_search::TimeSearch;

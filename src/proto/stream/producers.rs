@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use bytes::{Buf, BufMut};
 use crc32fast::Hasher;
 
 use super::scan::Run;
@@ -66,6 +67,61 @@ pub(super) struct Producer {
     end: u64,
     /// Bytes under the checksum of the oldest batch, while older ones may still be found.
     oldest_bytes: Option<u64>,
+    /// When its newest batch was appended.
+    time_us: u64,
+    /// The offset of its newest copy, which stands for all batches below; 0 without one.
+    copied_at: u64,
+}
+
+/// A producer as a copy holds it.
+#[derive(Debug, Clone)]
+pub(super) struct Snapshot {
+    id: u64,
+    next: u64,
+    end: u64,
+    time_us: u64,
+    /// Oldest first.
+    batches: Vec<Batch>,
+}
+
+impl Snapshot {
+    pub fn put(&self, out: &mut Vec<u8>) {
+        for number in [self.id, self.next, self.end, self.time_us] {
+            out.put_u64_le(number);
+        }
+        out.put_u8(self.batches.len() as u8);
+        for batch in &self.batches {
+            out.put_u64_le(batch.first);
+            for number in [batch.len, batch.stored, batch.crc] {
+                out.put_u32_le(number);
+            }
+            out.put_u8(batch.is_split.into());
+        }
+    }
+
+    pub fn take(bytes: &mut &[u8]) -> Option<Self> {
+        let mut number = || bytes.try_get_u64_le().ok();
+        let mut snapshot = Self {
+            id: number()?,
+            next: number()?,
+            end: number()?,
+            time_us: number()?,
+            batches: Vec::new(),
+        };
+        for _ in 0..bytes.try_get_u8().ok()? {
+            let batch = Batch {
+                first: bytes.try_get_u64_le().ok()?,
+                len: bytes.try_get_u32_le().ok()?,
+                stored: bytes.try_get_u32_le().ok()?,
+                crc: bytes.try_get_u32_le().ok()?,
+                is_split: bytes.try_get_u8().ok()? != 0,
+            };
+            snapshot
+                .batches
+                .push(Some(batch).filter(|it| it.stored <= it.len)?);
+        }
+        Some(snapshot)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +139,8 @@ fn checksum_of_first(payloads: &Payloads, count: usize) -> u32 {
 
 impl Producer {
     /// A batch was appended at `at` as [`Verdict::Append`] said.
-    pub fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64) {
+    pub fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64, now_us: u64) {
+        self.time_us = now_us;
         let batches = &mut self.batches;
         let begun = (sequence < self.next).then(|| batches.pop_back()).flatten();
         let (len, skip) = (payloads.len() as u32, begun.map_or(0, |it| it.stored));
@@ -103,6 +160,35 @@ impl Producer {
         }
         batches.push_back(batch);
         (self.next, self.end) = (sequence.saturating_add(1), at + u64::from(len - skip));
+    }
+
+    /// The first record that a new leader needs to know it, unless it has been silent since `since_us`.
+    fn first_needed(&self, since_us: u64) -> Option<u64> {
+        let oldest = self.batches.front().filter(|_| self.time_us >= since_us)?;
+        Some(oldest.first.max(self.copied_at))
+    }
+
+    /// A batch below all that are known. Its stored records end at `end`, and have `bytes` under their checksum.
+    fn on_older(&mut self, sequence: u64, mut batch: Batch, end: u64, mut bytes: u64) {
+        let Some(later_bytes) = self.oldest_bytes.take() else {
+            return;
+        };
+        let (batches, back) = (&mut self.batches, self.next.wrapping_sub(sequence));
+        let missing = batch.len - batch.stored;
+        let is_rest = |it: &Batch| back == batches.len() as u64 && it.len == missing;
+        if let Some(rest) = batches.front().copied().filter(is_rest) {
+            let mut crc = Hasher::new_with_initial(batch.crc);
+            crc.combine(&Hasher::new_with_initial_len(rest.crc, later_bytes));
+            batch.crc = crc.finalize();
+            batch.stored += rest.stored;
+            batch.is_split |= rest.is_split || rest.first != end;
+            bytes += later_bytes;
+            batches.pop_front();
+        }
+        if back == batches.len() as u64 + 1 && back <= REMEMBERED {
+            batches.push_front(batch);
+            self.oldest_bytes = Some(bytes);
+        }
     }
 }
 
@@ -182,38 +268,59 @@ impl Producers {
         if self.has_forgotten {
             return;
         }
-        let mut batch = Batch {
+        let batch = Batch {
             first: run.first,
             len,
             stored: run.count.min(len),
             crc: run.crc.clone().finalize(),
             is_split: false,
         };
-        let producer = self.by_id.entry(id).or_insert_with(|| Producer {
-            next: sequence.saturating_add(1),
-            batches: VecDeque::new(),
-            end: run.end(),
-            oldest_bytes: Some(0),
-        });
-        let Some(later_bytes) = producer.oldest_bytes.take() else {
+        self.found(id, sequence.saturating_add(1), run.end(), run.time_us)
+            .on_older(sequence, batch, run.end(), run.bytes);
+    }
+
+    /// The log holds a copy of a producer at `at`, below all that is known so far.
+    pub fn on_found_copy(&mut self, at: u64, copy: &Snapshot) {
+        if self.has_forgotten {
             return;
-        };
-        let (batches, mut bytes) = (&mut producer.batches, run.bytes);
-        let back = producer.next.wrapping_sub(sequence);
-        let is_rest = |it: &Batch| back == batches.len() as u64 && it.len == len - batch.stored;
-        if let Some(rest) = batches.front().copied().filter(is_rest) {
-            let mut crc = run.crc.clone();
-            crc.combine(&Hasher::new_with_initial_len(rest.crc, later_bytes));
-            batch.crc = crc.finalize();
-            batch.stored += rest.stored;
-            batch.is_split = rest.is_split || rest.first != run.end();
-            bytes += later_bytes;
-            batches.pop_front();
         }
-        if back == batches.len() as u64 + 1 && back <= REMEMBERED {
-            batches.push_front(batch);
-            producer.oldest_bytes = Some(bytes);
+        let producer = self.found(copy.id, copy.next, copy.end, copy.time_us);
+        for (sequence, batch) in (0..copy.next).rev().zip(copy.batches.iter().rev()) {
+            producer.on_older(sequence, *batch, copy.end, 0);
         }
+        // The copy has all that its leader knew.
+        (producer.oldest_bytes, producer.copied_at) = (None, producer.copied_at.max(at));
+    }
+
+    fn found(&mut self, id: u64, next: u64, end: u64, time_us: u64) -> &mut Producer {
+        self.by_id.entry(id).or_insert_with(|| Producer {
+            next,
+            end,
+            time_us,
+            oldest_bytes: Some(0),
+            ..Producer::default()
+        })
+    }
+
+    /// Each producer that has written since `since_us`, with the first record that it needs.
+    pub fn needs(&self, since_us: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let all = self.by_id.iter();
+        all.filter_map(move |(id, it)| Some((*id, it.first_needed(since_us)?)))
+    }
+
+    pub fn snapshot(&self, id: u64) -> Option<Snapshot> {
+        self.by_id.get(&id).map(|it| Snapshot {
+            id,
+            next: it.next,
+            end: it.end,
+            time_us: it.time_us,
+            batches: it.batches.iter().copied().collect(),
+        })
+    }
+
+    /// A copy of a producer was appended at `at`.
+    pub fn on_copied(&mut self, at: u64, copy: &Snapshot) {
+        self.entry(copy.id).copied_at = at;
     }
 
     /// Forgets the quarter that has been silent longest.

@@ -1,4 +1,4 @@
-//! Reads a log backwards for producers' batches and commits.
+//! Reads a log backwards for producers' batches, commits and copies.
 //!
 //! The storage reads forwards, so the scan takes a range of offsets at a time, notes what is in it without
 //! keeping payloads, and hands that over newest first. Ranges grow while their records are small.
@@ -7,6 +7,7 @@ use crc32fast::Hasher;
 use storage_uring::ReadBatch;
 
 use super::commit::CommitRecord;
+use super::copy::CopyRecord;
 use super::label::Label;
 use crate::wire::internal::RecordRole;
 
@@ -24,6 +25,8 @@ pub(super) struct Run {
     /// The batch checksum, and the bytes under it.
     pub crc: Hasher,
     pub bytes: u64,
+    /// When the first was appended.
+    pub time_us: u64,
 }
 
 impl Run {
@@ -45,6 +48,8 @@ pub(super) enum Found {
     Batch(Option<(u64, u64, u32)>, Run),
     /// Its offset, and the keys it changes, each with whether it is deleted.
     Commit(u64, Vec<(Box<str>, bool)>),
+    /// Its offset and its length.
+    Copy(u64, usize, Box<CopyRecord<Box<str>>>),
 }
 
 #[derive(Debug)]
@@ -53,6 +58,8 @@ pub(super) struct Scan {
     pub below: u64,
     /// Bytes of that.
     pub done_bytes: u64,
+    /// When the record at `below` was appended.
+    pub reached_us: u64,
     range_records: u64,
     range: Option<ScanRange>,
     /// The records at `below` that continue a batch.
@@ -64,6 +71,7 @@ struct ScanRange {
     from: u64,
     next: u64,
     bytes: u64,
+    first_us: Option<u64>,
     found: Vec<Found>,
 }
 
@@ -72,6 +80,7 @@ impl Scan {
         Self {
             below,
             done_bytes: 0,
+            reached_us: u64::MAX,
             range_records,
             range: None,
             unopened: None,
@@ -86,6 +95,7 @@ impl Scan {
             from,
             next: from,
             bytes: 0,
+            first_us: None,
             found: Vec::new(),
         });
         range.next
@@ -102,7 +112,7 @@ impl Scan {
         };
         let records = batch.records.iter().zip(Label::of_each(batch));
         for (offset, (record, label)) in (range.next..self.below).zip(records) {
-            range.take(offset, record, label.mark.role);
+            range.take(offset, record, label);
         }
         let Some(mut range) = self.range.take_if(|range| range.next == self.below) else {
             return Vec::new();
@@ -124,16 +134,23 @@ impl Scan {
             false => self.range_records.div_ceil(2),
         };
         (self.below, self.done_bytes) = (range.from, self.done_bytes + range.bytes);
+        self.reached_us = range.first_us.unwrap_or(self.reached_us);
         range.found
     }
 }
 
 impl ScanRange {
-    fn take(&mut self, offset: u64, record: &[u8], role: RecordRole) {
+    fn take(&mut self, offset: u64, record: &[u8], label: Label<'_>) {
+        self.first_us.get_or_insert(label.time_us);
         self.next = offset + 1;
         self.bytes += RECORD_OVERHEAD_BYTES + record.len() as u64;
-        let opens = match (role, self.found.last_mut()) {
+        let opens = match (label.mark.role, self.found.last_mut()) {
             (RecordRole::Plain | RecordRole::GenerationStart, _) => return,
+            _ if label.is_copy() => {
+                let copy = CopyRecord::decode(record).map(Box::new);
+                let found = copy.map(|copy| Found::Copy(offset, record.len(), copy));
+                return self.found.extend(found);
+            }
             (RecordRole::Commit, _) => {
                 let keys =
                     CommitRecord::read(record).map(|(key, value)| (key.into(), value.is_none()));
@@ -154,6 +171,7 @@ impl ScanRange {
         };
         let mut run = Run {
             first: offset,
+            time_us: label.time_us,
             ..Run::default()
         };
         run.push(record);

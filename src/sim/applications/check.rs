@@ -12,16 +12,21 @@ pub(super) fn stream(
     history: &[Operation],
     log: &[StreamRecord],
     has_leases: bool,
+    has_copies: bool,
 ) -> Result<u64, String> {
     let mut offsets = vec![Vec::new(); history.len()];
+    // By offset; none for a copy.
     let mut ids = Vec::new();
-    for (offset, record) in (0..).zip(log) {
-        let found = operation_of(&record.payload.0)
-            .filter(|_| record.payload.0.len() == 8 && record.offset == offset);
+    for record in log {
+        let (offset, next) = (record.offset, ids.len() as u64);
+        let is_next = offset == next || has_copies && offset > next;
+        let found =
+            operation_of(&record.payload.0).filter(|_| record.payload.0.len() == 8 && is_next);
         match found.and_then(|(id, place)| Some((id, place, offsets.get_mut(id)?))) {
             Some((id, place, stored)) if place == stored.len() as u64 => {
                 stored.push(offset);
-                ids.push(id);
+                ids.resize(offset as usize, None);
+                ids.push(Some(id));
             }
             _ => {
                 return Err(format!(
@@ -32,7 +37,7 @@ pub(super) fn stream(
     }
     let mut last_began = 0;
     let mut sequences = BTreeMap::new();
-    for &id in &ids {
+    for &id in ids.iter().flatten() {
         let operation = &history[id];
         if operation.ended < last_began {
             return Err(format!(
@@ -68,8 +73,23 @@ pub(super) fn stream(
     };
     // The log up to there is what somebody had sent by the operation's end.
     let is_sent = |end: u64, of: &Operation| {
-        let records = ids.get(..end as usize);
-        records.is_some_and(|ids| ids.last().is_none_or(|id| history[*id].began < of.ended))
+        let last = ids.iter().take(end as usize).flatten().last();
+        (has_copies || end <= ids.len() as u64)
+            && last.is_none_or(|id| history[*id].began < of.ended)
+    };
+    // Whether a writer that expects one offset may write at another: only copies lie between them.
+    let meets = |expected: &Option<u64>, at: u64| {
+        expected.is_none_or(|it| {
+            let mut between = ids.iter().take(at as usize).skip(it as usize);
+            it <= at && between.all(Option::is_none)
+        })
+    };
+    let value_at = |key: u64, end: u64| {
+        let mut before = ids.iter().take(end as usize).enumerate().rev();
+        before.find_map(|(offset, id)| {
+            let (_, is_delete) = change((*id)?).filter(|(changed, _)| *changed == key)?;
+            Some(id.filter(|_| !is_delete).zip(Some(offset as u64)))
+        })?
     };
     let mut split = 0;
     for (id, (operation, at)) in history.iter().zip(&offsets).enumerate() {
@@ -82,25 +102,26 @@ pub(super) fn stream(
                 at.len() as u64 == *records && *offset == is_dense.then_some(at[0])
             }
             (Ask::Append { expected, .. }, Outcome::Stored(offset)) => {
-                at[..] == *offset.as_slice() && (expected.is_none() || expected == offset)
+                at[..] == *offset.as_slice() && at.iter().all(|at| meets(expected, *at))
             }
             (Ask::Append { expected, .. }, Outcome::Unknown) => {
-                at.is_empty() || expected.is_none_or(|it| at[..] == [it])
+                at.iter().all(|at| meets(expected, *at))
             }
             (Ask::Append { expected, .. }, &Outcome::Unmet(Some(tail))) => {
                 at.is_empty()
-                    && *expected != Some(tail)
+                    && !meets(expected, tail)
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }
+            // A log that holds neither a commit nor a copy any more does not tell the last commit.
+            (Ask::State { key }, Outcome::Read(None, None)) if has_copies => (known_end(operation)
+                ..=ids.len() as u64)
+                .any(|end| value_at(*key, end).is_none() && is_sent(end, operation)),
             (Ask::State { key }, Outcome::Read(found, as_of)) => {
                 let end = as_of.map_or(0, |it| it + 1);
-                let mut before = ids.iter().take(end as usize).enumerate().rev();
-                let last = before.find_map(|(offset, id)| {
-                    let (_, is_delete) = change(*id).filter(|(changed, _)| changed == key)?;
-                    Some((!is_delete).then_some((*id, offset as u64)))
-                });
-                *found == last.flatten() && end >= known_end(operation) && is_sent(end, operation)
+                *found == value_at(*key, end)
+                    && end >= known_end(operation)
+                    && is_sent(end, operation)
             }
             (Ask::Batch { .. }, _) => false,
             _ => at.is_empty(),

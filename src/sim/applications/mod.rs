@@ -98,6 +98,8 @@ pub struct Applications {
     /// Bytes added to each cached value, so that its log is compacted.
     padding: usize,
     is_ending: bool,
+    /// Retention runs, so some offsets hold copies and no events.
+    has_copies: bool,
     faults: Vec<String>,
 }
 
@@ -121,6 +123,14 @@ impl Applications {
         Self {
             padding,
             ..Self::default()
+        }
+    }
+
+    /// For a stream under retention.
+    pub(crate) fn with_copies(self) -> Self {
+        Self {
+            has_copies: true,
+            ..self
         }
     }
 
@@ -323,7 +333,7 @@ impl Applications {
         if let Some(fault) = self.faults.first() {
             return Err(fault.clone());
         }
-        let split = check::stream(&self.history, log, has_leases)?;
+        let split = check::stream(&self.history, log, has_leases, self.has_copies)?;
         register::check(&self.history, has_leases)?;
         check::watched(&self.history, &self.watched)?;
         let count = |is: &dyn Fn(&Operation) -> bool| {

@@ -195,6 +195,10 @@ impl Storage for SimStorage {
         self.disk().sim.machine.hold_retention(log, from);
     }
 
+    fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
+        self.disk().sim.machine.exempt_from_limit(log, bytes);
+    }
+
     fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         self.disk().sim.machine.bytes_from(log, offset)
     }

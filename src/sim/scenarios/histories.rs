@@ -1,10 +1,12 @@
 //! The programs of [`crate::sim::applications`] under kills, moves and failovers that the seed draws.
-//! Invariant I64: their history holds.
+//! Invariant I64: their history holds, also while retention trims all that a reader has seen.
 
 use serde_json::{json, Value};
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{key, Setup, CACHE, STREAM};
 use crate::sim::applications::{Applications, Next};
+use crate::sim::core::CoreInput;
+use crate::sim::disk::SimLog;
 use crate::sim::env::{CoreAt, Fault};
 use crate::sim::faults::DiskCrash;
 use crate::sim::random::Choices;
@@ -18,6 +20,8 @@ const PATIENCE_US: u64 = 4_000_000;
 scenarios! {
     histories_on_etcd: Setup::etcd(4),
     histories_on_a_file: Setup::quorum(3),
+    trimmed_histories_on_etcd: Setup::etcd(4),
+    trimmed_histories_on_a_file: Setup::quorum(3),
 }
 
 #[derive(Default)]
@@ -33,6 +37,18 @@ struct Run<'w> {
     programs: Applications,
     lines: [Line; Applications::PROGRAMS],
     choices: Choices,
+    has_retention: bool,
+    reader: Reader,
+}
+
+/// Collects the stream's events.
+#[derive(Default)]
+struct Reader {
+    connection: Option<(CoreAt, u32)>,
+    events: Vec<StreamRecord>,
+    next: u64,
+    /// The last answer had no events.
+    is_at_end: bool,
 }
 
 impl Run<'_> {
@@ -91,6 +107,10 @@ impl Run<'_> {
                     .for_each(|request| self.send(connection, request));
             }
         }
+        if self.has_retention {
+            self.trim();
+            self.read_on();
+        }
         self.w.pass(ms);
         let mut frames = self.w.take_unclaimed_frames();
         // A watch's answer and its events come on two streams, and a client reads the answer first.
@@ -98,6 +118,10 @@ impl Run<'_> {
             !matches!(frame, ToClient::Answer(Answer::CacheWatchStarted(_)))
         });
         for (conn, frame) in frames {
+            if self.reader.connection.is_some_and(|it| it.1 == conn) {
+                self.reader.on_frame(frame);
+                continue;
+            }
             let number = self
                 .lines
                 .iter()
@@ -141,49 +165,94 @@ impl Run<'_> {
         }
     }
 
-    fn read_stream(&mut self) -> Vec<StreamRecord> {
-        let mut log = Vec::new();
-        for _ in 0..1000 {
-            if let Some(connection) = self.connect(self.w.leader(STREAM)) {
-                self.send(
-                    connection,
-                    json!({"type": "stream_read", "shard": 0, "from": log.len(), "request_id": 0}),
-                );
+    /// Retention is due for all that the reader has. Each replica trims what its broker allows.
+    fn trim(&mut self) {
+        let (w, key, due) = (&mut *self.w, key(SimLog::Stream), self.reader.next);
+        for node in 0..w.nodes.len() {
+            if w.is_up(node) && w.paused[node].is_none() {
+                let core = &mut w.nodes[node][0];
+                core.journal.note_due(key, due);
+                let base = due.min(core.may_forget_below(key));
+                w.input(node, CoreInput::Trim { key, base });
             }
+        }
+    }
+
+    /// Asks the leader for the next events, on a new connection: a late answer would be for another offset.
+    fn read_on(&mut self) {
+        let old = self.reader.connection.take();
+        if let Some((at, conn)) = old.filter(|(at, _)| self.w.core_at(at.node, 0) == Some(*at)) {
+            self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
+        }
+        self.reader.connection = self.connect(self.w.leader(STREAM));
+        if let Some(connection) = self.reader.connection {
+            let from = self.reader.next;
+            let read = json!({"type": "stream_read", "shard": 0, "from": from, "request_id": 0});
+            self.send(connection, read);
+        }
+    }
+
+    fn read_stream(&mut self) -> Vec<StreamRecord> {
+        self.reader.is_at_end = false;
+        for _ in 0..1000 {
+            self.read_on();
             self.w.pass(500);
-            for (_, frame) in self.w.take_unclaimed_frames() {
-                match frame {
-                    ToClient::Answer(Answer::StreamRecords(it)) if it.records.is_empty() => {
-                        return log
-                    }
-                    ToClient::Answer(Answer::StreamRecords(it))
-                        if it.records[0].offset == log.len() as u64 =>
-                    {
-                        log.extend(it.records)
-                    }
-                    _ => {}
+            for (conn, frame) in self.w.take_unclaimed_frames() {
+                if self.reader.connection.is_some_and(|it| it.1 == conn) {
+                    self.reader.on_frame(frame);
                 }
+            }
+            if self.reader.is_at_end {
+                return std::mem::take(&mut self.reader.events);
             }
         }
         panic!("I64: the stream cannot be read");
     }
 }
 
+impl Reader {
+    fn on_frame(&mut self, frame: ToClient) {
+        if let ToClient::Answer(Answer::StreamRecords(page)) = frame {
+            (self.next, self.is_at_end) = (page.next_offset, page.records.is_empty());
+            self.events.extend(page.records);
+        }
+    }
+}
+
 fn histories_on_etcd(w: &mut World) {
-    (0..w.nodes.len()).for_each(|node| w.boot(node));
-    w.pass(13_000);
-    histories_on_a_file(w);
+    histories(w, false);
 }
 
 fn histories_on_a_file(w: &mut World) {
+    histories(w, false);
+}
+
+fn trimmed_histories_on_etcd(w: &mut World) {
+    histories(w, true);
+}
+
+fn trimmed_histories_on_a_file(w: &mut World) {
+    histories(w, true);
+}
+
+fn histories(w: &mut World, has_retention: bool) {
+    if w.env.etcd.is_on {
+        (0..w.nodes.len()).for_each(|node| w.boot(node));
+        w.pass(13_000);
+    }
     w.until_open();
     (w.has_bursts, w.env.judge.has_resends) = (false, true);
     let choices = Choices::new(w.env.random.workload.number(), 0);
     let mut run = Run {
         w,
-        programs: Applications::new(0),
+        programs: match has_retention {
+            true => Applications::new(0).with_copies(),
+            false => Applications::new(0),
+        },
         lines: Default::default(),
         choices,
+        has_retention,
+        reader: Reader::default(),
     };
     for _ in 0..ROUNDS {
         // False refusals soon halt the followers, and little else would happen.
@@ -214,6 +283,14 @@ fn histories_on_a_file(w: &mut World) {
         "I64: a batch is never acknowledged, or the watcher never sees a put"
     );
     let log = run.read_stream();
+    let (copies, leader) = (run.reader.next - log.len() as u64, run.w.leader(STREAM));
+    let trimmed = run.w.log(leader, SimLog::Stream).base;
+    run.w.env.judge.count("copies_of_state", copies);
+    run.w.env.judge.count("records_trimmed", trimmed);
+    assert!(
+        trimmed > 0 || !has_retention,
+        "I64: retention never goes on"
+    );
     match run.programs.check(&log, run.w.env.etcd.is_on) {
         Ok(counts) => counts
             .into_iter()

@@ -304,6 +304,12 @@ impl Storage {
         core.machine.hold_retention(log, from);
     }
 
+    /// So many bytes of a log do not count towards its byte limit.
+    pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
+        let mut core = self.shared.core.borrow_mut();
+        core.machine.exempt_from_limit(log, bytes);
+    }
+
     /// At least the bytes that a log holds from `offset` on. Looks at every segment.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         self.shared.core.borrow().machine.bytes_from(log, offset)

@@ -29,11 +29,19 @@ pub(crate) struct Expiry {
     earlier: Vec<(u64, u64)>,
     /// The limits let everything below this offset go.
     pub due: u64,
+    /// A sweep, and the bytes that it found due and had to leave.
+    pub overdue: (u64, u64),
+    exempt_bytes: u64,
     held_from: Option<u64>,
     trim: Option<Trim>,
 }
 
 impl Expiry {
+    /// The bytes that a log keeps under a limit; 0 is none.
+    pub fn kept_bytes(&self, limit: u64) -> u64 {
+        limit.saturating_add(if limit > 0 { self.exempt_bytes } else { 0 })
+    }
+
     #[inline]
     pub fn on_records(&mut self, segment: u64, time_us: u64, has_age_limit: bool) {
         if self.newest.0 != segment {
@@ -72,7 +80,7 @@ impl Expiry {
 
 impl CommitMachine {
     /// The offset below which the limits would trim a log if nothing held retention back, as far as the sweep
-    /// has looked. While retention is held back, that is one segment ahead of the base.
+    /// has looked.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.logs.get(log).expiry.due
     }
@@ -83,6 +91,11 @@ impl CommitMachine {
         if before.is_some_and(|before| before < from) {
             self.reclaim.note_news();
         }
+    }
+
+    /// So many bytes of a log do not count towards its byte limit.
+    pub fn exempt_from_limit(&mut self, log: LogRef, bytes: u64) {
+        self.logs.get_mut(log).expiry.exempt_bytes = bytes;
     }
 
     /// The offset from which retention may not trim a log.
@@ -193,7 +206,7 @@ impl CommitMachine {
                 self.segments.set_bytes(seq, at, 0);
                 continue;
             }
-            let is_held = bound <= state.base && state.expiry.due > state.base;
+            let is_held = bound <= state.base && state.expiry.due >= entry.end;
             let is_all_here = state.held_bytes <= entry.bytes;
             if is_held || !self.is_expired_in(log, segment, wall_us) {
                 continue;

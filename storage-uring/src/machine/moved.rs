@@ -121,11 +121,16 @@ impl CommitMachine {
         let oldest = *self.moved.remnants.get(&log)?.first()?;
         let elsewhere = self.moved.bytes_behind(log, oldest.end);
         // The first sum is an upper bound that needs no look at the segments.
-        let is_surplus = keep.bytes > 0
-            && elsewhere + state.held_bytes >= keep.bytes
-            && elsewhere + self.segments.bytes_behind(state.id, oldest.end) >= keep.bytes;
-        let is_old = keep.is_expired(oldest.newest_time_us, wall_us)
-            && self.expired_below(log, wall_us) >= oldest.end;
+        let kept = state.expiry.kept_bytes(keep.bytes);
+        let is_surplus = kept > 0
+            && elsewhere + state.held_bytes >= kept
+            && elsewhere + self.segments.bytes_behind(state.id, oldest.end) >= kept;
+        let is_old = keep.is_expired(oldest.newest_time_us, wall_us) && {
+            let end = self.expired_below(log, wall_us);
+            let due = &mut self.logs.get_mut(log).expiry.due;
+            *due = end.max(*due);
+            end >= oldest.end
+        };
         (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 

@@ -123,7 +123,7 @@ impl CommitMachine {
         let state = self.logs.get_mut(log);
         let has_bounds = retention.bytes > 0 || retention.age_us > 0;
         let is_news = has_bounds && state.retention != retention;
-        if (state.retention.bytes, state.retention.age_us) != (retention.bytes, retention.age_us) {
+        if !has_bounds {
             state.expiry.due = 0;
         }
         state.retention = retention;
@@ -328,17 +328,24 @@ impl CommitMachine {
         let too_old = self.is_expired_in(log, segment, wall_us)
             && self.expired_elsewhere_below(log, entry.end, entry.end, wall_us) >= entry.end;
         let (state, sweep) = (self.logs.get(log), self.reclaim.sweep);
-        let kept = state.retention.bytes;
-        let left = state.held_bytes.saturating_sub(entry.bytes);
+        let kept = state.expiry.kept_bytes(state.retention.bytes);
+        let (seen_in, overdue) = state.expiry.overdue;
+        let overdue = if seen_in == sweep { overdue } else { 0 };
+        let left = state.held_bytes.saturating_sub(overdue + entry.bytes);
         let too_much = || kept > 0 && left + self.moved.bytes_behind(log, entry.end) >= kept;
         // The log may have grown since this sweep kept something older: what is kept ends a log's turn, so that
         // the base never passes bytes that still count.
         let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        let is_gone =
-            may_go && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
+        // Behind overdue bytes the sweep only finds out how much is due.
+        let is_gone = may_go
+            && overdue == 0
+            && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
         let state = self.logs.get_mut(log);
         if !is_gone {
-            if entry.bytes > 0 {
+            if may_go && !state.is_in_flux() {
+                state.expiry.overdue = (sweep, overdue + entry.bytes);
+                state.expiry.due = state.expiry.due.max(entry.end.min(state.durable_tail));
+            } else if entry.bytes > 0 {
                 state.kept_in_sweep = sweep;
             }
             return false;

@@ -274,9 +274,9 @@ fn step(
             })
         }
         (Query::State(_, found), Response::Stream(StreamReply::State(at))) => {
-            match found.insert(at).version {
+            match found.insert(at).held_at {
                 // One byte asks for one record.
-                Some(version) => Ok(Step::Ask(range(version, 1))),
+                Some(offset) => Ok(Step::Ask(range(offset, 1))),
                 None => state_value(request_id, at, None),
             }
         }
@@ -288,8 +288,8 @@ fn step(
                     .ok_or(Failure::NotReady)?;
                 state_value(request_id, *at, Some(record.slice_ref(value)))
             }
-            Read::Trimmed { .. } => state_value(request_id, *at, None),
-            Read::Bounds { .. } | Read::Run { .. } => Err(Failure::NotReady),
+            // A value that was trimmed meanwhile has been copied or replaced: the client asks again.
+            Read::Trimmed { .. } | Read::Bounds { .. } | Read::Run { .. } => Err(Failure::NotReady),
         },
         (Query::Read(page), Response::Read(read)) => page.step(request_id, read),
         (Query::Time(at_us, search), Response::Read(read)) => {
@@ -373,6 +373,10 @@ impl Page {
     /// True if there is room for more. The first record is taken whatever its size.
     fn take(&mut self, batch: &ReadBatch) -> bool {
         for (payload, label) in batch.records.iter().zip(Label::of_each(batch)) {
+            if label.is_copy() && self.has_room() {
+                self.next += 1;
+                continue;
+            }
             let is_too_large = payload.len() > self.bytes_left && !self.records.is_empty();
             if !self.has_room() || is_too_large {
                 return false;

@@ -310,6 +310,10 @@ impl Subscriber {
                 let _ = self.cursor.poll_step();
                 let range = Offset(run.first_offset())..Offset(run.next_offset());
                 match self.cursor.on_records(range, run.payload_bytes()) {
+                    Delivery::Send { skipped_before } if run.records() == 0 => {
+                        let offsets = run.next_offset() - run.first_offset();
+                        self.cursor.on_no_events(skipped_before + offsets)
+                    }
                     Delivery::Send { skipped_before } => self.deliver(cx, &run, skipped_before),
                     Delivery::Discard => cx.metrics.internal_faults.inc(),
                 }

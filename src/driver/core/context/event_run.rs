@@ -27,7 +27,7 @@ type Frame = Result<Arc<[Bytes]>, EncodeError>;
 /// Records of one log that follow one another, or the changes among them that a watcher follows.
 #[derive(Debug)]
 pub struct EventRun {
-    /// Without records for changes.
+    /// Without records for changes, and for copies of state.
     batch: ReadBatch,
     records: u64,
     payload_bytes: usize,
@@ -44,10 +44,26 @@ pub struct EventFields {
 }
 
 impl EventRun {
-    /// The records of `read` that lie below `readable_end`, as many as a frame may hold.
+    /// The records of `read` that lie below `readable_end`, as many as a frame may hold: events, or
+    /// copies of state, whichever comes first.
     pub fn new(read: ReadBatch, readable_end: u64) -> Self {
         let end = readable_end.min(read.first_offset.saturating_add(MAX_RUN_RECORDS as u64));
-        let batch = into_events(clip(read, end));
+        let mut batch = clip(read, end);
+        let (is_copy, other) = {
+            let mut runs = batch
+                .runs()
+                .map(|(at, it)| (at.start, Label::of(it).is_copy()));
+            let is_copy = runs.next().is_some_and(|(_, is_copy)| is_copy);
+            (is_copy, runs.find(|run| run.1 != is_copy))
+        };
+        if let Some((at, _)) = other {
+            let end = batch.first_offset + at as u64;
+            batch = clip(batch, end);
+        }
+        if is_copy {
+            return Self::of_changes(batch.first_offset..batch.next_offset, Vec::new());
+        }
+        let batch = into_events(batch);
         Self {
             records: batch.records.len() as u64,
             payload_bytes: batch.records.iter().map(Bytes::len).sum(),

@@ -98,6 +98,10 @@ impl<H: Host> Context<H> {
     pub fn apply_retention(&self, shard: &ShardId, log: LogRef) {
         let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
         self.set_limits(shard, log, if is_unbounded { u64::MAX } else { 0 });
+        // Until `logs/carry.rs` knows which records hold state or producers.
+        let is_held = shard.kind == ShardKind::Stream && self.is_leader(shard);
+        let held_from = if is_held { 0 } else { u64::MAX };
+        self.storage.hold_retention(log, held_from);
     }
 
     fn set_limits(&self, shard: &ShardId, log: LogRef, below: u64) {

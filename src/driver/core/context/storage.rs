@@ -24,6 +24,8 @@ pub(crate) enum Writer {
     /// A batch; or the last piece of one, with the offset of the first piece.
     Publish(Ticket, Option<Offset>),
     Stream(Box<StreamWrite>),
+    /// Copies of a stream's state and producers.
+    Copies,
     /// An earlier piece of a large batch.
     Piece {
         batch: u64,

@@ -22,10 +22,10 @@ use crate::driver::core::context::{
 use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::replication::Leading;
 use crate::ids::{Generation, ShardId};
-use crate::proto::stream::{Labels, Sequenced, StreamIndex};
+use crate::proto::stream::{Carry, Labels, Sequenced, StreamIndex};
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// Requests that wait at one log, and the bytes they hold.
 const MAX_WAITING: usize = 4096;
 const MAX_WAITING_BYTES: usize = 32 << 20;
@@ -43,10 +43,10 @@ pub(crate) struct StreamRequest {
 
 #[derive(Default)]
 pub(super) struct Indexes {
-    by_log: NameMap<LogRef, Indexed>,
+    pub by_log: NameMap<LogRef, Indexed>,
     /// Of all of them.
     memory: Memory,
-    last_read: u64,
+    pub last_read: u64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -55,16 +55,18 @@ struct Memory {
     state_bytes: usize,
 }
 
-struct Indexed {
-    index: StreamIndex,
+pub(super) struct Indexed {
+    pub index: StreamIndex,
+    pub carry: Carry,
     counted: Memory,
     /// The storage's count of undone writes, and the log's start, when the index was made.
     undos: u64,
     base: u64,
-    /// The serial number of the read in flight.
+    /// The serial number of the read in flight for the index, and of that for `carry`.
     read: Option<u64>,
-    /// A request gave up waiting and will come again: the log is read on without it.
-    reads_to_start: bool,
+    pub carry_read: Option<u64>,
+    /// Retention waits, or a request gave up and will come again: the log is read on without a request.
+    pub reads_to_start: bool,
     waiting: Vec<StreamRequest>,
     waiting_bytes: usize,
 }
@@ -76,6 +78,22 @@ impl Indexed {
         self.index = StreamIndex::new(end, cx.limits.stream_index);
         (self.undos, self.base) = (cx.storage.undos(), cx.storage.base(log));
         (self.read, self.reads_to_start) = (None, false);
+        (self.carry, self.carry_read) = (Carry::default(), None);
+        cx.storage.hold_retention(log, self.carry.hold());
+    }
+
+    /// It may know of records that a full disk has taken back.
+    pub fn forget_undone(&mut self, cx: &Context<impl Host>, log: LogRef) {
+        if self.undos != cx.storage.undos() {
+            self.reset(cx, log);
+        }
+    }
+
+    /// A commit or a producer's batch was appended at `at`.
+    fn keep_from(&mut self, cx: &Context<impl Host>, log: LogRef, at: u64) {
+        if self.carry.on_needed(at) {
+            cx.storage.hold_retention(log, at);
+        }
     }
 
     fn recount(&mut self, total: &mut Memory) {
@@ -128,15 +146,24 @@ impl Indexed {
                     cx,
                     log,
                     request,
-                    at.as_of.map_or(0, |it| it + 1),
+                    at.as_of.max(at.held_at).map_or(0, |it| it + 1),
                     StreamReply::State(at),
                 )?,
                 None => return Ok(false),
             },
-            StreamOp::Append { expected, .. } if expected.is_some_and(|it| it != tail) => {
-                answer(cx, log, request, tail, StreamReply::Mismatch { tail })?
-            }
-            StreamOp::Append { payloads, role, .. } => {
+            StreamOp::Append {
+                payloads,
+                role,
+                expected,
+            } => {
+                match expected.map_or(Some(true), |it| self.index.is_next(it, base, tail)) {
+                    Some(true) => {}
+                    Some(false) => {
+                        let reply = StreamReply::Mismatch { tail };
+                        return answer(cx, log, request, tail, reply).map(|()| true);
+                    }
+                    None => return Ok(false),
+                }
                 let commit = payloads
                     .iter()
                     .next()
@@ -147,6 +174,7 @@ impl Indexed {
                 append(cx, log, request, payloads, *role)?;
                 if let Some(record) = commit {
                     self.index.on_commit(tail, record, base);
+                    self.keep_from(cx, log, tail);
                 }
             }
         }
@@ -161,7 +189,10 @@ impl Indexed {
         batches: &Sequenced,
     ) -> Result<bool, Failure> {
         let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
-        let Some(plan) = self.index.plan(batches, &request.grant.sub, base) else {
+        let Some(plan) = self
+            .index
+            .plan(batches, &request.grant.sub, base, cx.agreed.steady_us())
+        else {
             return Ok(false);
         };
         cx.metrics.producer_duplicates.add(plan.duplicates() as u64);
@@ -181,7 +212,8 @@ impl Indexed {
             &plan.labels.runs(),
             writer,
         )?;
-        self.index.on_appended(batches, &plan, tail);
+        self.index.on_appended(batches, &plan, tail, cx.stamp_us());
+        self.keep_from(cx, log, tail);
         Ok(true)
     }
 }
@@ -271,25 +303,16 @@ impl Logs {
         let log = cx.main_log(&request.shard)?;
         cx.check_settled(log)?;
         let limits = cx.limits.stream_index;
-        let indexed = self.indexes.by_log.entry(log).or_insert_with(|| Indexed {
-            index: StreamIndex::new(cx.take_inherited_end(log, request.generation), limits),
-            counted: Memory::default(),
-            undos: cx.storage.undos(),
-            base: cx.storage.base(log),
-            read: None,
-            reads_to_start: false,
-            waiting: Vec::new(),
-            waiting_bytes: 0,
-        });
-        // It may know of records that a full disk has taken back.
-        if indexed.undos != cx.storage.undos() {
-            indexed.reset(cx, log);
-        }
+        let is_full = self.indexes.memory.state_bytes >= limits.state_bytes;
+        let indexed = self.indexes.open(cx, log, request.generation);
+        indexed.forget_undone(cx, log);
         let is_write = !matches!(request.op, StreamOp::State { .. });
         let is_blocked = is_write && self.bulk.is_partly_appended(&request.shard)
             || indexed.is_behind_another(&request.op);
-        let is_full = self.indexes.memory.state_bytes >= limits.state_bytes;
         let is_served = !is_blocked && indexed.serve(cx, log, &request, is_full)?;
+        if is_served && is_write {
+            self.written.add(log, request.op.held_bytes());
+        }
         if !is_served {
             let bytes = indexed.waiting_bytes + request.op.held_bytes();
             if indexed.waiting.len() >= MAX_WAITING || bytes > MAX_WAITING_BYTES {
@@ -307,9 +330,15 @@ impl Logs {
 
     /// Something has changed that requests at this log may wait for.
     pub(super) fn retry_stream_requests(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
-        let indexed = self.indexes.by_log.get_mut(&log);
-        for request in indexed.map(Indexed::take_waiting).unwrap_or_default() {
+        let Some(indexed) = self.indexes.by_log.get_mut(&log) else {
+            return;
+        };
+        let is_copying = indexed.carry.is_copying();
+        for request in indexed.take_waiting() {
             self.handle_stream_request(cx, request);
+        }
+        if is_copying {
+            self.carry(cx, log);
         }
     }
 
@@ -322,6 +351,12 @@ impl Logs {
     ) {
         let is_full = self.indexes.memory.state_bytes >= cx.limits.stream_index.state_bytes;
         let indexed = self.indexes.by_log.get_mut(&log);
+        if indexed
+            .as_ref()
+            .is_some_and(|it| it.carry_read == Some(serial))
+        {
+            return self.handle_carry_read(cx, log, read, is_full);
+        }
         let Some(indexed) = indexed.filter(|it| it.read == Some(serial)) else {
             return;
         };
@@ -332,6 +367,7 @@ impl Logs {
                     .stream_index_records
                     .add(batch.records.len() as u64);
                 indexed.index.on_records(&batch, is_full);
+                indexed.hold_retention(cx, log);
             }
             Err(ReadError::Trimmed { .. }) => {}
             Ok(_) | Err(_) => {
@@ -354,8 +390,8 @@ impl Logs {
             .sum()
     }
 
-    /// Refuses requests that have waited too long, and frees the keys of trimmed commits if memory is short.
-    pub fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+    /// Refuses requests that have waited too long, frees deleted keys if memory is short, and lets retention go on.
+    pub fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
         let Indexes { by_log, memory, .. } = &mut self.indexes;
         for (log, indexed) in by_log {
             // All together, so that no batch overtakes a refused one.
@@ -367,23 +403,48 @@ impl Logs {
                 indexed.reads_to_start = indexed.read.is_some();
                 indexed.refuse_waiting(cx, Failure::NotReady);
             }
-            let is_short = memory.state_bytes >= cx.limits.stream_index.state_bytes
-                || indexed.index.lacks_keys();
-            let may_shrink =
-                indexed.counted.state_bytes > 0 && cx.storage.base(*log) > indexed.base;
-            if is_short && may_shrink && indexed.waiting.is_empty() {
+            let is_short = memory.state_bytes >= cx.limits.stream_index.state_bytes;
+            let is_trimmed = cx.storage.base(*log) > indexed.base;
+            let reads_again = match indexed.index.lacks_keys() {
+                true => is_trimmed || !is_short,
+                false => is_trimmed && is_short && indexed.index.is_sparse(),
+            };
+            if reads_again && indexed.waiting.is_empty() {
                 indexed.reset(cx, *log);
                 indexed.recount(memory);
             }
         }
         cx.metrics.producers.set(memory.producers as u64);
         cx.metrics.stream_state_bytes.set(memory.state_bytes as u64);
+        self.carry_all(cx);
     }
 }
 
 impl Indexes {
+    /// The index of a log that this broker leads, made at first use.
+    pub fn open(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        log: LogRef,
+        generation: Generation,
+    ) -> &mut Indexed {
+        let limits = cx.limits.stream_index;
+        self.by_log.entry(log).or_insert_with(|| Indexed {
+            index: StreamIndex::new(cx.take_inherited_end(log, generation), limits),
+            carry: Carry::default(),
+            counted: Memory::default(),
+            undos: cx.storage.undos(),
+            base: cx.storage.base(log),
+            read: None,
+            carry_read: None,
+            reads_to_start: false,
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+        })
+    }
+
     /// Starts the next read, unless one is in flight or the log below is not durable yet.
-    fn read_on(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
+    pub fn read_on(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
         let (Some(indexed), Some(shard)) = (self.by_log.get_mut(&log), cx.shard_of(log).cloned())
         else {
             return;
@@ -405,7 +466,7 @@ impl Indexes {
     }
 
     /// Updates the totals. Past the bound, the shard with the most producers forgets some.
-    fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
+    pub fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
         if let Some(indexed) = self.by_log.get_mut(&log) {
             indexed.recount(&mut self.memory);
         }
@@ -426,12 +487,16 @@ impl Indexes {
         }
     }
 
-    /// Drops the indexes of shards that are led elsewhere: their logs may be rewritten.
+    /// Drops the indexes of shards that are led elsewhere: their logs may be rewritten. The others
+    /// keep their holds, which a catalog resets.
     pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         self.by_log.retain(|log, indexed| {
             let is_led = cx.shard_of(*log).is_some_and(|shard| cx.is_leader(shard));
-            if !is_led {
+            if is_led {
+                indexed.hold_retention(cx, *log);
+            } else {
                 indexed.refuse_waiting(cx, Failure::Moved);
+                cx.storage.exempt_from_limit(*log, 0);
                 self.memory.producers -= indexed.counted.producers;
                 self.memory.state_bytes -= indexed.counted.state_bytes;
             }

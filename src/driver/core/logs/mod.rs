@@ -1,10 +1,11 @@
 //! The logs of the streams this core leads: publishes here, reads in [`read`], producers and state in
-//! [`indexed`]. The watchers of caches read their logs in [`watch`].
+//! [`indexed`] and [`carry`]. The watchers of caches read their logs in [`watch`].
 //!
 //! Invariant INV-1: a publish is acknowledged only from a storage completion, which exists only
 //! after the flush that covers its records.
 
 mod bulk;
+mod carry;
 mod indexed;
 mod read;
 mod watch;
@@ -20,6 +21,7 @@ use super::replication::Leading;
 use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, Offset, ShardId};
+use crate::logging::Throttle;
 use crate::proto::cache::watch::WatchFilter;
 use crate::proto::outcome::Appended;
 use crate::proto::stream::{plain_label, PLAIN_LABEL_BYTES};
@@ -37,6 +39,8 @@ pub(crate) struct Logs {
     waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
     runs: EventRuns<LogRef>,
     indexes: indexed::Indexes,
+    written: carry::Written,
+    held_warning: Throttle,
     watchers: NameMap<LogRef, watch::Watchers>,
     changes: EventRuns<(LogRef, WatchFilter)>,
 }
@@ -48,6 +52,8 @@ impl Logs {
             waiting: NameMap::default(),
             runs: EventRuns::default(),
             indexes: indexed::Indexes::default(),
+            written: carry::Written::default(),
+            held_warning: Throttle::default(),
             watchers: NameMap::default(),
             changes: EventRuns::default(),
         }
@@ -67,6 +73,7 @@ impl Logs {
             return Ok(());
         }
         let log = cx.main_log(shard)?;
+        self.written.add(log, payloads.as_wire().len());
         if self.bulk.must_wait(shard, &payloads) {
             self.bulk.push(shard, generation, payloads, (ticket, grant));
             return Ok(());

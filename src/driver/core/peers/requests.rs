@@ -23,7 +23,7 @@ use crate::proto::ownership::{
 };
 use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
-use crate::proto::stream::CommitRecord;
+use crate::proto::stream::is_valid_commit;
 use crate::wire::internal::{
     publish_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk, Credential, Extension, Kind,
     Message, NotLeader, RecordRole, Records, ReplicaLog, ShardRef, Text,
@@ -368,7 +368,7 @@ fn can_store(records: &Records) -> bool {
             RecordRole::Plain => true,
             _ if records.log != ReplicaLog::Stream => false,
             RecordRole::Opens { .. } | RecordRole::Continues => true,
-            RecordRole::Commit => CommitRecord::is_valid(payload),
+            RecordRole::Commit => is_valid_commit(mark, payload),
             RecordRole::GenerationStart => false,
         })
 }

@@ -8,6 +8,10 @@ use crate::wire::client::messages::{RefusedReason, StateChange};
 use crate::wire::client::Blob;
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
+mod retention;
+
+const HOUR_US: u64 = 3_600_000_000;
+
 /// A log, and the index of whoever leads it now.
 struct Shard {
     /// Payload and label.
@@ -17,6 +21,10 @@ struct Shard {
     limits: IndexLimits,
     is_full: bool,
     records_read: usize,
+    carry: Carry,
+    /// The wall clock. Records were appended shortly after 0.
+    now_us: u64,
+    ticks: u64,
 }
 
 fn batch(producer: u64, sequence: u64, records: u64) -> Sequenced {
@@ -33,6 +41,7 @@ impl Shard {
     fn new() -> Self {
         let limits = IndexLimits {
             first_range: 2,
+            copy_bytes: 40,
             ..IndexLimits::default()
         };
         let index = StreamIndex::new(0, limits);
@@ -43,6 +52,9 @@ impl Shard {
             limits,
             is_full: false,
             records_read: 0,
+            carry: Carry::default(),
+            now_us: HOUR_US,
+            ticks: 0,
         }
     }
 
@@ -54,6 +66,7 @@ impl Shard {
     fn fail_over(&mut self, lost: usize) {
         self.log.truncate(self.log.len() - lost);
         self.index = StreamIndex::new(self.tail(), self.limits);
+        self.carry = Carry::default();
     }
 
     fn read(&self, from: u64, records: usize) -> ReadBatch {
@@ -80,7 +93,7 @@ impl Shard {
 
     fn produce(&mut self, of: &Sequenced) -> Produced {
         let plan = loop {
-            match self.index.plan(of, "p", self.base) {
+            match self.index.plan(of, "p", self.base, self.now_us) {
                 Some(plan) => break plan,
                 None => self.read_on(),
             }
@@ -93,7 +106,8 @@ impl Shard {
                 Bytes::copy_from_slice(label),
             ));
         }
-        self.index.on_appended(of, &plan, at);
+        self.index.on_appended(of, &plan, at, self.now_us);
+        self.carry.on_needed(at);
         plan.outcomes(of, at).pop().unwrap()
     }
 
@@ -124,6 +138,7 @@ impl Shard {
         }
         .put(&mut label);
         self.index.on_commit(self.tail(), &record, self.base);
+        self.carry.on_needed(self.tail());
         self.log.push((record.into(), label.into()));
         self.tail() - 1
     }
@@ -234,6 +249,16 @@ fn a_new_producer_waits_for_recent_records_only_and_a_silent_one_is_still_found(
 }
 
 #[test]
+fn a_first_batch_of_the_last_minutes_is_found_however_much_follows_it() {
+    let mut shard = Shard::new();
+    (shard.limits.recent_bytes, shard.now_us) = (200, 100_000_000);
+    shard.produce(&batch(1, 0, 1)).unwrap();
+    shard.publish(1000);
+    shard.fail_over(0);
+    assert_eq!(shard.produce(&batch(1, 0, 1)), Ok(Some(0)));
+}
+
+#[test]
 fn a_forgotten_producer_is_unknown_and_never_found_as_it_once_was() {
     let mut shard = Shard::new();
     shard.produce(&batch(0, 0, 1)).unwrap();
@@ -256,7 +281,7 @@ fn a_forgotten_producer_is_unknown_and_never_found_as_it_once_was() {
 }
 
 #[test]
-fn the_state_is_that_of_the_last_change_and_goes_with_its_commit() {
+fn the_state_is_that_of_the_last_change() {
     let mut shard = Shard::new();
     shard.commit(&[("old", Some("1")), ("gone", Some("1")), ("late", Some("1"))]);
     shard.publish(500);

@@ -1,0 +1,305 @@
+//! How far retention may trim a stream shard, and what has to be copied to the end of its log first.
+//!
+//! Retention is held at the first record that holds a current value or a remembered producer. When more
+//! is due, a round copies what is needed below that, and raises the hold once the copies are replicated.
+//!
+//! Costs:
+//! * A log without commits and producers is not held. Of such a log only what an earlier leader or
+//!   process wrote is read, once, as it becomes due.
+//! * Copies are copied again only to let an event go, so an idle log comes to rest.
+//! * A round copies only when the one before is paid for: by as many bytes of clients, or by time.
+
+use std::time::Duration;
+
+use storage_uring::ReadBatch;
+
+use super::index::StreamIndex;
+use super::label::Label;
+use crate::proto::MonoTime;
+use crate::wire::internal::RecordRole;
+
+/// What a shard may copy in a second besides as much as its clients write.
+const FREE_BYTES_PER_S: u64 = 1 << 20;
+/// How often a log in which nothing moves is looked at, for producers that have expired.
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
+/// Replication that takes longer is reported.
+const REPLICATION_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Offsets of the log, and the time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CarryView {
+    pub base: u64,
+    /// Retention would trim below this.
+    pub due: u64,
+    pub tail: u64,
+    /// Readers see the records below this.
+    pub readable: u64,
+    /// Whoever may lead next holds the records below this.
+    pub replicated: u64,
+    pub now: MonoTime,
+    pub wall_us: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum CarryStep {
+    Wait,
+    /// The index has to read the log to its start.
+    Scan,
+    /// Read there, for [`Carry::on_records`].
+    Read(u64),
+    /// Append these at the tail, and tell [`Carry::on_appended`] or [`Carry::on_refused`].
+    Append(Vec<Vec<u8>>),
+}
+
+/// Why records that are due stay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    OldFollower,
+    Replication,
+    Memory,
+    DiskFull,
+}
+
+impl Obstacle {
+    /// Cause and remedy.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::OldFollower => "a follower is not known to store copies of state and producers: upgrade or start every broker of the shard",
+            Self::Replication => "the followers have not confirmed the newest commits or copies: bring them back, or replace them",
+            Self::Memory => "the keys of its state do not fit into memory: move shards with state to other brokers",
+            Self::DiskFull => "the disk has no room for copies of its state: add space, or shorten the retention of other streams",
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Resting,
+    /// Of the records below `below`, those from `next` on and these producers are left.
+    Copying {
+        next: u64,
+        below: u64,
+        producers: Vec<u64>,
+    },
+    /// The records below `end` replace all that is needed below `hold`.
+    Releasing { hold: u64, end: u64 },
+}
+
+/// Lives as long as its [`StreamIndex`].
+#[derive(Debug, Default)]
+pub(crate) struct Carry {
+    hold: u64,
+    /// The unread record at the hold is a commit or a producer's.
+    must_scan: bool,
+    phase: Phase,
+    /// What was read for copies, until they can be appended.
+    read: Option<ReadBatch>,
+    /// The end of the last copies. The next wait until it is readable.
+    copied_end: u64,
+    waits_since: MonoTime,
+    /// Bytes copied and not paid for.
+    debt: u64,
+    ticked_at: MonoTime,
+    may_begin: bool,
+    /// What was due and the tail at the last round that left nothing to do, and its time.
+    rested: Option<((u64, u64), MonoTime)>,
+    obstacle: Option<Obstacle>,
+}
+
+impl Carry {
+    /// Retention may trim nothing from here on.
+    pub fn hold(&self) -> u64 {
+        self.hold
+    }
+
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.obstacle
+    }
+
+    pub fn is_copying(&self) -> bool {
+        matches!(self.phase, Phase::Copying { .. })
+    }
+
+    /// A commit or a producer's batch was appended at `at`. True if that lowers the hold.
+    pub fn on_needed(&mut self, at: u64) -> bool {
+        let is_lower = at < self.hold;
+        self.hold = self.hold.min(at);
+        is_lower
+    }
+
+    /// Lets one round begin. Clients have appended `written` bytes since the last call.
+    pub fn on_tick(&mut self, now: MonoTime, written: u64) {
+        let passed = now.since(std::mem::replace(&mut self.ticked_at, now));
+        let free = passed.as_millis() as u64 * FREE_BYTES_PER_S / 1000;
+        self.debt = self.debt.saturating_sub(written + free);
+        self.may_begin = true;
+    }
+
+    pub fn poll(
+        &mut self,
+        index: &mut StreamIndex,
+        log: &CarryView,
+        may_append: bool,
+    ) -> CarryStep {
+        let held = self.hold.max(log.base);
+        if !index.knows_all(log.base) {
+            if held < index.unread_end() {
+                return match (held < log.due, self.must_scan) {
+                    (false, _) => CarryStep::Wait,
+                    (true, false) => CarryStep::Read(held),
+                    (true, true) => CarryStep::Scan,
+                };
+            }
+            index.skip_unread();
+        }
+        if index.is_plain() {
+            self.hold = u64::MAX;
+            return CarryStep::Wait;
+        }
+        let may_replay = index.lacks_keys() && held < log.due;
+        if may_replay && !index.begin_replay(log.base) {
+            self.obstacle = Some(Obstacle::Memory);
+        }
+        if let Some(from) = index.next_replayed() {
+            return CarryStep::Read(from.max(log.base));
+        }
+        if index.lacks_keys() {
+            return CarryStep::Wait;
+        }
+        self.release(index, log);
+        if matches!(self.phase, Phase::Resting) && std::mem::take(&mut self.may_begin) {
+            self.begin(index, log);
+        }
+        match may_append {
+            true => self.copy(index, log),
+            false => CarryStep::Wait,
+        }
+    }
+
+    fn begin(&mut self, index: &mut StreamIndex, log: &CarryView) {
+        let is_due = log.due > self.hold.max(log.base);
+        let is_idle = |(at, when)| at == (log.due, log.tail) && log.now < when + IDLE_PERIOD;
+        if self.obstacle.is_none() && (!is_due || self.rested.is_some_and(is_idle)) {
+            return;
+        }
+        index.on_trimmed(log.base);
+        self.rested = (self.debt == 0).then_some(((log.due, log.tail), log.now));
+        let below = match self.debt {
+            0 => index.events_end(log.due.max(log.base)),
+            _ => log.base,
+        };
+        self.phase = Phase::Copying {
+            next: log.base,
+            below,
+            producers: index.producers_below(below, log.wall_us),
+        };
+    }
+
+    fn copy(&mut self, index: &StreamIndex, log: &CarryView) -> CarryStep {
+        let Phase::Copying {
+            next,
+            below,
+            producers,
+        } = &mut self.phase
+        else {
+            return CarryStep::Wait;
+        };
+        if log.readable < self.copied_end {
+            self.note_wait(log);
+            return CarryStep::Wait;
+        }
+        let mut copies = Vec::new();
+        if let Some(batch) = self.read.take() {
+            *next = batch.next_offset;
+            copies = index.copy_values(&batch, *below, log.tail);
+        }
+        while copies.is_empty() && !producers.is_empty() {
+            copies.extend(index.copy_producers(producers, log.tail));
+        }
+        if !copies.is_empty() {
+            return CarryStep::Append(copies);
+        }
+        if let Some(from) = index
+            .first_value(log.base.max(*next))
+            .filter(|it| it < below)
+        {
+            return CarryStep::Read(from);
+        }
+        self.obstacle = None;
+        self.end_round(index, log);
+        CarryStep::Wait
+    }
+
+    fn end_round(&mut self, index: &StreamIndex, log: &CarryView) {
+        // Producers are copied from memory, which can be done once the trim has made room.
+        let producer = match self.obstacle {
+            Some(Obstacle::DiskFull) => None,
+            _ => index.first_producer(log.wall_us),
+        };
+        let needed = index.first_value(log.base).into_iter().chain(producer);
+        self.read = None;
+        self.phase = Phase::Releasing {
+            hold: needed.fold(log.tail, u64::min),
+            end: index.end(),
+        };
+        self.waits_since = log.now;
+        self.release(index, log);
+    }
+
+    fn release(&mut self, index: &StreamIndex, log: &CarryView) {
+        let Phase::Releasing { hold, end } = self.phase else {
+            return;
+        };
+        // A value may be far older than what even a `leader` stream can lose at a failover.
+        let safe = match index.has_commits() {
+            true => log.replicated.min(log.readable),
+            false => log.readable,
+        };
+        if safe < end {
+            return self.note_wait(log);
+        }
+        (self.hold, self.phase) = (hold, Phase::Resting);
+        self.obstacle.take_if(|it| *it == Obstacle::Replication);
+    }
+
+    fn note_wait(&mut self, log: &CarryView) {
+        if log.now.since(self.waits_since) >= REPLICATION_PATIENCE {
+            self.obstacle = Some(Obstacle::Replication);
+        }
+    }
+
+    /// What [`CarryStep::Read`] brought. `is_full` says that the core has no memory for further keys.
+    pub fn on_records(
+        &mut self,
+        index: &mut StreamIndex,
+        base: u64,
+        batch: ReadBatch,
+        is_full: bool,
+    ) {
+        if index.next_replayed().is_some() {
+            index.on_replayed(&batch, is_full);
+        } else if self.is_copying() {
+            self.read = Some(batch);
+        } else if !index.knows_all(base) {
+            let is_plain = |label: &Label| label.mark.role == RecordRole::Plain;
+            let plain = Label::of_each(&batch).take_while(is_plain).count();
+            self.hold = batch.first_offset + plain as u64;
+            self.must_scan = plain < batch.records.len();
+        }
+    }
+
+    pub fn on_appended(&mut self, index: &mut StreamIndex, log: &CarryView, copies: &[Vec<u8>]) {
+        for (offset, copy) in (log.tail..).zip(copies) {
+            index.on_copy(offset, copy);
+            self.debt += copy.len() as u64;
+        }
+        (self.copied_end, self.waits_since) = (index.end(), log.now);
+    }
+
+    /// The round ends with what it has copied. Without an obstacle the refusal is a passing one.
+    pub fn on_refused(&mut self, index: &StreamIndex, log: &CarryView, why: Option<Obstacle>) {
+        (self.obstacle, self.rested) = (why.or(self.obstacle), None);
+        self.end_round(index, log);
+    }
+}

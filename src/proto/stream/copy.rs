@@ -1,0 +1,83 @@
+//! A copy: a record that restates current values and producers, so that retention may trim the originals.
+//! It takes an offset and is no event.
+//!
+//! ```text
+//! a commit with an empty event and a put for each key | 2 | events end u64 | last commit + 1, or 0: u64 |
+//! the version of each key: u64 | producers
+//! ```
+//!
+//! Numbers are little-endian. Its label is a commit's, with a publisher that no token can name. An older
+//! follower refuses the record for what follows the puts.
+
+use bytes::{Buf, BufMut};
+
+use super::commit::CommitRecord;
+use super::producers::Snapshot;
+use crate::wire::internal::{Mark, RecordRole};
+
+/// Follows the puts, in the place of a further change.
+const TRAILER: u8 = 2;
+
+pub(crate) const COPY_MARK: Mark<'static> = Mark {
+    role: RecordRole::Commit,
+    // Not UTF-8.
+    publisher: Some(b"\xFFcopy"),
+};
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct CopyRecord<K> {
+    /// Only copies lie between this offset and the record.
+    pub events_end: u64,
+    pub last_commit: Option<u64>,
+    /// Each with its version.
+    pub keys: Vec<(K, u64)>,
+    pub producers: Vec<Snapshot>,
+}
+
+impl<'a> CopyRecord<&'a str> {
+    /// `values` belong to the keys, in their order.
+    pub fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
+        let mut out = CommitRecord::encode(&[], &[]);
+        for ((key, _), value) in self.keys.iter().zip(values) {
+            CommitRecord::encode_put(&mut out, key, value);
+        }
+        out.put_u8(TRAILER);
+        out.put_u64_le(self.events_end);
+        out.put_u64_le(self.last_commit.map_or(0, |it| it + 1));
+        self.keys.iter().for_each(|it| out.put_u64_le(it.1));
+        self.producers.iter().for_each(|it| it.put(&mut out));
+        out
+    }
+}
+
+impl<'a, K: From<&'a str>> CopyRecord<K> {
+    /// `None` unless the record has this layout to its last byte.
+    pub fn decode(record: &'a [u8]) -> Option<Self> {
+        let mut commit = CommitRecord::read(record);
+        let puts = commit.by_ref().map(|(key, value)| value.map(|_| key));
+        let keys: Vec<&str> = puts.collect::<Option<_>>()?;
+        let mut rest = commit.rest().strip_prefix(&[TRAILER])?;
+        let mut number = || rest.try_get_u64_le().ok();
+        let mut copy = Self {
+            events_end: number()?,
+            last_commit: number()?.checked_sub(1),
+            keys: Vec::with_capacity(keys.len()),
+            producers: Vec::new(),
+        };
+        for key in keys {
+            copy.keys.push((key.into(), number()?));
+        }
+        while !rest.is_empty() {
+            copy.producers.push(Snapshot::take(&mut rest)?);
+        }
+        Some(copy)
+    }
+}
+
+/// Whether a record that is labelled as a commit has the layout that its label promises.
+pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
+    match mark == COPY_MARK {
+        true => CopyRecord::<&str>::decode(record).is_some(),
+        false => CommitRecord::is_valid(record),
+    }
+}
