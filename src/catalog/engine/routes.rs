@@ -8,13 +8,13 @@ use std::time::Duration;
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
 
 use super::key::Name;
-use super::values::{PublicKey, Spec};
+use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::catalog::{
-    Assignment, Catalog, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention, Tenant,
-    TenantKey,
+    Assignment, Catalog, Consistency, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention,
+    Tenant, TenantKey,
 };
-use crate::ids::{Generation, NodeId};
+use crate::ids::{Generation, NodeId, ShardId};
 
 impl View {
     /// A stream or cache appears once all its shards exist. Each assignment lists the leader, the
@@ -64,6 +64,22 @@ impl View {
             withheld: Default::default(),
             view: Some(Arc::new(self.clone())),
         }
+    }
+
+    /// Whether the shard is declared `quorum` with several replicas and counts only its leader so far. It
+    /// takes no writes then. Nothing is copied during an import, so there the file's meaning holds.
+    pub fn awaits_second_replica(&self, id: &ShardId) -> bool {
+        let is_promised =
+            |spec: &Spec| spec.consistency == Consistency::Quorum && spec.replicas > 1;
+        self.shards.get(id).is_some_and(|it| it.replicas.len() == 1)
+            && self
+                .specs
+                .get(&Name::of(id))
+                .is_some_and(|it| is_promised(it))
+            && self
+                .cluster
+                .as_ref()
+                .is_some_and(|it| it.state != ClusterState::Importing)
     }
 
     fn sharded(

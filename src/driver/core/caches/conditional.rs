@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
-use super::{Cache, Caches};
+use super::{Cache, Caches, Done};
 use crate::driver::core::context::Ticket;
 use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leading;
@@ -36,6 +36,21 @@ impl Cache {
 }
 
 impl Caches {
+    /// The end of the conditional writes that an answer rests on: itself if it is one, and for a read all
+    /// before it. Whoever reads a lock after a write of unknown outcome must be able to rely on it.
+    pub(super) fn conditional_end(&mut self, done: &Done) -> u64 {
+        if done.is_write && done.version.is_none() {
+            return 0;
+        }
+        let Some(cache) = self.caches.get_mut(&done.log) else {
+            return done.end;
+        };
+        if done.is_write {
+            cache.conditional_end = done.end;
+        }
+        cache.conditional_end.min(done.end)
+    }
+
     /// A write to the key has ended: serves what waited, up to the next condition that cannot be judged.
     pub(super) fn release(&mut self, cx: &mut Leading<impl Host>, log: LogRef, key: &Arc<str>) {
         let cache = self.caches.get_mut(&log).filter(|it| !it.queues.is_empty());

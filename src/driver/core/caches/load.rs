@@ -151,6 +151,7 @@ impl Caches {
                 loading: None,
                 is_stale: false,
                 queues: Default::default(),
+                conditional_end: 0,
                 memory: Memory::default(),
             }
         });

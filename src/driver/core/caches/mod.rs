@@ -57,6 +57,8 @@ struct Cache {
     /// The shard was led elsewhere meanwhile: the log may have been truncated and rewritten.
     is_stale: bool,
     queues: conditional::KeyQueues,
+    /// One past the latest conditional write. Inherited ones are on every in-sync replica.
+    conditional_end: u64,
     /// Its share of the core's total.
     memory: Memory,
 }
@@ -305,7 +307,8 @@ impl Caches {
             }),
             (reply, _) => reply,
         });
-        cx.acknowledge(done.log, done.end, done.ticket, response, done.is_write);
+        let ends = (done.end, self.conditional_end(&done));
+        cx.acknowledge_conditional(done.log, ends, done.ticket, response, done.is_write);
     }
 
     /// Gives a new leader a commit offset, so that a reader need not wait until somebody writes.

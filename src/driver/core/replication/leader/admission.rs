@@ -1,5 +1,6 @@
 //! With a catalog on etcd, requests wait briefly for a shard that is opening, is being handed over
-//! or lacks its lease. One that is refused here has not been applied.
+//! or lacks its lease, and writes for a `quorum` shard that is still on one disk. One that is refused
+//! here has not been applied.
 //!
 //! Bounds: [`MAX_HELD`] and [`MAX_HELD_BYTES`] for a core, and [`MAX_WAIT`].
 
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
+use crate::catalog::{Consistency, NameMap};
 use crate::driver::core::context::{
     Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work,
 };
@@ -29,10 +31,14 @@ enum Need {
     CommitOffset,
     /// Also a commit offset. No other broker may be serving such requests.
     Lease,
+    /// For the rest of a request in progress, which a hand-over waits for.
+    Writable,
 }
 
+pub(super) const NEEDS: usize = 4;
+
 impl Need {
-    const ALL: [Self; 3] = [Self::Open, Self::CommitOffset, Self::Lease];
+    const ALL: [Self; NEEDS] = [Self::Writable, Self::Open, Self::CommitOffset, Self::Lease];
 
     fn of(work: &Work, is_quorum: bool) -> Option<Self> {
         match work {
@@ -46,13 +52,31 @@ impl Need {
             | Work::Cache(_)
             | Work::Group { .. }
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
+            Work::GroupWrite(..) => Some(Self::Writable),
             Work::Read(_)
             | Work::Watch(_)
             | Work::Inspect(_)
-            | Work::GroupWrite(..)
             | Work::Replicate { .. }
             | Work::Cancel => None,
         }
+    }
+}
+
+/// Whether it may store something. A poll counts: its records could not be acknowledged.
+fn is_write(work: &Work) -> bool {
+    match work {
+        Work::Append(..) | Work::Group { .. } => true,
+        Work::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
+        Work::Cache(op) => op.forward_op().is_write(),
+        _ => false,
+    }
+}
+
+fn is_conditional_write(work: &Work) -> bool {
+    match work {
+        Work::Stream(op, _) => matches!(op, StreamOp::Append { .. }),
+        Work::Cache(op) => op.condition().is_some(),
+        _ => false,
     }
 }
 
@@ -70,9 +94,69 @@ pub(super) struct Held {
     count: usize,
     bytes: usize,
     released: VecDeque<(Ticket, Request)>,
+    /// The `quorum` shards led here that wait for their second replica, and their writes.
+    on_one_disk: NameMap<Arc<ShardId>, HeldQueue>,
+}
+
+impl HeldQueue {
+    /// Returns how many requests were removed.
+    fn cancel(&mut self, ticket: Ticket) -> usize {
+        let before = self.requests.len();
+        self.requests.retain(|(held, _)| *held != ticket);
+        before - self.requests.len()
+    }
 }
 
 impl Held {
+    fn push(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        queue: &mut HeldQueue,
+        ticket: Ticket,
+        request: Request,
+    ) {
+        let bytes = self.bytes + request.work.held_bytes();
+        if self.count >= MAX_HELD || bytes > MAX_HELD_BYTES {
+            return cx.reply(ticket, Err(Failure::NotReady));
+        }
+        (self.count, self.bytes) = (self.count + 1, bytes);
+        queue.requests.push((ticket, request));
+        queue.until.get_or_insert(cx.mono + MAX_WAIT);
+    }
+
+    fn refuse(&mut self, cx: &mut Context<impl Host>, queue: &mut HeldQueue) {
+        for (ticket, _) in self.take(queue) {
+            cx.reply(ticket, Err(Failure::NotReady));
+        }
+    }
+
+    /// Returns the request unless it is a write that one disk would acknowledge as `quorum`.
+    fn wait_for_replica(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        ticket: Ticket,
+        request: Request,
+    ) -> Option<Request> {
+        let Some((shard, mut queue)) = self.on_one_disk.remove_entry(&request.shard) else {
+            return Some(request);
+        };
+        let mut passed = None;
+        if is_write(&request.work) {
+            match cx.routes.shard(&shard).map(|route| route.generation) == Some(request.generation)
+            {
+                true => self.push(cx, &mut queue, ticket, request),
+                false => cx.reply(ticket, Err(Failure::Moved)),
+            }
+        } else {
+            if matches!(request.work, Work::Cancel) {
+                self.count -= queue.cancel(ticket);
+            }
+            passed = Some(request);
+        }
+        self.on_one_disk.insert(shard, queue);
+        passed
+    }
+
     fn take(&mut self, queue: &mut HeldQueue) -> Vec<(Ticket, Request)> {
         let requests = std::mem::take(queue).requests;
         self.count -= requests.len();
@@ -102,6 +186,7 @@ impl<H: Host> LedShard<H> {
         let is_readable = || !self.assignment.is_quorum || self.shown.get().is_some();
         match need {
             Need::Open => machine.takes_requests(),
+            Need::Writable => machine.takes_writes(),
             Need::CommitOffset => is_readable(),
             Need::Lease => {
                 machine.takes_requests()
@@ -124,9 +209,7 @@ impl<H: Host> LedShard<H> {
                 || self.dispute().is_some()
                 || self.is_in(OpeningPhase::Failed)
             {
-                for (ticket, _) in held.take(&mut self.held[need as usize]) {
-                    cx.reply(ticket, Err(Failure::NotReady));
-                }
+                held.refuse(cx, &mut self.held[need as usize]);
             } else if let (Need::Lease, Some(machine)) = (need, &mut self.machine) {
                 machine.renew_lease(cx.lease_time());
             }
@@ -148,6 +231,10 @@ impl<H: Host> Leader<H> {
         ) {
             return Some(request);
         }
+        let request = match self.held.on_one_disk.is_empty() {
+            true => request,
+            false => self.held.wait_for_replica(cx, ticket, request)?,
+        };
         let Some(&id) = self.by_shard.get(&request.shard) else {
             // It may have become the sole holder right after its promotion.
             let must_wait = self.followed_at.contains_key(&request.shard)
@@ -162,35 +249,85 @@ impl<H: Host> Leader<H> {
         let led = self.shards.get_mut(id)?;
         let Some(need) = Need::of(&request.work, led.assignment.is_quorum) else {
             if matches!(request.work, Work::Cancel) {
-                for HeldQueue { requests, .. } in &mut led.held {
-                    let before = requests.len();
-                    requests.retain(|(held, _)| *held != ticket);
-                    self.held.count -= before - requests.len();
+                for queue in &mut led.held {
+                    self.held.count -= queue.cancel(ticket);
                 }
             }
             return Some(request);
         };
         let is_current = request.generation == led.assignment.generation;
         if is_current && led.held[need as usize].until.is_none() && led.meets(cx, need) {
+            // Written, it would end in a timeout and yet hold its key against everybody.
+            if is_conditional_write(&request.work)
+                && led.machine.as_ref().is_some_and(|it| it.lacks_majority())
+            {
+                cx.reply(ticket, Err(Failure::NotReady));
+                return None;
+            }
             let leased = led.machine.as_mut().filter(|_| need == Need::Lease);
             if leased.is_some_and(|machine| machine.renew_lease(cx.lease_time())) {
                 self.run(cx, id);
             }
             return Some(request);
         }
-        let bytes = self.held.bytes + request.work.held_bytes();
         if !(led.since..=led.assignment.generation).contains(&request.generation) {
             cx.reply(ticket, Err(Failure::Moved));
-        } else if self.held.count >= MAX_HELD || bytes > MAX_HELD_BYTES {
-            cx.reply(ticket, Err(Failure::NotReady));
         } else {
-            (self.held.count, self.held.bytes) = (self.held.count + 1, bytes);
-            let queue = &mut led.held[need as usize];
-            queue.requests.push((ticket, request));
-            queue.until.get_or_insert(cx.mono + MAX_WAIT);
+            self.held
+                .push(cx, &mut led.held[need as usize], ticket, request);
             self.run(cx, id);
         }
         None
+    }
+
+    /// Finds the shards whose writes wait for a second replica under a new catalog.
+    pub(super) fn find_shards_on_one_disk(&mut self, cx: &Context<H>) {
+        let Some(view) = cx.routes.catalog().view() else {
+            return;
+        };
+        let (mut before, mut new) = (std::mem::take(&mut self.held.on_one_disk), Vec::new());
+        for (stream, route) in cx.routes.sharded_routes() {
+            let (shard, is_here) = (&route.shard_id, route.is_local && route.core.0 == cx.index);
+            if is_here
+                && stream.consistency == Consistency::Quorum
+                && view.awaits_second_replica(shard)
+            {
+                let queue = before.remove(shard).unwrap_or_else(|| {
+                    new.push(shard);
+                    HeldQueue::default()
+                });
+                self.held.on_one_disk.insert(Arc::clone(shard), queue);
+            }
+        }
+        for queue in before.values_mut() {
+            self.held.release(cx, queue);
+        }
+        // What is held for another reason starts over, so that later writes do not overtake it.
+        for id in new.iter().filter_map(|shard| self.by_shard.get(*shard)) {
+            for queue in self
+                .shards
+                .get_mut(*id)
+                .into_iter()
+                .flat_map(|led| &mut led.held)
+            {
+                self.held.release(cx, queue);
+            }
+        }
+        if let Some(first) = new.first() {
+            tracing::warn!(shards = new.len(), %first, "writes wait until these `quorum` shards have a second replica; see `felix-uring cluster plan`, or set their consistency to `leader` meanwhile");
+        }
+    }
+
+    /// Refuses the writes that cannot wait for a second replica until the next round of housekeeping.
+    pub(super) fn expire_writes_to_one_disk(&mut self, cx: &mut Context<H>) {
+        let next_round = cx.mono + cx.limits.housekeeping_period;
+        let mut queues = std::mem::take(&mut self.held.on_one_disk);
+        for queue in queues.values_mut() {
+            if queue.until.is_some_and(|until| until <= next_round) {
+                self.held.refuse(cx, queue);
+            }
+        }
+        self.held.on_one_disk = queues;
     }
 
     /// The next request that was held and starts over.

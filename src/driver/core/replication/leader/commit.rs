@@ -6,13 +6,16 @@
 //!   exactly the generation the request was admitted at.
 //! * INV-7: a write to a `Quorum` shard is acknowledged only once the commit offset has passed it;
 //!   the outcome of a write that was in flight when leadership was lost is unknown.
+//! * I64: on etcd, whatever the consistency, neither a conditional write or commit nor a read that saw
+//!   one is answered before every replica that may be promoted holds it.
 
 use std::ops::{Deref, DerefMut, Range};
+use std::sync::Arc;
 
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 
 use super::{Leader, LedShard};
-use crate::driver::core::context::{Context, Failure, Response, Ticket, Writer};
+use crate::driver::core::context::{Context, Failure, Response, StreamReply, Ticket, Writer};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, ShardId};
 use crate::metrics::CoreMetrics;
@@ -20,6 +23,12 @@ use crate::proto::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
 use crate::proto::MonoTime;
+
+/// A shard's queues of replies: one for each of its logs, and these two for I64. Plain writes to a `leader`
+/// shard never wait behind them.
+pub(super) const QUEUES: usize = 5;
+const CONDITIONAL_WRITES: usize = 3;
+const CONDITIONAL_READS: usize = 4;
 
 /// The context as the parts above replication get it: with the leader's rules for their logs.
 pub(crate) struct Leading<'a, H: Host> {
@@ -121,7 +130,23 @@ impl<H: Host> Leading<'_, H> {
         response: Response,
         is_write: bool,
     ) {
+        let is_conditional =
+            matches!(&response, Response::Stream(it) if !matches!(it, StreamReply::Produced(_)));
+        let ends = (end, if is_conditional { end } else { 0 });
+        self.acknowledge_conditional(log, ends, ticket, response, is_write);
+    }
+
+    /// [`Self::acknowledge`] for a reply that rests on the conditional writes below `conditional_end`.
+    pub fn acknowledge_conditional(
+        &mut self,
+        log: LogRef,
+        (end, conditional_end): (u64, u64),
+        ticket: Ticket,
+        response: Response,
+        is_write: bool,
+    ) {
         let Self { cx, leader } = self;
+        let is_conditional = conditional_end > 0 && cx.is_on_etcd();
         let reply = Uncommitted {
             ticket,
             response,
@@ -130,7 +155,10 @@ impl<H: Host> Leading<'_, H> {
         let id = leader.by_log.get(&log).map(|(id, _)| *id);
         let Some((id, led)) = id.and_then(|id| Some((id, leader.shards.get_mut(id)?))) else {
             // A shard this broker has refused to lead since has no commit offset to wait for.
-            if !leader.refused.is_empty() && cx.shard_of(log).is_some_and(|it| cx.is_quorum(it)) {
+            let needs_others = |it: &Arc<ShardId>| {
+                cx.is_quorum(it) || (is_conditional && leader.refused.contains_key(it))
+            };
+            if !leader.refused.is_empty() && cx.shard_of(log).is_some_and(needs_others) {
                 return reply.fail(cx, Failure::LeadershipLost, Failure::NotReady);
             }
             return cx.reply(ticket, Ok(reply.response));
@@ -139,10 +167,7 @@ impl<H: Host> Leading<'_, H> {
             // Another leader may have written since: even a read would be stale.
             return reply.fail(cx, Failure::LeadershipLost, Failure::NotReady);
         }
-        let (at, machine) = (
-            led.logs.iter().position(|it| it.1 == log).unwrap_or(0),
-            led.machine.as_ref(),
-        );
+        let at = led.logs.iter().position(|it| it.1 == log).unwrap_or(0);
         let must_wait = match (cx.is_on_etcd(), is_write) {
             (false, _) => led.needs_quorum(log),
             // Without the lease, a `leader` write too is safe once it is committed.
@@ -150,14 +175,23 @@ impl<H: Host> Leading<'_, H> {
             (true, false) if led.has_lease(cx.exact_lease_time()) => led.assignment.is_quorum,
             (true, false) => return cx.reply(ticket, Err(Failure::NotReady)),
         };
-        // The commit offset of this generation, not what an earlier one has shown.
-        let commit = machine.and_then(|machine| machine.commit_offset(at));
-        if !must_wait || commit.is_some_and(|commit| commit >= end) {
+        let (queue, end, must_wait) = match (is_conditional, is_write) {
+            (true, true) => (CONDITIONAL_WRITES, end, true),
+            (true, false) if !must_wait => (CONDITIONAL_READS, conditional_end, true),
+            _ => (at, end, must_wait),
+        };
+        if !must_wait || led.has_reached(queue, end) {
             return cx.reply(ticket, Ok(reply.response));
         }
         let deadline = cx.mono + cx.settings.quorum_timeout;
-        led.waits[at].push(end, deadline, reply);
+        led.waits[queue].push(end, deadline, reply);
         led.arm_timer(cx, id);
+    }
+
+    /// The shards that are handed over in this turn if nothing more is written to them.
+    pub fn handing_over(&self) -> impl Iterator<Item = &Arc<ShardId>> {
+        let ids = self.leader.draining.iter();
+        ids.filter_map(|id| Some(&self.leader.shards.get(*id)?.shard))
     }
 
     pub fn readable(&self, log: LogRef) -> Readable {
@@ -195,22 +229,45 @@ impl<H: Host> LedShard<H> {
         self.machine.as_ref().is_some_and(|it| it.has_lease(now))
     }
 
+    /// How far the replies of a queue may go: by this generation, not by what an earlier one has shown.
+    fn reached(&mut self, queue: usize) -> Option<u64> {
+        let machine = self.machine.as_mut()?;
+        match queue {
+            CONDITIONAL_WRITES if !machine.may_go_on_alone() => machine.commit_offset(0),
+            CONDITIONAL_WRITES | CONDITIONAL_READS => Some(machine.promise()),
+            at => machine.commit_offset(at),
+        }
+    }
+
+    fn has_reached(&mut self, queue: usize, end: u64) -> bool {
+        self.reached(queue).is_some_and(|reached| reached >= end)
+    }
+
     /// On etcd every log has a commit offset, and `leader` writes may wait for the lease.
     pub(super) fn review_waits(&mut self, cx: &mut Context<H>) {
-        for at in 0..self.logs.len() {
-            if self.waits[at].is_empty() {
+        for queue in 0..QUEUES {
+            if self.waits[queue].is_empty() {
                 continue;
             }
-            let is_free = !self.assignment.is_quorum && self.has_lease(cx.lease_time());
-            let commit = self.machine.as_ref().and_then(|it| it.commit_offset(at));
-            if let Some(end) = is_free.then_some(u64::MAX).or(commit) {
-                self.release_waits(cx, at, end);
+            let is_plain = queue < CONDITIONAL_WRITES && !self.assignment.is_quorum;
+            let is_free = is_plain && self.has_lease(cx.lease_time());
+            if let Some(end) = is_free.then_some(u64::MAX).or_else(|| self.reached(queue)) {
+                self.release_queue(cx, queue, end);
             }
         }
     }
 
+    /// The shard's log at that index is committed up to `commit`.
     pub(super) fn release_waits(&mut self, cx: &mut Context<H>, at: usize, commit: u64) {
-        while let Some(reply) = self.waits[at].pop_released(commit) {
+        self.release_queue(cx, at, commit);
+        if at == 0 {
+            self.release_queue(cx, CONDITIONAL_WRITES, commit);
+            self.release_queue(cx, CONDITIONAL_READS, commit);
+        }
+    }
+
+    fn release_queue(&mut self, cx: &mut Context<H>, queue: usize, end: u64) {
+        while let Some(reply) = self.waits[queue].pop_released(end) {
             cx.reply(reply.ticket, Ok(reply.response));
         }
     }

@@ -7,10 +7,11 @@
 //! * I50: no log's commit offset passes what a named follower has answered, or rises while the
 //!   shard state may name fewer followers than a majority needs.
 //! * I52: no record is shipped, and no write taken, before the first proposal is stored.
-//! * I53: a follower is named only once it holds all that is committed or was inherited.
+//! * I53: a follower is named only once it holds all that is committed, promised or inherited.
 //! * I29: no log of a named follower is discarded or placed anew.
 
 mod choice;
+mod conditional;
 mod hand_over;
 mod lease;
 mod progress;
@@ -91,6 +92,10 @@ pub(super) struct InSync {
     /// The shard state has to be written even if the in-sync replicas stay.
     must_report: bool,
     committed: Option<Offsets>,
+    /// Below this the main log has been promised to survive a failover, perhaps without a majority.
+    promised: u64,
+    /// Commits wait for a follower that is about to be named.
+    is_held: bool,
     /// When the first report is made at the latest.
     open_by: Option<MonoTime>,
     /// When commits last began to wait for a follower that is about to be named.
@@ -178,11 +183,11 @@ impl<G: ReportGate> ShardLeader<G> {
             set.review_hand_over(self.is_open(), now);
         }
         if is_leading && (self.is_open() || self.may_report_first(&mut set, now)) {
-            let is_held = set.choose(self.spec.is_quorum, now);
+            set.is_held = set.choose(self.spec.is_quorum, now);
             if set.must_report {
                 set.report(&self.spec.followers);
             }
-            if self.is_open() && !is_held {
+            if self.is_open() && !set.is_held {
                 if let Some(commit) = set.commit(self.offsets(|log| log.synced)) {
                     self.release(commit);
                 }

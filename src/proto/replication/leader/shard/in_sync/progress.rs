@@ -93,7 +93,8 @@ impl<G: ReportGate> ShardLeader<G> {
             true => log.restated,
             false => log.own.tail,
         });
-        let committed = set.committed.unwrap_or_default();
+        let mut committed = set.committed.unwrap_or_default();
+        committed[0] = committed[0].max(set.promised);
         for (place, follower) in set.followers.iter_mut().enumerate() {
             let (mut has_answered, mut is_failing, mut needs_refill) = (true, false, false);
             let mut held = Offsets::default();

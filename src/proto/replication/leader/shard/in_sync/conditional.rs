@@ -1,0 +1,47 @@
+//! What conditional writes and commits wait for. On a `leader` shard too they must survive a failover, or a
+//! lock could be granted twice.
+//!
+//! With three replicas or more they wait for the commit offset. Two replicas have no majority without either,
+//! so there a `leader` shard goes on alone once its follower is out of sync. That follower cannot be promoted,
+//! and is named again only when it holds what was promised meanwhile.
+
+use super::super::{ReportGate, ShardLeader};
+use super::{Follower, InSync};
+
+impl InSync {
+    fn counted(&self) -> impl Iterator<Item = &Follower> {
+        self.followers.iter().filter(|it| !it.facts.is_joining)
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// How far every replica that may be promoted holds the main log, now and from now on.
+    pub(crate) fn promise(&mut self) -> u64 {
+        let (synced, is_open) = (self.logs[0].synced, self.is_open());
+        let Some(set) = self.in_sync.as_mut().filter(|_| is_open) else {
+            return 0;
+        };
+        let held = |it: &Follower| it.progress.held.filter(|_| !it.is_lost).map(|held| held[0]);
+        let reached = set
+            .named()
+            .try_fold(synced, |end, it| Some(end.min(held(it)?)));
+        if let (Some(reached), false) = (reached, set.is_held) {
+            set.promised = set.promised.max(reached);
+        }
+        set.promised
+    }
+
+    /// Whether [`Self::promise`] is enough for a conditional write, in place of the commit offset.
+    pub(crate) fn may_go_on_alone(&self) -> bool {
+        let set = self.in_sync.as_ref();
+        !self.spec.is_quorum && set.is_some_and(|set| set.counted().count() == 1)
+    }
+
+    /// Whether so many followers are gone that a conditional write could only time out.
+    pub(crate) fn lacks_majority(&self) -> bool {
+        let is_able = |it: &&Follower| !it.facts.is_absent && !it.progress.is_failing;
+        let is_lacking =
+            |set: &InSync| set.is_short && set.counted().filter(is_able).count() < set.minimum;
+        !self.may_go_on_alone() && self.in_sync.as_deref().is_some_and(is_lacking)
+    }
+}
