@@ -62,6 +62,7 @@ impl<H: Host> Leader<H> {
         let others = other_logs.map(|(shard, log)| (log, cx.is_leader(shard)));
         self.lost.after_catalog(main.chain(others));
         self.lead_assigned(cx);
+        self.find_shards_on_one_disk(cx);
     }
 
     /// Takes up every replicated shard the catalog gives this core.
@@ -288,6 +289,7 @@ impl<H: Host> Leader<H> {
     pub fn housekeep(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
         if cx.is_on_etcd() {
             self.check_storage(cx);
+            self.expire_writes_to_one_disk(cx);
             self.log_changes();
             let wait = takeover_wait(cx.limits.lease);
             self.followed_at.retain(|_, at| cx.mono < *at + wait);

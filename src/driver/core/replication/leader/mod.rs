@@ -87,9 +87,9 @@ struct LedShard<H: Host> {
     is_settling: bool,
     /// Counts the machines, so that a result meant for an earlier one finds nothing.
     epoch: u64,
-    /// In the order of `logs`.
-    waits: [QuorumWaits<commit::Uncommitted>; 3],
-    held: [admission::HeldQueue; 3],
+    /// The first are in the order of `logs`.
+    waits: [QuorumWaits<commit::Uncommitted>; commit::QUEUES],
+    held: [admission::HeldQueue; admission::NEEDS],
     /// The generation from which on this process has led it, and the last at which it was open.
     since: Generation,
     was_open_at: Option<Generation>,
