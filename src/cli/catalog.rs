@@ -13,7 +13,7 @@ use crate::catalog::guard::{Grace, Guard};
 use crate::catalog::layout::Layout;
 use crate::catalog::pin::pin;
 use crate::catalog::transition::{faults, shard_fault};
-use crate::catalog::{Catalog, CatalogErrors, CatalogFile};
+use crate::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use crate::driver::disks::Disks;
 use crate::driver::identity::{files, inspect};
 use crate::proto::MonoTime;
@@ -126,6 +126,19 @@ fn in_force(from: &Path) -> Result<Layout, CommandError> {
     })
 }
 
+/// One line on what a choice short of `quorum` on several replicas can lose.
+pub(super) fn risk(replicas: usize, consistency: Consistency, is_on_etcd: bool) -> Option<String> {
+    let loss = match (replicas, consistency) {
+        (..=1, _) => "with one replica, a lost disk loses all that it held",
+        (_, Consistency::Leader) if is_on_etcd => "with consistency leader, a failover can lose the newest acknowledged writes, except conditional ones and commits",
+        (_, Consistency::Leader) => "with consistency leader, a change of leader can lose the newest acknowledged writes, locks and commits included",
+        (_, Consistency::Quorum) => return None,
+    };
+    Some(format!(
+        "{loss}; 3 replicas with consistency quorum prevent that"
+    ))
+}
+
 fn show(catalog: &Catalog, lines: &mut Vec<String>) {
     lines.extend(catalog.cluster().map(|name| format!("cluster {name}")));
     lines.push(format!("generation {}", catalog.generation()));
@@ -153,6 +166,9 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
                 .map(|age| format!("retention {} s", age.as_secs())),
         );
         lines.push(format!("{}: {}", spec.title(), facts.join(", ")));
+        let fewest = spec.assignments.iter().map(|it| it.replicas.len()).min();
+        let risk = risk(fewest.unwrap_or(1), spec.consistency, false);
+        lines.extend(risk.map(|line| format!("  {line}")));
         for (shard, place) in shape.shards.iter().enumerate() {
             lines.push(format!(
                 "  shard {shard}: {place} at generation {}",

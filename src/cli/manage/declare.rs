@@ -1,5 +1,7 @@
 //! `init`, `create`, `set` and `remove`: what the cluster consists of.
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -18,14 +20,17 @@ use crate::catalog::engine::values::{
 };
 use crate::catalog::engine::view::View;
 use crate::catalog::{self, parse_jwks, Consistency};
+use crate::cli::catalog::risk;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{Generation, ShardKind, TenantId};
+use crate::ids::{Generation, ShardId, ShardKind, TenantId};
 use crate::limits::MAX_RETENTION_BYTES;
 use crate::units::parse_size;
 use crate::wire::routing::Routing;
 
 /// Generations skipped at a removal, for promotions between reading the shards and deleting them.
 const REMOVAL_MARGIN: u64 = 1000;
+/// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
+const QUORUM_FROM: u16 = 3;
 
 #[derive(Debug, Clone)]
 enum Subject {
@@ -111,7 +116,7 @@ struct Sharding {
     /// Brokers that hold each shard, the leader included [at creation: 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=catalog::MAX_REPLICAS as i64))]
     replicas: Option<u16>,
-    /// Acknowledge from the leader's disk or from a majority's [at creation: leader]
+    /// Acknowledge from the leader's disk or from a majority's [at creation: quorum with 3 replicas or more, else leader]
     #[arg(long, value_parser = one_of([("leader", Consistency::Leader), ("quorum", Consistency::Quorum)]))]
     consistency: Option<Consistency>,
     /// Followers kept in sync: those a majority needs, or all that keep up [at creation: majority]
@@ -222,6 +227,13 @@ fn describe(spec: &Spec) -> String {
     )
 }
 
+fn plan_of(verb: &str, name: &Name, spec: &Spec, step: Step) -> Plan {
+    let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
+    plan.details
+        .extend(risk(spec.replicas.into(), spec.consistency, true));
+    plan
+}
+
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Create {
     #[command(flatten)]
@@ -285,7 +297,10 @@ impl Create {
             shards: self.shards,
             replicas: 1,
             routing: self.routing,
-            consistency: Consistency::Leader,
+            consistency: match self.declaration.sharding.replicas {
+                Some(QUORUM_FROM..) => Consistency::Quorum,
+                _ => Consistency::Leader,
+            },
             retention_bytes: None,
             retention_age_s: None,
             all_in_sync: false,
@@ -298,10 +313,7 @@ impl Create {
         let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
             .if_unchanged(&tenant, view.revision_of(&tenant))
             .if_unchanged(&gone, view.revision_of(&gone));
-        Ok(Plan::new(
-            format!("create {name} ({})", describe(&spec)),
-            vec![step],
-        ))
+        Ok(plan_of("create", name, &spec, step))
     }
 }
 
@@ -335,6 +347,9 @@ pub(in crate::cli) struct Set {
     limits: Limits,
     #[command(flatten)]
     consent: Consent,
+    /// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
+    #[arg(skip)]
+    outdated: OnceCell<BTreeMap<ShardId, Generation>>,
 }
 
 impl Set {
@@ -395,7 +410,21 @@ impl Set {
         let old = &view.specs[name];
         let spec = self.declaration.applied_to(view, name, Spec::clone(old))?;
         let step = Step::put(&Key::Spec(name.clone()), old.revision, &spec);
-        let mut plan = Plan::new(format!("change {name} ({})", describe(&spec)), vec![step]);
+        let mut plan = plan_of("change", name, &spec, step);
+        let is_quorum = spec.consistency == Consistency::Quorum;
+        let alone = view
+            .shards_of(name)
+            .filter(|(_, it)| it.replicas.len() == 1);
+        if let (true, 2.., shards @ 1..) = (is_quorum, spec.replicas, alone.count()) {
+            plan.details.push(format!("writes to {shards} of its shards wait until a second replica is filled; to avoid that, add the replicas with consistency leader first"));
+        }
+        // Only a shard that opens again shows that its leader no longer acknowledges alone.
+        let outdated = self.outdated.get_or_init(|| {
+            let shards = view
+                .shards_of(name)
+                .filter(|_| is_quorum && old.consistency != spec.consistency);
+            shards.map(|(id, it)| (id.clone(), it.generation)).collect()
+        });
         // Without a limit of its own a stream has the brokers', which is not known here.
         let is_lowered = |old: Option<u64>, new: Option<u64>| {
             new.is_some_and(|new| new > 0 && old.is_none_or(|old| old == 0 || new < old))
@@ -418,19 +447,25 @@ impl Set {
             .sharding
             .replicas
             .map_or(usize::MAX, usize::from);
-        for (id, state) in view
-            .shards_of(name)
-            .filter(|(_, state)| state.target().len() > count)
-        {
-            aim(
-                &mut plan,
-                id,
-                state,
-                Goal {
-                    replicas: view.narrowed(id, state, count),
-                    first_leads: false,
-                },
-            );
+        for (id, state) in view.shards_of(name) {
+            if state.target().len() > count {
+                let replicas = view.narrowed(id, state, count);
+                aim(
+                    &mut plan,
+                    id,
+                    state,
+                    Goal {
+                        replicas,
+                        first_leads: false,
+                    },
+                );
+            } else if outdated.get(id) == Some(&state.generation)
+                && state.is_open()
+                && state.replicas.len() > 1
+            {
+                let (key, next) = (Key::Shard(id.clone()), state.next_generation());
+                plan.steps.push(Step::put(&key, state.revision, &next));
+            }
         }
         Ok(plan)
     }

@@ -129,6 +129,12 @@ fn shard_attention(view: &View, id: &ShardId, state: &ShardState) -> Option<Atte
         )
     } else if !state.is_open() {
         Attention::new("opening", format!("{leader} has not opened it yet"), LOOK)
+    } else if view.awaits_second_replica(id) {
+        Attention::new(
+            "quorum_pending",
+            format!("only {leader} holds it, so its quorum writes wait"),
+            "wait for the copy, start more brokers, or set its consistency to leader",
+        )
     } else if ready < needed {
         Attention::new(
             "too_few_in_sync",
@@ -268,6 +274,10 @@ impl Status {
         let declared = view.specs.iter().map(|(name, spec)| {
             let mut row = json!(*spec.value);
             row["name"] = name.to_string().into();
+            let is_ready =
+                |it: &ShardState| it.is_open() && it.replicas.len() >= spec.replicas.into();
+            let ready = view.shards_of(name).filter(|(_, it)| is_ready(it)).count();
+            row["pending"] = (spec.shards as usize).saturating_sub(ready).into();
             row
         });
         let declared: Vec<_> = declared.collect();
@@ -296,7 +306,7 @@ impl Status {
         let mut parts = vec![
             format!("cluster {name}: {}; etcd {} of {} up; planner {planner}", text(&json["cluster"]["state"]), etcd["up"], etcd["endpoints"]),
             table(&["node", "zone", "state", "leads", "in_sync", "holds", "uptime_s"], &brokers),
-            table(&["name", "shards", "replicas", "consistency"], &declared),
+            table(&["name", "shards", "replicas", "consistency", "pending"], &declared),
             format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
         ];
         if !attention.is_empty() {
