@@ -43,9 +43,9 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
     assert_eq!(member.poll(2, 0).await, [(0, 1), (1, 1)]);
     assert_eq!(member.poll(10, 0).await, [(2, 1), (3, 1), (4, 1), (5, 1)]);
     assert_eq!(member.poll(10, 0).await, [], "everything is claimed");
-    // Out of order: 1 is finished in memory, the position stays before 0.
+    // Out of order: the position stays before 0.
     assert_eq!(member.ack(1).await, Ok(()));
-    assert_eq!(member.describe().await.committed, None);
+    assert_eq!(member.describe().await.committed.unwrap_or(0), 0);
     assert_eq!(member.ack(0).await, Ok(()));
     assert_eq!(member.describe().await.committed, Some(2));
     assert_eq!(member.ack(0).await, Ok(()), "a repeated ack is harmless");
@@ -72,19 +72,22 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
 
     kill_and_restart(&mut brokers, 0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
-    // Known from the log: 0 and 1. That 4 was finished was known to memory only.
     assert_eq!(
         member.ack(3).await,
         refused("stale_claim", RetryClass::Retry)
     );
-    // The failure of 3 may have been written before the kill.
+    // The ack of 4 and the failure of 3 may have been written before the kill.
     let again = member.poll(10, 0).await;
     assert!(
-        matches!(again[..], [(2, 1), (3, 1 | 2), (4, 1), (5, 1)]),
+        matches!(
+            again[..],
+            [(2, 1), (3, 1), (4, 1), (5, 1)] | [(2, 1), (3, 1 | 2), (5, 1)]
+        ),
         "{again:?}"
     );
     let info = member.describe().await;
-    assert_eq!((info.committed, info.tail, info.in_flight), (Some(2), 6, 4));
+    assert_eq!((info.committed, info.tail), (Some(2), 6));
+    assert_eq!(info.in_flight, again.len() as u64);
     for offset in 2..6 {
         assert_eq!(member.ack(offset).await, Ok(()));
     }
@@ -236,12 +239,14 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempts_are_counted_across_restarts() {
+async fn attempts_and_acks_are_kept_across_restarts() {
     let mut brokers = Brokers::start(1);
-    publish(&brokers, 0, FIRST, 0..2).await;
+    publish(&brokers, 0, FIRST, 0..7).await;
     for attempt in 1..=5 {
         let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
-        assert_eq!(member.poll(1, 0).await, [(0, attempt)]);
+        let other = u64::from(attempt);
+        assert_eq!(member.poll(2, 0).await, [(0, attempt), (other, 1)]);
+        assert_eq!(member.ack(other).await, Ok(()));
         assert_eq!(member.nack(0, attempt).await, Ok(()));
         drop(member);
         brokers.cluster.stop().expect("stopped");
@@ -249,7 +254,7 @@ async fn attempts_are_counted_across_restarts() {
     }
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(member.dead_letters().await, [0]);
-    assert_eq!(member.poll(1, 0).await, [(1, 1)]);
+    assert_eq!(member.poll(1, 0).await, [(6, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

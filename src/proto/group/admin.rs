@@ -1,6 +1,7 @@
 //! What operators ask of a group: redrive, discard, seek, describe, delete.
 
 use super::machine::{DeliveryState, Group};
+use super::ranges::Ranges;
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
 use crate::proto::cache::CacheFailure;
@@ -87,7 +88,7 @@ impl Group {
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
-        self.ahead.clear();
+        self.ahead = Ranges::default();
         self.forget_failures();
         self.position = offset;
         self.next = offset;
@@ -186,8 +187,9 @@ impl Group {
     /// The group is forgotten, or only its position is left of it.
     pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
         self.deleting = None;
-        self.ahead.clear();
-        self.cursor.has_new_counts = false;
+        self.ahead = Ranges::default();
+        self.has_members = false;
+        self.cursor.has_progress = false;
         self.cursor.is_dirty = false;
         self.cursor.retry_at = None;
         self.skipped = 0;

@@ -1,8 +1,8 @@
 //! What a group keeps in its shard's two logs: keys and values of records of the cache log's shape.
 //!
 //! * The cursor log has one key a group, its name; the value is the position and the generation it
-//!   was written at, eight little-endian bytes each, then an offset (eight) and a count (four) for
-//!   records whose deliveries failed. A delete forgets the group.
+//!   was written at, eight little-endian bytes each, then the cells that `progress` describes. A
+//!   delete forgets the group.
 //! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash,
 //!   the group's name. The value is one byte, 0 dead, 1 redriven, and the generation. A delete is an
 //!   entry that was discarded, or finished after a redrive.
@@ -13,14 +13,15 @@
 //! The generation matters after a failover of a stream that acknowledges at its leader: the new
 //! leader's log may end before what the old one handed out, and other records take those offsets.
 //! What was written of them at an older generation is not about them; see [`KnownEnds`]. Below the
-//! position every entry stands: nothing there is handed out any more, so without its entry a dead
-//! letter would be lost, and a copy that was caught up calls all it holds its leader's generation.
+//! position and in a finished range every entry stands: nothing there is handed out any more, so
+//! without its entry a dead letter would be lost, and a copy that was caught up calls all it holds its
+//! leader's generation.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::attempts::COUNT_BYTES;
+use super::progress::{Progress, CELL_BYTES};
 use super::Restored;
 use crate::ids::Generation;
 
@@ -128,8 +129,8 @@ pub fn position_value(position: u64, generation: Generation) -> Bytes {
 
 /// Reads a stored position, and the generation it was written at.
 pub fn of_position_value(value: &[u8]) -> Result<(u64, Generation), EntryFault> {
-    let (value, counts) = value.split_at(value.len().min(POSITION_BYTES));
-    if counts.len() % COUNT_BYTES != 0 {
+    let (value, cells) = value.split_at(value.len().min(POSITION_BYTES));
+    if cells.len() % CELL_BYTES != 0 {
         return Err(EntryFault::Position);
     }
     let (position, rest) = value.split_first_chunk().ok_or(EntryFault::Position)?;
@@ -151,6 +152,7 @@ pub fn restore<'a>(
         let (position, generation) = of_position_value(value)?;
         restored.position = Some(position.min(ends.end_of(generation)));
     }
+    let finished = Progress::decode(cursor, ends).finished;
     for (key, value) in letters {
         let (offset, of) = of_dead_key(key)?;
         if of != group {
@@ -158,7 +160,8 @@ pub fn restore<'a>(
         }
         let value = value.map_or(&[][..], |value| value.as_ref());
         let (entry, generation) = DeadEntry::of_value(value)?;
-        let is_passed = restored.position.is_some_and(|position| offset < position);
+        let is_passed = restored.position.is_some_and(|position| offset < position)
+            || finished.contains(offset);
         match is_passed || offset < ends.end_of(generation) {
             true => restored.entries.push((offset, entry)),
             false => restored.stale.push(offset),

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::admin::Deleting;
-use super::attempts::Failures;
 use super::polls::{ActivePoll, WaitingPoll};
+use super::progress::{Failures, Progress};
+use super::ranges::Ranges;
 use super::settle::{CursorWriter, EntryWrite};
 use super::{
     DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Member, Restored,
@@ -49,6 +50,15 @@ impl Delivery {
     }
 }
 
+/// The first record after skipped ones. Their count is stored until it is finished.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AfterGap {
+    pub offset: u64,
+    pub skipped: u64,
+    /// A member has been told the count since the group was restored.
+    pub is_told: bool,
+}
+
 /// One group of one shard.
 ///
 /// Call [`Group::poll_action`] until `None` after every input, and [`Group::on_time`] at
@@ -65,6 +75,7 @@ pub struct Group {
     pub(super) next: u64,
     /// Trimmed offsets just below `next` that nobody was told of.
     pub(super) skipped: u64,
+    pub(super) after_gap: Option<AfterGap>,
     /// Unsettled records at or past the position. What lies below `next` and is not here is finished.
     pub(super) open: BTreeMap<u64, Delivery>,
     /// Redriven records; they do not hold the position.
@@ -72,8 +83,8 @@ pub struct Group {
     pub(super) ready: BTreeSet<u64>,
     pub(super) due: BTreeSet<(MonoTime, u64)>,
     pub(super) dead: BTreeSet<u64>,
-    /// Finished records at or past `next`: redriven and acked, or discarded, since a rebuild.
-    pub(super) ahead: BTreeSet<u64>,
+    /// Finished records at or past `next`, which only a restored group has.
+    pub(super) ahead: Ranges,
     /// Of unfinished records, those not handed out since the group was read from its logs included.
     pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
@@ -82,6 +93,8 @@ pub struct Group {
     pub(super) active: Option<ActivePoll>,
     pub(super) deleting: Option<Deleting>,
     pub(super) actions: VecDeque<GroupAction>,
+    /// Somebody has polled it since it was restored or deleted.
+    pub(super) has_members: bool,
     last_asked: MonoTime,
 }
 
@@ -94,6 +107,18 @@ impl Group {
         base: u64,
         tail: u64,
     ) -> Self {
+        Self::resume(limits, now, restored, Progress::default(), base, tail)
+    }
+
+    /// [`Self::new`] with what was stored behind the position.
+    pub(crate) fn resume(
+        limits: GroupLimits,
+        now: MonoTime,
+        restored: Restored,
+        progress: Progress,
+        base: u64,
+        tail: u64,
+    ) -> Self {
         let position = restored.position.unwrap_or(base);
         let mut group = Self {
             limits,
@@ -101,20 +126,22 @@ impl Group {
             tail,
             position,
             next: position,
-            skipped: 0,
+            skipped: progress.skipped,
+            after_gap: None,
             open: BTreeMap::new(),
             redriven: BTreeMap::new(),
             ready: BTreeSet::new(),
             due: BTreeSet::new(),
             dead: BTreeSet::new(),
-            ahead: BTreeSet::new(),
-            failures: Failures::new(),
+            ahead: progress.finished.clone(),
+            failures: progress.failures.clone(),
             entry_writes: BTreeMap::new(),
-            cursor: CursorWriter::new(restored.position),
+            cursor: CursorWriter::new(restored.position, progress),
             polls: VecDeque::new(),
             active: None,
             deleting: None,
             actions: VecDeque::new(),
+            has_members: false,
             last_asked: now,
         };
         for (offset, entry) in restored.entries {
@@ -123,6 +150,10 @@ impl Group {
                 DeadEntry::Redriven => group.owe_redriven(offset),
             }
         }
+        group.failures.retain(|offset, _| {
+            let is_open = *offset >= position && !group.ahead.contains(*offset);
+            group.redriven.contains_key(offset) || (is_open && !group.dead.contains(offset))
+        });
         for offset in restored.stale {
             group.write_entry(offset, EntryWrite::Tidy);
         }
@@ -135,7 +166,8 @@ impl Group {
         self.actions.pop_front()
     }
 
-    /// The shard's log starts at `base` and may be shown to readers below `tail`.
+    /// The shard's log starts at `base` and may be shown to readers below `tail`, which can fall
+    /// for a while when the replica set changes.
     pub fn on_bounds(&mut self, now: MonoTime, base: u64, tail: u64) {
         self.tail = tail;
         self.trim(base);
@@ -204,7 +236,7 @@ impl Group {
     pub fn is_idle(&self, now: MonoTime) -> bool {
         now.since(self.last_asked) >= self.limits.idle
             && self.is_still()
-            && !self.cursor.has_new_counts
+            && !self.cursor.has_progress
             && self.describe().in_flight == 0
     }
 
@@ -219,12 +251,18 @@ impl Group {
 
     /// Records the group keeps in memory, and polls: what its memory is made of.
     pub fn held(&self) -> usize {
-        self.unsettled() + self.dead.len() + self.ahead.len() + self.polls.len()
+        self.unsettled() + self.dead.len() + self.ahead.iter().len() + self.polls.len()
     }
 
     /// Whether a poll waits for work.
     pub fn is_awaited(&self) -> bool {
         !self.polls.is_empty()
+    }
+
+    /// Whether the group must hear at once that the log starts at `base`. Without a stored position,
+    /// the next leader could not tell what it has missed.
+    pub(crate) fn awaits_trim(&self, base: u64) -> bool {
+        self.has_members && self.cursor.committed.is_none() && base > self.position
     }
 
     /// The group goes away under everybody who waits: they are all told why. Nothing else may be
@@ -299,7 +337,9 @@ impl Group {
 
     /// Forgets an unsettled record.
     pub(super) fn drop_delivery(&mut self, offset: u64) {
-        self.cursor.has_new_counts |= self.failures.remove(&offset).is_some();
+        self.cursor.has_progress |= self.failures.remove(&offset).is_some();
+        let gap = self.after_gap.take_if(|gap| gap.offset == offset);
+        self.skipped += gap.filter(|gap| !gap.is_told).map_or(0, |gap| gap.skipped);
         let delivery = self
             .open
             .remove(&offset)
@@ -321,9 +361,19 @@ impl Group {
 
     /// The record is finished; it must not come again as a new one.
     pub(super) fn note_finished(&mut self, offset: u64) {
+        self.cursor.has_progress |= offset >= self.position;
         if offset >= self.next {
-            self.ahead.insert(offset);
+            self.ahead.insert(offset..offset + 1);
         }
+    }
+
+    /// Whether the group has yet to come to this record.
+    pub(super) fn is_new(&self, offset: u64) -> bool {
+        offset >= self.next && !self.ahead.contains(offset)
+    }
+
+    pub(super) fn is_past_tail(&self, offset: u64) -> bool {
+        offset >= self.tail && self.is_new(offset) && self.delivery(offset).is_none()
     }
 
     pub(super) fn owe_redriven(&mut self, offset: u64) {
@@ -352,9 +402,9 @@ impl Group {
             self.write_entry(offset, EntryWrite::Tidy);
         }
         self.failures = self.failures.split_off(&base);
-        self.ahead = self.ahead.split_off(&base);
+        let finished = self.ahead.remove_below(base);
         if self.next < base {
-            self.skipped += base - self.next;
+            self.skipped += base - self.next - finished;
             self.next = base;
         }
         self.advance();

@@ -3,8 +3,8 @@
 //! The members of a group share the records of a shard. A poll claims records; an ack finishes
 //! one; a nack, or a claim that lapses, owes it again; a record that was delivered too often is a
 //! dead letter. The group's *position* is the lowest offset not finished. It and the dead letters
-//! are in logs, as are the counts of failed deliveries; claims are in memory only and are rebuilt from the
-//! position, which costs a delivery again and never a record.
+//! are in logs, as is the progress past the position; claims are in memory only and are rebuilt from
+//! those, which costs a delivery again and never a record.
 //!
 //! The machine is told the time, the bounds of the shard's log, requests, what reads brought and
 //! what became of writes; it says what to answer, read and write. It does neither itself.
@@ -19,12 +19,14 @@
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
 //! * GRP-5: memory is bounded by the limits: a finished record takes none, so a group costs what
 //!   its unsettled records, dead letters and waiting polls cost.
+//! * GRP-6: a range that is stored as finished holds only what the position may pass.
 
 mod admin;
-pub(crate) mod attempts;
 pub mod entry;
 mod machine;
 mod polls;
+pub(crate) mod progress;
+mod ranges;
 mod refusal;
 mod settle;
 
@@ -63,7 +65,8 @@ pub struct GroupLimits {
     pub waiting_polls: usize,
     /// How long a group that nobody asks for stays in memory.
     pub idle: Duration,
-    /// How long after a failed write of its own accord the group tries again.
+    /// How long after a failed write of its own accord the group tries again. Acks past the position
+    /// are written after a quarter of it.
     pub write_retry: Duration,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::machine::{Delivery, DeliveryState, Group};
+use super::machine::{AfterGap, Delivery, DeliveryState, Group};
 use super::{Delivered, GroupAction, GroupRefusal, GroupReply, Member, Poll};
 use crate::proto::stream::Label;
 use crate::proto::MonoTime;
@@ -37,6 +37,7 @@ pub(super) struct ActivePoll {
 
 impl Group {
     pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll) {
+        self.has_members = true;
         if poll.reclaim {
             if let Some(member) = &poll.member {
                 self.reclaim(now, member);
@@ -108,7 +109,7 @@ impl Group {
 
     /// Starts the next poll there is work for, and answers those whose time is up.
     pub(super) fn run_polls(&mut self, now: MonoTime) {
-        self.schedule_saving_failures(now);
+        self.schedule_saving(now);
         if self.active.is_some() || self.deleting.is_some() {
             return;
         }
@@ -145,7 +146,7 @@ impl Group {
 
     /// The next offset that may be handed out: what is owed before what is new.
     fn next_work(&mut self) -> Option<u64> {
-        if let Some(offset) = self.ready.first() {
+        if let Some(offset) = self.ready.first().filter(|at| **at < self.tail) {
             return Some(*offset);
         }
         self.pass_finished();
@@ -155,14 +156,17 @@ impl Group {
     /// New records that were dealt with before the group was rebuilt are passed over.
     fn pass_finished(&mut self) {
         let before = self.next;
-        while self.next < self.tail
-            && (self.dead.contains(&self.next)
-                || self.redriven.contains_key(&self.next)
-                || self.ahead.remove(&self.next))
-        {
-            self.next += 1;
+        while self.next < self.tail {
+            let is_listed =
+                self.dead.contains(&self.next) || self.redriven.contains_key(&self.next);
+            match self.ahead.end_of(self.next) {
+                Some(end) => self.next = end.min(self.tail),
+                None if is_listed => self.next += 1,
+                None => break,
+            }
         }
         if self.next > before {
+            self.ahead.remove_below(self.next);
             self.advance();
         }
     }
@@ -312,6 +316,9 @@ impl Group {
                     member: poll.member.clone(),
                 };
                 self.set_state(record.offset, state);
+                if let Some(gap) = &mut self.after_gap {
+                    gap.is_told |= gap.offset == record.offset;
+                }
             }
             // A redriven record may lie past new ones.
             records.sort_by_key(|record| record.offset);
@@ -321,7 +328,10 @@ impl Group {
     }
 
     fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
-        let mut skipped_before = 0;
+        let untold = self
+            .after_gap
+            .filter(|gap| gap.offset == offset && !gap.is_told);
+        let mut skipped_before = untold.map_or(0, |gap| gap.skipped);
         if offset == self.next && !self.ready.contains(&offset) {
             let delivery = Delivery {
                 attempts: 0,
@@ -330,6 +340,13 @@ impl Group {
             self.open.insert(offset, delivery);
             self.next += 1;
             skipped_before = std::mem::take(&mut self.skipped);
+            if skipped_before > 0 {
+                self.after_gap.get_or_insert(AfterGap {
+                    offset,
+                    skipped: skipped_before,
+                    is_told: false,
+                });
+            }
         }
         self.set_state(offset, DeliveryState::Taken);
         let failed = self.failures.get(&offset).copied().unwrap_or(0);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::admin::AfterWrite;
-use super::attempts::Failures;
 use super::machine::{DeliveryState, Group};
+use super::progress::Progress;
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
 use crate::proto::cache::CacheFailure;
 use crate::proto::MonoTime;
@@ -60,7 +60,7 @@ impl EntryWrite {
 pub(super) struct CursorWrite {
     /// `None` forgets the group.
     position: Option<u64>,
-    pub counts: Failures,
+    pub progress: Progress,
     pub waiters: Vec<(u64, AfterWrite)>,
 }
 
@@ -69,30 +69,32 @@ pub(super) struct CursorWrite {
 pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
-    /// The counts stored with it.
-    pub committed_counts: Failures,
-    /// A later position is in the log, although its write timed out.
+    committed_progress: Progress,
+    /// A later position may be in the log, although its write was not confirmed.
     is_in_doubt: bool,
+    /// The latest write failed.
+    pub has_failed: bool,
     pub writing: Option<CursorWrite>,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
-    /// The counts of failed deliveries changed since the last write began.
-    pub has_new_counts: bool,
+    /// What is stored behind the position changed since the last write began.
+    pub has_progress: bool,
     /// Who waits for the next write.
     pub waiting: Vec<(u64, AfterWrite)>,
-    /// When to try again after a failure, or to write new counts.
+    /// When to try again after a failure, or to write that progress.
     pub retry_at: Option<MonoTime>,
 }
 
 impl CursorWriter {
-    pub fn new(committed: Option<u64>) -> Self {
+    pub fn new(committed: Option<u64>, committed_progress: Progress) -> Self {
         Self {
             committed,
-            committed_counts: Failures::new(),
+            committed_progress,
+            has_failed: false,
             is_in_doubt: false,
             writing: None,
             is_dirty: false,
-            has_new_counts: false,
+            has_progress: false,
             waiting: Vec::new(),
             retry_at: None,
         }
@@ -101,7 +103,7 @@ impl CursorWriter {
 
 impl Group {
     pub(super) fn on_ack(&mut self, ticket: u64, offset: u64) {
-        if offset >= self.tail {
+        if self.is_past_tail(offset) {
             return self.answer(ticket, Err(GroupRefusal::PastTail));
         }
         let Some(delivery) = self.delivery(offset) else {
@@ -122,18 +124,19 @@ impl Group {
             self.cursor.waiting.push((ticket, AfterWrite::Settled));
             self.advance();
         } else {
+            self.note_finished(offset);
             self.answer(ticket, Ok(GroupReply::Settled));
         }
     }
 
     /// An ack of a record that is not unsettled.
     fn on_repeated_ack(&mut self, ticket: u64, offset: u64) {
-        if offset >= self.next {
+        if self.is_new(offset) {
             return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
         }
         let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
         if is_durable || offset >= self.position || offset < self.base {
-            // Finished for good, or out of order: then the position will cover it later.
+            // Finished for good, or out of order: then it is stored with the next write.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
         // Its position is on its way, or its write failed.
@@ -193,11 +196,11 @@ impl Group {
 
     /// Whether the record was handed out and is not finished, in the delivery meant.
     fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
-        if offset >= self.tail {
+        if self.is_past_tail(offset) {
             return Err(GroupRefusal::PastTail);
         }
         let Some(delivery) = self.delivery(offset) else {
-            return Err(match offset >= self.next {
+            return Err(match self.is_new(offset) {
                 true => GroupRefusal::NotHandedOut,
                 false => GroupRefusal::ClaimGone,
             });
@@ -366,10 +369,10 @@ impl Group {
             Some(_) => return,
         };
         let waiters = std::mem::take(&mut self.cursor.waiting);
-        self.cursor.has_new_counts = false;
-        let counts = self.failures_to_store();
+        self.cursor.has_progress = false;
+        let progress = position.map_or_else(Progress::default, |_| self.progress());
         let is_durable =
-            position == self.cursor.committed && counts == self.cursor.committed_counts;
+            position == self.cursor.committed && progress == self.cursor.committed_progress;
         if position.is_some() && is_durable && !self.cursor.is_in_doubt {
             self.cursor.is_dirty = false;
             self.cursor.retry_at = None;
@@ -380,7 +383,7 @@ impl Group {
         }
         self.cursor.writing = Some(CursorWrite {
             position,
-            counts,
+            progress,
             waiters,
         });
         self.cursor.is_dirty = false;
@@ -393,21 +396,25 @@ impl Group {
     pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), CacheFailure>) {
         let Some(CursorWrite {
             position,
-            counts,
+            progress,
             waiters,
         }) = self.cursor.writing.take()
         else {
             return;
         };
+        self.cursor.has_failed = result.is_err();
         match result {
             Ok(()) => {
                 self.cursor.committed = position;
                 self.cursor.is_in_doubt = false;
-                self.cursor.committed_counts = counts;
+                self.cursor.committed_progress = progress;
             }
             Err(failure) => {
-                self.cursor.is_in_doubt |= failure == CacheFailure::QuorumTimeout;
-                self.cursor.has_new_counts |= counts != self.cursor.committed_counts;
+                self.cursor.is_in_doubt |= matches!(
+                    failure,
+                    CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
+                );
+                self.cursor.has_progress |= progress != self.cursor.committed_progress;
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
             }
@@ -432,7 +439,7 @@ impl Group {
     pub(super) fn retry_cursor(&mut self, now: MonoTime) {
         if self.cursor.retry_at.is_some_and(|at| at <= now) {
             self.cursor.retry_at = None;
-            self.save_failures();
+            self.write_progress();
         }
     }
 }

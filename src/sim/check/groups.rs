@@ -1,5 +1,6 @@
 //! What consumer groups promise: no record lost, none passed before it is finished, no dead letter
-//! passed before its entry is durable, bounded deliveries, one answer a request.
+//! passed before its entry is durable, no delivery of what is stored as finished, no trimmed record
+//! passed in silence, bounded deliveries, one answer a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,7 @@ use super::Judge;
 use crate::ids::Generation;
 use crate::proto::cache::record::ValueRecord;
 use crate::proto::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
+use crate::proto::group::progress::Progress;
 use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Restored};
 use crate::sim::consumers::{group_name, GroupAt};
 use crate::sim::core::{GroupLife, GROUP_LIMITS};
@@ -116,7 +118,10 @@ impl Judge {
         }
         let listed: BTreeSet<u64> = restored.entries.iter().map(|(offset, _)| *offset).collect();
         let group = self.groups.groups.entry(at).or_default();
-        let lost = (stream.base.max(group.trimmed)..position).find(|offset| {
+        let finished = progress_on_disk(at, journal).finished;
+        let mut passed =
+            (stream.base.max(group.trimmed)..position).chain(finished.iter().flatten());
+        let lost = passed.find(|offset| {
             let record = stream.record(*offset).cloned();
             record.is_some_and(|record| {
                 !group.finished.contains(&(*offset, record)) && !listed.contains(offset)
@@ -203,8 +208,10 @@ impl Judge {
             );
             self.fail(45, seen);
         }
-        if redriven == 0 && position.is_some_and(|position| offset < position) {
-            let seen = format!("{owner:?} {at:?} hands out {offset} below {position:?}");
+        let finished = progress_on_disk(at, journal).finished;
+        if redriven == 0 && (position > Some(offset) || finished.contains(offset)) {
+            let seen =
+                format!("{owner:?} {at:?} hands out {offset} after {position:?}, {finished:?}");
             self.fail(45, seen);
         }
     }
@@ -218,7 +225,7 @@ impl Judge {
         record: &[u8],
         journal: &Journal,
     ) {
-        let Some((group, written)) = position_of(record) else {
+        let Some((group, written, value)) = position_of(record) else {
             return;
         };
         let position = written.offset;
@@ -260,8 +267,29 @@ impl Judge {
         let base = stream.map_or(0, |image| image.base);
         let watch = self.groups.groups.entry(at).or_default();
         watch.trimmed = watch.trimmed.max(base);
+        let progress = Progress::decode(Some(value), &ends);
+        let mut last_passed = watch
+            .given
+            .range((position.saturating_sub(1), Bytes::new())..);
+        let has_skipped = !is_own
+            && before.is_some()
+            && position > from
+            && position <= base
+            && last_passed
+                .next()
+                .is_none_or(|(offset, _)| *offset >= position);
+        if has_skipped && progress.skipped == 0 {
+            self.fail(
+                45,
+                format!("n{node} {at:?} skips to {position} and stores no count"),
+            );
+        }
+        self.count("group_ranges", progress.finished.iter().len() as u64);
+        self.count("group_skips", has_skipped.into());
         // A copy may be of a position that was written about records which are gone.
-        self.passed_only_finished(node, at, from..written.about(&ends), journal);
+        for passed in progress.finished.iter().chain([from..written.about(&ends)]) {
+            self.passed_only_finished(node, at, passed, journal);
+        }
     }
 
     /// A broker opens a stream: each group's position must be one it may have with these letters.
@@ -285,8 +313,10 @@ impl Judge {
                 group,
             };
             let ends = ends_of(journal.on_disk(key_of(key.shard, SimLog::Stream)));
-            let passed = 0..position.about(&ends);
-            self.passed_only_finished(node, at, passed, journal);
+            let finished = progress_on_disk(at, journal).finished;
+            for passed in finished.iter().chain([0..position.about(&ends)]) {
+                self.passed_only_finished(node, at, passed, journal);
+            }
         }
     }
 
@@ -369,7 +399,7 @@ fn key_of(shard: usize, log: SimLog) -> LogKey {
 struct Written {
     offset: u64,
     generation: Generation,
-    /// Of the whole value: a position is written again only with other counts of failed deliveries.
+    /// Of the whole value: a position is written again only with other progress behind it.
     checksum: u32,
 }
 
@@ -385,8 +415,8 @@ fn ends_of(stream: Option<&LogImage>) -> KnownEnds {
     KnownEnds::of(history.map(|entry| (Generation(entry.generation), entry.start)))
 }
 
-/// The group and the position of a record of a cursor log.
-fn position_of(record: &[u8]) -> Option<(usize, Written)> {
+/// The group, the position and the whole value of a record of a cursor log.
+fn position_of(record: &[u8]) -> Option<(usize, Written, &[u8])> {
     let ValueRecord::Put { key, value, .. } = ValueRecord::decode(record).ok()? else {
         return None;
     };
@@ -399,6 +429,7 @@ fn position_of(record: &[u8]) -> Option<(usize, Written)> {
             generation,
             checksum: crc32fast::hash(value),
         },
+        value,
     ))
 }
 
@@ -408,12 +439,24 @@ pub(super) fn position_on_disk(at: GroupAt, journal: &Journal) -> u64 {
     written.map_or(0, |it| it.offset)
 }
 
+fn progress_on_disk(at: GroupAt, journal: &Journal) -> Progress {
+    let image = journal.on_disk(key_of(at.shard, SimLog::GroupCursors));
+    let records = image
+        .into_iter()
+        .flat_map(|image| image.records.iter().rev());
+    let last = records
+        .filter_map(|it| position_of(it))
+        .find(|it| it.0 == at.group);
+    let ends = ends_of(journal.on_disk(key_of(at.shard, SimLog::Stream)));
+    Progress::decode(last.map(|it| it.2), &ends)
+}
+
 /// A group's last position below `end` of a cursor log.
 fn position_in(image: &LogImage, end: u64, group: usize) -> Option<Written> {
     let below = end.saturating_sub(image.base) as usize;
     let records = image.records.iter().take(below).rev();
     let mut positions = records.filter_map(|record| position_of(record));
-    positions.find(|(of, _)| *of == group).map(|(_, at)| at)
+    positions.find(|it| it.0 == group).map(|it| it.1)
 }
 
 /// What a dead-letter log knows or knew of a group. Deletes say nothing: who discards a record, or

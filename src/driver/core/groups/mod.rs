@@ -3,8 +3,9 @@
 //! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
 //! which are caches. [`run`] carries out what the machine wants.
 //!
-//! Invariant INV-9: a group lives only while this broker leads its shard at the generation it was
-//! restored under; a change of either ends it and answers everybody who waits.
+//! Invariant INV-9: a group lives only while this broker leads its shard without interruption; a change of
+//! leader ends it and answers everybody who waits. A new generation under the same leader changes no log,
+//! so claims and polls go on.
 //!
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
 //! be loaded. Past any of them requests are refused.
@@ -26,8 +27,8 @@ use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
 use crate::limits::{MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
 use crate::proto::cache::CacheLog;
-use crate::proto::group::attempts::stored_failures;
 use crate::proto::group::entry::{restore, KnownEnds};
+use crate::proto::group::progress::Progress;
 use crate::proto::group::{Group, GroupAction, GroupOp, GroupRefusal};
 use crate::proto::replication::leader::Readable;
 use crate::proto::MonoTime;
@@ -98,10 +99,8 @@ impl Groups {
             // Nobody can say yet which records of the shard will stay.
             return Err(Failure::NotReady);
         }
-        match self.get_mut(key) {
-            Some(running) if running.generation == generation => return Ok(Some(log)),
-            Some(_) => self.end(cx, key),
-            None => {}
+        if self.get_mut(key).is_some() {
+            return Ok(Some(log));
         }
         let mut is_loaded = true;
         for kind in [CacheLog::Cursors, CacheLog::DeadLetters] {
@@ -146,6 +145,7 @@ impl Groups {
             group.on_request(now, number, request.op);
             if is_draining {
                 group.end_waits();
+                group.save();
             }
         });
     }
@@ -195,18 +195,40 @@ impl Groups {
         cx.metrics.group_held.set(self.held as u64);
     }
 
-    /// The broker stops: polls no longer wait for records.
+    /// The broker stops: polls no longer wait for records, nor acks for their write.
     pub fn drain(&mut self, cx: &mut Context<impl Host>) {
-        for (key, _) in self.all() {
+        for key in self.all() {
             self.drive(cx, &key, |group, _| group.end_waits());
-            self.drive(cx, &key, |group, _| group.save_failures());
+            self.drive(cx, &key, |group, _| group.save());
         }
     }
 
+    /// Starts the last writes of the groups whose shards are about to be handed over, which waits for
+    /// them. True if there may be requests to dispatch.
+    pub fn save_for_hand_over(&mut self, cx: &mut Leading<impl Host>) -> bool {
+        let mut keys = Vec::new();
+        for shard in cx.handing_over() {
+            let groups = self.shards.get(shard).into_iter().flat_map(BTreeMap::keys);
+            keys.extend(groups.map(|group| (Arc::clone(shard), Arc::clone(group))));
+        }
+        for key in &keys {
+            self.drive(cx, key, |group, _| group.save());
+        }
+        !keys.is_empty()
+    }
+
     pub fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
-        for (key, generation) in self.all() {
-            if cx.check_leads(&key.0, generation).is_err() {
+        for key in self.all() {
+            let route = cx.routes.shard(&key.0).filter(|route| route.is_local);
+            let led = route.map(|it| it.generation).zip(cx.find_main_log(&key.0));
+            let (Some((generation, log)), Some(running)) = (led, self.get_mut(&key)) else {
                 self.end(cx, &key);
+                continue;
+            };
+            running.generation = generation;
+            let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+            if running.machine.is_awaited() {
+                self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
             }
         }
         self.retry_waiting(cx, caches);
@@ -236,11 +258,11 @@ impl Groups {
         self.shards.get_mut(shard)?.get_mut(group)
     }
 
-    fn all(&self) -> Vec<(GroupKey, Generation)> {
+    fn all(&self) -> Vec<GroupKey> {
         let mut all = Vec::new();
         for (shard, groups) in &self.shards {
-            for (group, running) in groups {
-                all.push(((Arc::clone(shard), Arc::clone(group)), running.generation));
+            for group in groups.keys() {
+                all.push((Arc::clone(shard), Arc::clone(group)));
             }
         }
         all
@@ -264,9 +286,10 @@ fn restore_group(
     };
     let index = |kind| caches.index(&(Arc::clone(shard), kind))?.values();
     let cursor = index(CacheLog::Cursors).and_then(|cursors| cursors.resident(group));
+    let cursor = cursor.map(|value| value.as_ref());
     let letters = index(CacheLog::DeadLetters).into_iter();
     let letters = letters.flat_map(|letters| letters.iter());
-    let restored = restore(group, &ends, cursor.map(|value| value.as_ref()), letters);
+    let restored = restore(group, &ends, cursor, letters);
     let restored = restored.map_err(|fault| {
         tracing::error!(%shard, %group, %fault, "a consumer group cannot be read from its logs");
         Failure::LogFailed
@@ -280,6 +303,8 @@ fn restore_group(
         tracing::warn!(%shard, %group, entries, "dead letters past the group's position may be about records that a failover lost: deleted");
     }
     let (base, end) = (cx.storage.base(log), cx.readable(log).end());
-    let machine = Group::new(cx.limits.groups, cx.mono, restored, base, end);
-    Ok(machine.with_failures(stored_failures(cursor, &ends)))
+    let (limits, progress) = (cx.limits.groups, Progress::decode(cursor, &ends));
+    Ok(Group::resume(
+        limits, cx.mono, restored, progress, base, end,
+    ))
 }

@@ -142,15 +142,16 @@ impl Groups {
         });
     }
 
-    /// More of a log may be readable: polls that wait for records go on.
+    /// More of a log may be readable, or less of it kept: polls that wait for records go on.
     pub fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
         let shard = cx.shard_of(log);
         let Some((shard, groups)) = shard.and_then(|it| self.shards.get_key_value(it)) else {
             return;
         };
-        let awaited = groups.iter().filter(|(_, it)| it.machine.is_awaited());
-        let keys = awaited.map(|(group, _)| (Arc::clone(shard), Arc::clone(group)));
         let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+        let is_due = |it: &Group| it.is_awaited() || it.awaits_trim(base);
+        let due = groups.iter().filter(|(_, it)| is_due(&it.machine));
+        let keys = due.map(|(group, _)| (Arc::clone(shard), Arc::clone(group)));
         for key in keys.collect::<Vec<_>>() {
             self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
         }

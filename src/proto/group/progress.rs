@@ -1,0 +1,186 @@
+//! What a group stores behind its position: counts of failed deliveries, the records it has finished out of
+//! order, and how many trimmed records it has still to report.
+//!
+//! All of it goes with every write of the position, so a seek replaces it in one step, and by itself shortly
+//! after it changed. Nobody waits for it: a crash costs a record another delivery.
+//!
+//! The value is a row of 12-byte cells. A count is an offset and a number. The rest is a byte string, four
+//! bytes in each cell whose offset is [`NO_OFFSET`]. Releases that know only counts drop such cells when they
+//! read a group, so they neither act on them nor write outdated ones back.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::entry::{of_position_value, position_value, KnownEnds, POSITION_BYTES};
+use super::machine::Group;
+use super::ranges::Ranges;
+use crate::ids::Generation;
+use crate::proto::MonoTime;
+
+pub(super) const CELL_BYTES: usize = 12;
+const NO_OFFSET: u64 = u64::MAX;
+/// The first number of the byte string. One that starts otherwise is ignored, which only costs deliveries.
+const LAYOUT: u64 = 1;
+/// Counts in one value. They are those of the lowest offsets, which hold the position back.
+const MAX_COUNTS: usize = 256;
+/// A change waits this fraction of `write_retry` for others to share its write.
+const SAVES_PER_RETRY: u32 = 4;
+
+/// Failed deliveries by offset.
+pub(crate) type Failures = BTreeMap<u64, u32>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub failures: Failures,
+    /// At or past the position. Each gap is an unsettled record, so their limit bounds the ranges.
+    pub finished: Ranges,
+    /// Records just below the position that were trimmed before the group came to them.
+    pub skipped: u64,
+}
+
+impl Progress {
+    /// What a cursor's value says of records that the stream still has at those offsets.
+    pub fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
+        let (value, mut progress) = (value.unwrap_or_default(), Self::default());
+        let Ok((position, generation)) = of_position_value(value) else {
+            return progress;
+        };
+        let (end, mut string) = (ends.end_of(generation), Vec::new());
+        let cells = value.get(POSITION_BYTES..).unwrap_or_default();
+        for mut cell in cells.chunks_exact(CELL_BYTES) {
+            match cell.get_u64_le() {
+                NO_OFFSET => string.extend_from_slice(cell),
+                offset if offset < end => _ = progress.failures.insert(offset, cell.get_u32_le()),
+                _ => {}
+            }
+        }
+        let mut string = &string[..];
+        let mut numbers = std::iter::from_fn(|| take_varint(&mut string));
+        if numbers.next() != Some(LAYOUT) || position > end {
+            return progress;
+        }
+        progress.skipped = numbers.next().unwrap_or(0);
+        let mut at = position;
+        // The zeros that fill the last cell read as an empty range.
+        while let Some((gap, length)) = numbers.next().zip(numbers.next()) {
+            let start = at.saturating_add(gap);
+            at = start.saturating_add(length);
+            progress.finished.insert(start..at.min(end));
+        }
+        progress
+    }
+
+    fn encode(&self, position: u64, generation: Generation) -> Bytes {
+        let mut value = BytesMut::from(position_value(position, generation));
+        for (offset, count) in &self.failures {
+            value.put_u64_le(*offset);
+            value.put_u32_le(*count);
+        }
+        if self.skipped == 0 && self.finished.iter().len() == 0 {
+            return value.freeze();
+        }
+        let (mut string, mut at) = (Vec::new(), position);
+        put_varint(&mut string, LAYOUT);
+        put_varint(&mut string, self.skipped);
+        for range in self.finished.iter() {
+            put_varint(&mut string, range.start - at);
+            put_varint(&mut string, range.end - range.start);
+            at = range.end;
+        }
+        string.resize(string.len().next_multiple_of(4), 0);
+        for piece in string.chunks(4) {
+            value.put_u64_le(NO_OFFSET);
+            value.put_slice(piece);
+        }
+        value.freeze()
+    }
+}
+
+/// Unsigned LEB128.
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7F) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+impl Group {
+    /// The value to store for [`GroupAction::WriteCursor`](super::GroupAction::WriteCursor).
+    pub(crate) fn cursor_value(&self, position: u64, generation: Generation) -> Bytes {
+        match &self.cursor.writing {
+            Some(write) => write.progress.encode(position, generation),
+            None => position_value(position, generation),
+        }
+    }
+
+    /// Writes what has changed without further delay, because the group is about to end here.
+    pub(crate) fn save(&mut self) {
+        // A full disk is a reason for a hand-over, and must not keep it busy with failing writes.
+        if !self.cursor.has_failed {
+            self.write_progress();
+        }
+    }
+
+    pub(super) fn write_progress(&mut self) {
+        self.cursor.is_dirty |= self.cursor.has_progress;
+        self.write_cursor();
+    }
+
+    pub(super) fn schedule_saving(&mut self, now: MonoTime) {
+        if self.cursor.has_progress {
+            let delay = self.limits.write_retry / SAVES_PER_RETRY;
+            self.cursor.retry_at.get_or_insert(now + delay);
+        }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let mut finished = self.ahead.clone();
+        // Stops at the last finished record, so acks in order cost nothing however many records are claimed.
+        let (mut from, mut left) = (self.position, self.open.len() as u64);
+        for &open in self.open.keys() {
+            if from + left == self.next {
+                break;
+            }
+            finished.insert(from..open);
+            (from, left) = (open + 1, left - 1);
+        }
+        finished.insert(from + left..self.next);
+        let lowest = self.failures.iter().take(MAX_COUNTS);
+        Progress {
+            failures: lowest.map(|(offset, count)| (*offset, *count)).collect(),
+            finished,
+            skipped: match self.after_gap {
+                Some(gap) if gap.offset == self.position => gap.skipped,
+                None if self.open.is_empty() => self.skipped,
+                Some(_) | None => 0,
+            },
+        }
+    }
+
+    pub(super) fn note_failure(&mut self, offset: u64) {
+        if let Some(count) = self.delivery(offset).map(|delivery| delivery.attempts) {
+            self.cursor.has_progress |= self.failures.insert(offset, count) != Some(count);
+        }
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        self.cursor.has_progress |= !std::mem::take(&mut self.failures).is_empty();
+    }
+}

@@ -1,0 +1,267 @@
+use std::time::Duration;
+
+use super::super::entry::{dead_key, restore};
+use super::super::{DeadEntry, GroupAction, GroupLimits, GroupOp, GroupReply, Poll, SeekTo};
+use super::*;
+
+/// A group whose reads and writes end at once.
+struct Rig {
+    group: Group,
+    cursor: Option<Bytes>,
+    now: MonoTime,
+    base: u64,
+    tail: u64,
+}
+
+impl Rig {
+    fn new(tail: u64) -> Self {
+        let (now, limits) = (MonoTime::ZERO, GroupLimits::default());
+        Self {
+            group: Group::new(limits, now, Default::default(), 0, tail),
+            cursor: None,
+            now,
+            base: 0,
+            tail,
+        }
+    }
+
+    fn restart(&mut self) {
+        let (ends, cursor) = (KnownEnds::default(), self.cursor.as_deref());
+        let restored = restore("g", &ends, cursor, std::iter::empty()).unwrap();
+        let (progress, limits) = (Progress::decode(cursor, &ends), GroupLimits::default());
+        self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
+        self.run();
+    }
+
+    fn run(&mut self) -> Option<GroupReply> {
+        let (group, now, mut reply) = (&mut self.group, self.now, None);
+        while let Some(action) = group.poll_action() {
+            match action {
+                GroupAction::Read { from, .. } => {
+                    let count = (self.tail - from).min(2000) as usize;
+                    group.on_records(now, from, vec![Bytes::new(); count])
+                }
+                GroupAction::Answer { result, .. } => reply = Some(result.unwrap()),
+                GroupAction::WriteCursor { position } => {
+                    self.cursor = position.map(|at| group.cursor_value(at, Generation(1)));
+                    group.on_cursor_written(now, Ok(()));
+                }
+                GroupAction::WriteEntry { offset, .. } => {
+                    group.on_entry_written(now, offset, Ok(()))
+                }
+            }
+        }
+        reply
+    }
+
+    fn ask(&mut self, op: GroupOp) -> GroupReply {
+        self.group.on_bounds(self.now, self.base, self.tail);
+        self.group.on_request(self.now, 1, op);
+        self.run().expect("an answer")
+    }
+
+    /// Offset, attempts and `skipped_before` of each record.
+    fn poll(&mut self, max_records: usize) -> Vec<(u64, u32, u64)> {
+        let poll = Poll {
+            max_records,
+            ..Poll::default()
+        };
+        let GroupReply::Records(records) = self.ask(GroupOp::Poll(poll)) else {
+            panic!("no records");
+        };
+        let facts = records.iter();
+        Vec::from_iter(facts.map(|it| (it.offset, it.attempts, it.skipped_before)))
+    }
+
+    fn offsets(&mut self) -> Vec<u64> {
+        self.poll(1000).into_iter().map(|it| it.0).collect()
+    }
+
+    fn ack(&mut self, offsets: impl IntoIterator<Item = u64>) {
+        for offset in offsets {
+            self.ask(GroupOp::Ack { offset });
+        }
+    }
+
+    fn pass(&mut self, ms: u64) {
+        let end = self.now + Duration::from_millis(ms);
+        while let Some(at) = self.group.next_deadline().filter(|at| *at <= end) {
+            self.now = at;
+            self.group.on_time(at);
+            self.run();
+        }
+        self.now = end;
+    }
+}
+
+#[test]
+fn a_record_that_fails_once_in_each_hourly_run_becomes_a_dead_letter() {
+    let mut rig = Rig::new(1);
+    for run in 1..=5 {
+        assert_eq!(rig.poll(1), [(0, run, 0)]);
+        rig.pass(3_600_000);
+        assert!(rig.group.is_idle(rig.now));
+        assert_eq!(rig.group.dead.contains(&0), run == 5);
+        rig.restart();
+    }
+    assert_eq!(rig.cursor, Some(position_value(1, Generation(1))));
+}
+
+#[test]
+fn a_group_stays_in_memory_while_a_claim_stands() {
+    let mut rig = Rig::new(1);
+    rig.ask(GroupOp::Poll(Poll {
+        max_records: 1,
+        visibility: Some(Duration::from_secs(1800)),
+        ..Poll::default()
+    }));
+    rig.pass(1_700_000);
+    assert!(!rig.group.is_idle(rig.now));
+}
+
+#[test]
+fn acks_past_an_unfinished_record_are_stored_within_a_second() {
+    let mut rig = Rig::new(300);
+    rig.poll(200);
+    rig.ack((1..200).filter(|at| ![7, 150].contains(at)));
+    rig.pass(500);
+    rig.restart();
+    rig.ack([199]);
+    // What a restored group has not come to yet must be in its next write too.
+    assert_eq!(rig.poll(2), [(0, 1, 0), (7, 1, 0)]);
+    rig.ack([7]);
+    rig.group.save();
+    rig.run();
+    rig.restart();
+    assert_eq!(rig.offsets()[..3], [0, 150, 200]);
+    rig.ack([150, 0]);
+    assert_eq!(rig.cursor, Some(position_value(200, Generation(1))));
+}
+
+#[test]
+fn as_many_gaps_as_a_group_may_have_are_stored() {
+    let mut rig = Rig::new(19_998);
+    while let batch @ [_, ..] = &rig.offsets()[..] {
+        rig.ack(batch.iter().copied().filter(|at| at % 2 == 1));
+    }
+    rig.pass(500);
+    assert!(rig.cursor.as_ref().unwrap().len() < 64 << 10);
+    rig.restart();
+    let again = Vec::from_iter((0..11).flat_map(|_| rig.offsets()));
+    assert_eq!(again, Vec::from_iter((0..19_998).step_by(2)));
+}
+
+#[test]
+fn a_seek_and_a_delete_forget_the_acks() {
+    let to = SeekTo::Offset(0);
+    for op in [GroupOp::Seek { to, if_new: false }, GroupOp::Delete] {
+        let mut rig = Rig::new(3);
+        rig.poll(3);
+        rig.ack([1]);
+        rig.pass(500);
+        rig.ack([2]);
+        rig.ask(op);
+        rig.pass(500);
+        rig.restart();
+        assert_eq!(rig.offsets(), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn trimmed_records_are_reported_until_the_next_one_is_finished() {
+    let mut rig = Rig::new(11);
+    rig.poll(4);
+    rig.ack([0, 2, 3]);
+    rig.pass(500);
+    rig.base = 8;
+    rig.restart();
+    rig.base = 11;
+    assert_eq!(rig.poll(9), []);
+    rig.tail = 13;
+    for _ in 0..2 {
+        rig.restart();
+        assert_eq!(rig.poll(9), [(11, 1, 8), (12, 1, 0)]);
+        rig.ack([12, 12]);
+    }
+    rig.ack([11]);
+    rig.tail = 14;
+    rig.restart();
+    assert_eq!(rig.poll(9), [(13, 1, 0)]);
+}
+
+#[test]
+fn a_cancelled_poll_does_not_swallow_the_report_of_trimmed_records() {
+    let mut rig = Rig::new(6);
+    rig.base = 5;
+    rig.group.on_bounds(rig.now, 5, 6);
+    let poll = Poll {
+        max_records: 1,
+        ..Poll::default()
+    };
+    rig.group.on_request(rig.now, 9, GroupOp::Poll(poll));
+    rig.group.cancel(9);
+    rig.run();
+    assert_eq!(rig.poll(1), [(5, 1, 5)]);
+    rig.pass(31_000);
+    assert_eq!(rig.poll(1), [(5, 2, 0)]);
+}
+
+fn sample() -> Progress {
+    let mut finished = Ranges::default();
+    finished.insert(6..8);
+    finished.insert(9..209);
+    Progress {
+        failures: Failures::from([(5, 2), (8, 1)]),
+        finished,
+        skipped: 3,
+    }
+}
+
+/// The bytes are a promise to later releases, and their shape to earlier ones.
+#[test]
+fn the_value_is_as_documented() {
+    let value = sample().encode(5, Generation(1));
+    let cell = |offset: u64, rest: [u8; 4]| [&offset.to_le_bytes()[..], &rest].concat();
+    let cells = [
+        cell(5, [2, 0, 0, 0]),
+        cell(8, [1, 0, 0, 0]),
+        cell(u64::MAX, [1, 3, 1, 2]),
+        cell(u64::MAX, [1, 0xC8, 1, 0]),
+    ];
+    assert_eq!(value[POSITION_BYTES..], cells.concat());
+    assert_eq!(of_position_value(&value), Ok((5, Generation(1))));
+    let decode = |value: &[u8]| Progress::decode(Some(value), &KnownEnds::default());
+    assert_eq!(decode(&value), sample());
+    let mut later = value.to_vec();
+    later[POSITION_BYTES + 2 * CELL_BYTES + 8] = 2;
+    assert_eq!(decode(&later).finished, Ranges::default());
+}
+
+#[test]
+fn nothing_passes_to_the_records_that_took_the_offsets() {
+    let value = sample().encode(5, Generation(1));
+    let kept = |start| {
+        let ends = KnownEnds::of([(Generation(2), start)]);
+        let it = Progress::decode(Some(&value), &ends);
+        let last = it.finished.iter().last();
+        (it.failures.len(), last, it.skipped)
+    };
+    assert_eq!(kept(4), (0, None, 0));
+    assert_eq!(kept(7), (1, Some(6..7), 3));
+    assert_eq!(kept(100), (2, Some(9..100), 3));
+}
+
+/// A replica that was catching up labels all it holds with its leader's generation.
+#[test]
+fn a_dead_letter_that_counts_as_finished_is_never_taken_for_stale() {
+    let (value, letter) = (
+        sample().encode(5, Generation(1)),
+        DeadEntry::Dead.value(Generation(0)),
+    );
+    let keys = [7, 8].map(|offset| dead_key("g", offset));
+    let letters = keys.iter().map(|key| (&**key, Some(&letter)));
+    let ends = KnownEnds::of([(Generation(1), 0)]);
+    let restored = restore("g", &ends, Some(&value), letters).unwrap();
+    assert_eq!(restored.entries, [(7, DeadEntry::Dead)]);
+    assert_eq!(restored.stale, [8]);
+}
