@@ -67,6 +67,12 @@ impl<H: Host> EventLoop<H> {
             .run(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
         self.dispatch();
+        if self
+            .groups
+            .save_for_hand_over(&mut self.leader.with(&mut self.cx))
+        {
+            self.dispatch();
+        }
         self.leader
             .hand_over(&mut self.cx, |shard| self.logs.has_batches(shard));
         is_busy |= self.logs.is_piece_due(&self.cx);
