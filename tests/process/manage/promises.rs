@@ -1,0 +1,222 @@
+//! What a declaration promises, and what groups keep while an operator changes their shard.
+
+use std::time::{Duration, Instant};
+
+use felix_uring::wire::client::Blob;
+use serde_json::{json, Value};
+
+use super::{node, Operator};
+use crate::etcd::harness::{eventually, start};
+use crate::support::brokers::Brokers;
+use crate::support::client::json_request;
+use crate::support::command::{felix, run};
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{client, replicated, LATER};
+
+const JOBS: &str = "stream/t1/default/jobs";
+
+fn blob() -> Value {
+    json!(Blob("x".into()))
+}
+
+fn publish() -> Value {
+    record(0)
+}
+
+fn record(offset: u64) -> Value {
+    let payload = Blob(format!("r{offset}").into());
+    json!({"type": "publish", "payload": payload, "ack": "per_message"})
+}
+
+/// Asks node 0 about the stream or cache named `jobs`.
+async fn ask(brokers: &Brokers, mut request: Value) -> Value {
+    let (_client, mut stream) = client(brokers, 0).await;
+    request["request_id"] = 1.into();
+    stream.send(json_request("jobs", request)).await;
+    stream.answers.json().await
+}
+
+fn is_error(answer: &Value) -> bool {
+    answer["code"].is_string()
+}
+
+async fn insist(brokers: &Brokers, request: Value) -> Value {
+    let deadline = Instant::now() + LATER;
+    loop {
+        match ask(brokers, request.clone()).await {
+            answer if is_error(&answer) => assert!(Instant::now() < deadline, "{answer}"),
+            answer => return answer,
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_replicas_are_quorum_and_one_disk_never_is() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
+        spec.caches = vec![replicated("jobs", 3, "leader").led_by(&[0])];
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    for (flags, consistency, warning) in [
+        ("--replicas 3", "quorum", None),
+        ("--replicas 2", "leader", Some("a failover can lose")),
+        (
+            "--replicas 3 --consistency leader",
+            "leader",
+            Some("can lose"),
+        ),
+        (
+            "--replicas 1 --consistency quorum",
+            "quorum",
+            Some("a lost disk"),
+        ),
+    ] {
+        let plan = operator.json(&format!("create cache/t1/default/new {flags} --dry-run"));
+        assert!(plan["change"].to_string().contains(consistency), "{plan}");
+        let said = plan["details"][0].as_str();
+        assert_eq!(said.is_some(), warning.is_some(), "{plan}");
+        assert!(said.zip(warning).is_none_or(|(said, it)| said.contains(it)));
+    }
+    let kept = operator.json(&format!("set {JOBS} --replicas 3 --dry-run"));
+    assert!(kept["change"].to_string().contains("consistency leader"));
+    let shown = run(
+        felix(&["catalog", "show"]).arg(brokers.cluster.catalog()),
+        LATER,
+    )
+    .text();
+    assert!(
+        shown.contains("a lost disk") && shown.contains("a change of leader can lose"),
+        "{shown}"
+    );
+
+    // The change is done only when the leader has shown that it knows of it.
+    let before = brokers.shard_of("cache", "jobs").generation;
+    operator.change("set cache/t1/default/jobs --consistency quorum");
+    assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);
+
+    insist(&brokers, publish()).await;
+    (1..3).for_each(|node| brokers.kill(node));
+    let set = operator.json(&format!(
+        "set {JOBS} --replicas 3 --consistency quorum --yes"
+    ));
+    assert_eq!(set["outcome"], "started");
+    operator.wait_attention("quorum_pending");
+    eventually("the warning", || brokers.log(0).contains("second replica"));
+    let refused = ask(&brokers, publish()).await;
+    assert_eq!(refused["code"], "shard_unavailable", "{refused}");
+    let read = json!({"type": "stream_read", "shard": 0, "from": 0});
+    assert_eq!(insist(&brokers, read).await["next_offset"], 1);
+    brokers.start_all();
+    assert_eq!(insist(&brokers, publish()).await["offset"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 3, "leader").led_by(&[0])];
+        spec.caches = spec.streams.clone();
+        let flags = [
+            "--quorum-timeout-ms=300",
+            "--catalog-lease-s=3",
+            "--suspect-after-ms=60000",
+        ];
+        spec.extra_args.extend(flags.map(String::from));
+    }) else {
+        return;
+    };
+    let lock =
+        |key| json!({"type": "cache_put_if", "key": key, "value": blob(), "condition": "absent"});
+    let commit = json!({"type": "commit", "entity_key": "", "event": blob(), "changes": []});
+    insist(&brokers, lock("first")).await;
+    let next = insist(&brokers, commit.clone()).await["offset"].as_u64();
+    let publish_if =
+        json!({"type": "publish_if", "payloads": [blob()], "expected_offset": next.unwrap() + 1});
+    (1..3).for_each(|node| brokers.kill(node));
+    let get = json!({"type": "cache_get", "key": "second"});
+    for request in [publish_if, commit.clone(), lock("second")] {
+        let answer = ask(&brokers, request).await;
+        assert!(is_error(&answer), "{answer}");
+    }
+    // Once no follower can be promoted, plain writes and reads go on, and the others are refused unapplied.
+    eventually("no replica in sync", || {
+        let kinds = ["stream", "cache"].into_iter();
+        kinds
+            .flat_map(|kind| brokers.shard_of(kind, "jobs").in_sync)
+            .count()
+            == 0
+    });
+    insist(&brokers, publish()).await;
+    insist(&brokers, get).await;
+    for request in [commit, lock("third")] {
+        assert_eq!(ask(&brokers, request).await["code"], "shard_unavailable");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_keeps_its_claims_and_acks_while_its_shard_moves() {
+    let Some(brokers) = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 2, "quorum").led_by(&[0])];
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    for offset in 0..5 {
+        insist(&brokers, record(offset)).await;
+    }
+    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
+    assert_eq!(member.poll_for(5, 600_000).await.len(), 5);
+    let mut waiting = member.start_poll(1, 30_000).await;
+    operator.change(&format!("set {JOBS} --replicas 3"));
+    insist(&brokers, record(5)).await;
+    let records = GroupClient::records(waiting.answers.answer().await).expect("the poll goes on");
+    assert!(records.iter().all(|it| it.offset == 5));
+    for offset in [1, 2, 4] {
+        assert_eq!(member.ack(offset).await, Ok(()));
+    }
+    operator.change(&format!("move {JOBS}/0 --leader {}", node(1)));
+    let mut member = GroupClient::connect(&brokers, 1, "jobs").await;
+    assert_eq!(member.poll(9, 10_000).await, [(0, 1), (3, 1), (5, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
+    let Some(brokers) = start(2, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    operator.change(&format!(
+        "create {JOBS} --replicas 2 --consistency quorum --retention-age 2s"
+    ));
+    operator.change(&format!("move {JOBS}/0 --leader {}", node(0)));
+    let ask_group = |kind, group| json!({"type": kind, "shard": 0, "group": group, "max_records": 1, "start": "earliest"});
+    // Only one of them has stored a position.
+    insist(&brokers, ask_group("group_seek", "stored")).await;
+    insist(&brokers, ask_group("group_poll", "new")).await;
+    for _ in 0..3 {
+        insist(&brokers, publish()).await;
+    }
+    let read = json!({"type": "stream_read", "shard": 0, "from": 2});
+    let deadline = Instant::now() + LATER;
+    while insist(&brokers, read.clone()).await["reason"] != "too_old" {
+        assert!(Instant::now() < deadline, "nothing is trimmed");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    insist(&brokers, ask_group("group_poll", "stored")).await;
+    operator.change(&format!("set {JOBS} --retention-age 0s"));
+    operator.change(&format!("move {JOBS}/0 --leader {}", node(1)));
+    let (_client, mut stream) = client(&brokers, 1).await;
+    stream.must_publish("jobs", "next").await;
+    let mut member = GroupClient::connect(&brokers, 1, "jobs").await;
+    for group in ["stored", "new"] {
+        member.group = group;
+        let records = member.try_poll(1, 10_000).await.unwrap();
+        assert_eq!(
+            (records[0].offset, records[0].skipped_before),
+            (3, 3),
+            "{group}"
+        );
+    }
+}
