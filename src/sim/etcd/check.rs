@@ -218,7 +218,9 @@ impl Env {
                 .watch
                 .landed
                 .contains(&(shard, generation, process.id));
-            self.require(52, has_landed, || {
+            let state = self.etcd.watch.states.get(&(shard, generation));
+            let is_alone = state.is_some_and(|it| it.holders().count() == 1);
+            self.require(52, has_landed || is_alone, || {
                 format!("n{node} leads {shard} at {generation} unrecorded")
             });
         }

@@ -24,6 +24,7 @@ macro_rules! scenarios {
 
 mod failover;
 mod histories;
+mod promises;
 mod replication;
 mod script;
 
@@ -34,4 +35,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .iter()
         .chain(failover::ALL)
         .chain(histories::ALL)
+        .chain(promises::ALL)
 }

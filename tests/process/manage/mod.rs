@@ -2,6 +2,7 @@
 
 mod migration;
 mod moves;
+mod promises;
 mod recovery;
 
 use serde_json::Value;
