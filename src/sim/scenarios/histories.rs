@@ -22,6 +22,8 @@ scenarios! {
     histories_on_a_file: Setup::quorum(3),
     trimmed_histories_on_etcd: Setup::etcd(4),
     trimmed_histories_on_a_file: Setup::quorum(3),
+    conditions_on_leader_shards: Setup { replicas: 3, is_on_etcd: true, ..Setup::leader(4) },
+    conditions_on_two_replicas: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(4) },
 }
 
 #[derive(Default)]
@@ -49,6 +51,7 @@ struct Reader {
     next: u64,
     /// The last answer had no events.
     is_at_end: bool,
+    active: std::ops::Range<usize>,
 }
 
 impl Run<'_> {
@@ -85,7 +88,7 @@ impl Run<'_> {
 
     /// Lets each program ask, and time pass.
     fn step(&mut self, ms: u64) {
-        for number in 0..Applications::PROGRAMS {
+        for number in self.active.clone() {
             let (line, now_us) = (&self.lines[number], self.w.env.now_us);
             let is_gone = line
                 .connection
@@ -218,6 +221,10 @@ impl Reader {
         }
     }
 }
+use {
+    histories_on_etcd as conditions_on_leader_shards,
+    histories_on_etcd as conditions_on_two_replicas,
+};
 
 fn histories_on_etcd(w: &mut World) {
     histories(w, false);
@@ -243,7 +250,14 @@ fn histories(w: &mut World, has_retention: bool) {
     w.until_open();
     (w.has_bursts, w.env.judge.has_resends) = (false, true);
     let choices = Choices::new(w.env.random.workload.number(), 0);
+    // A `leader` shard promises nothing to producers and watchers.
+    let is_quorum = w.env.catalog.needs_majority(STREAM);
     let mut run = Run {
+        active: if is_quorum {
+            0..Applications::PROGRAMS
+        } else {
+            2..Applications::WATCHER
+        },
         w,
         programs: match has_retention {
             true => Applications::new(0).with_copies(),
@@ -277,6 +291,7 @@ fn histories(w: &mut World, has_retention: bool) {
         }
         run.step(200);
         run.programs.is_settled()
+            || (!is_quorum && run.lines.iter().all(|it| it.asked_us.is_none()))
     });
     assert!(
         is_settled,
