@@ -33,7 +33,7 @@ pub(super) enum Command {
     Plan(session::Access),
     /// Declare a tenant, a stream or a cache
     #[command(
-        after_help = "Examples:\n  felix-uring cluster create tenant/t1 --jwks-file jwks.json\n  felix-uring cluster create stream/t1/default/orders --shards 24 --replicas 3 --consistency quorum --wait"
+        after_help = "Examples:\n  felix-uring cluster create tenant/t1 --jwks-file jwks.json\n  felix-uring cluster create stream/t1/default/orders --shards 24 --replicas 3 --wait"
     )]
     Create(declare::Create),
     /// Change a tenant, a stream, a cache, or the limits of the planner
