@@ -99,6 +99,7 @@ impl<H: Host> EventLoop<H> {
                 let follower = &mut self.follower;
                 return follower.handle_request(cx, ticket, key, from, generation, body);
             }
+            Work::Fence => return self.handle_fence(ticket, &shard, generation),
             Work::Cancel => {
                 logs.handle_cancel(cx, ticket, &shard);
                 return self.groups.handle_cancel(cx, ticket);

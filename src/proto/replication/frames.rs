@@ -76,6 +76,7 @@ impl RequestFrame {
             Extension::StatusOk { .. }
             | Extension::Survey { .. }
             | Extension::SurveyOk { .. }
+            | Extension::Fence { .. }
             | Extension::ConditionalOp(..)
             | Extension::ConditionalOk(_) => return None,
         })

@@ -1,4 +1,4 @@
-//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and five of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and six of this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
@@ -28,13 +28,14 @@ const STATUS_OK: u16 = 0x4602;
 const TRIM: u16 = 0x4603;
 const SURVEY: u16 = 0x4604;
 const SURVEY_OK: u16 = 0x4605;
+const FENCE: u16 = 0x4610;
 
 /// Room for the fixed fields and for names of the usual length.
 const HEAD_CAPACITY: usize = 128;
 
 /// Whether the kind is one of this module's.
 pub(super) const fn is_extension(kind: u16) -> bool {
-    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK)
+    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK | FENCE)
 }
 
 /// What a replica holds of one log, all of it synced.
@@ -179,6 +180,12 @@ pub(crate) enum Extension {
         correlation: CorrelationId,
         report: Bytes,
     },
+    /// The shard's stream or cache was removed, with all generations up to this one.
+    Fence {
+        correlation: CorrelationId,
+        shard: ShardRef,
+        log: ReplicaLog,
+    },
 }
 
 impl Extension {
@@ -248,6 +255,11 @@ impl Extension {
             SURVEY_OK => Self::SurveyOk {
                 correlation,
                 report: fields.prefixed("report")?,
+            },
+            FENCE => Self::Fence {
+                correlation,
+                shard: fields.shard_ref()?,
+                log: fields.log()?,
             },
             _ => return Ok(None),
         };
@@ -350,6 +362,16 @@ impl Extension {
                 put_prefixed(report, head);
                 SURVEY_OK
             }
+            Self::Fence {
+                correlation,
+                shard,
+                log,
+            } => {
+                head.put_u64(correlation.0);
+                put_shard_ref(shard, head);
+                head.put_u8(log.code());
+                FENCE
+            }
         };
         let body_bytes = head.len() - HEADER_BYTES + section.len() + trailer.len();
         head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind, body_bytes)?);
@@ -411,6 +433,11 @@ mod tests {
             Extension::SurveyOk {
                 correlation,
                 report: Bytes::from_static(b"report"),
+            },
+            Extension::Fence {
+                correlation,
+                shard: shard.clone(),
+                log,
             },
             Extension::Trim(Bootstrap {
                 correlation,

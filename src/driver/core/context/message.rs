@@ -105,6 +105,8 @@ pub enum Work {
         connection: u64,
         body: ReplicateBody,
     },
+    /// A peer says that the stream or cache was removed, up to the request's generation.
+    Fence,
     /// Nobody waits for the read or poll with this request id any more. Has no reply.
     Cancel,
 }
@@ -121,6 +123,7 @@ impl Work {
             | Self::Inspect(_)
             | Self::Group { .. }
             | Self::Replicate { .. }
+            | Self::Fence
             | Self::Cancel => 0,
         }
     }

@@ -46,7 +46,7 @@ pub(crate) enum Writer {
     },
     /// The generation record of a log without followers.
     Generation(Generation),
-    /// A log of a removed stream or cache is emptied.
+    /// A log of a removed stream or cache is fenced, emptied, or placed for the next use of its name.
     Emptied,
 }
 

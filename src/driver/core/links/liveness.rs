@@ -41,6 +41,9 @@ impl Links {
                 leader.handle_reachable(cx, node, !link.liveness.heartbeat.is_silent());
             }
         }
+        if cx.index == 0 {
+            self.fence_absent(cx);
+        }
     }
 
     /// A request to such a peer would only end with an unknown outcome.

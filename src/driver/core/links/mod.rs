@@ -3,6 +3,7 @@
 //! [`PeerLink`] decides. Requests of the leader are served here; those of forwards come out of
 //! [`Links::poll_forward`]. A frame is encoded only when its link can send it.
 
+mod fences;
 mod link;
 mod liveness;
 mod report;
@@ -36,6 +37,7 @@ pub(super) enum Requester {
     Forward(u64),
     Leader(u64),
     Survey,
+    Fence(u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +66,7 @@ pub(super) struct Links {
     woken: Vec<LinkId>,
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
+    fences: fences::Fences,
 }
 
 impl Links {
@@ -196,6 +199,10 @@ impl Links {
                         let frame = surveyor.and_then(|it| it.encode(cx, node, correlation));
                         self.write(cx, id, stream, correlation, frame);
                     }
+                    Requester::Fence(token) => {
+                        let frame = self.fences.encode(token, correlation);
+                        self.write(cx, id, stream, correlation, frame);
+                    }
                 },
                 Some(LinkAction::Done {
                     token,
@@ -211,6 +218,7 @@ impl Links {
                             surveyor.handle_answer(cx, link.machine.peer(), result);
                         }
                     }
+                    Requester::Fence(token) => self.handle_fenced(cx, token, &result),
                 },
                 Some(LinkAction::Dial { epoch }) => self
                     .by_conn

@@ -4,6 +4,7 @@
 //! answers a stream is not read, and flow control holds the peer back.
 
 mod admission;
+mod fence;
 mod requests;
 mod stream;
 

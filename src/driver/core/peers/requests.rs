@@ -195,6 +195,7 @@ impl<H: Host> Stream<'_, H> {
                     Err(_) => self.cx.metrics.internal_faults.inc(),
                 };
             }
+            Ok(Extension::Fence { shard, log, .. }) => return self.fence(id, &shard, log),
             Ok(Extension::Records(m)) if is_foreign(&m.records) => {
                 self.cx
                     .metrics

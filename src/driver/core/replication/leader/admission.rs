@@ -57,6 +57,7 @@ impl Need {
             | Work::Watch(_)
             | Work::Inspect(_)
             | Work::Replicate { .. }
+            | Work::Fence
             | Work::Cancel => None,
         }
     }
