@@ -1,11 +1,12 @@
-//! The queue from the cores to the catalog thread. It keeps the newest notice of each shard and peer, which
-//! bounds it without ever refusing one.
+//! The queue from the cores to the catalog thread. It keeps the newest notice of each shard, peer and fence,
+//! which bounds it without ever refusing one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use super::state::lock;
+use crate::catalog::engine::key::Name;
 use crate::catalog::engine::notice::Notice;
 use crate::ids::{NodeId, ShardId};
 
@@ -13,6 +14,7 @@ use crate::ids::{NodeId, ShardId};
 enum Subject {
     Peer(NodeId),
     Shard(Arc<ShardId>),
+    Fence(Name, NodeId, u16),
 }
 
 #[derive(Debug, Default)]
@@ -29,6 +31,7 @@ impl Notices {
         let subject = match &notice {
             Notice::Proposal(proposal) => Subject::Shard(Arc::clone(&proposal.id.shard)),
             Notice::Peer { node, .. } => Subject::Peer(node.clone()),
+            Notice::Fenced(it) => Subject::Fence(it.name.clone(), it.node.clone(), it.part),
         };
         let mut queue = lock(&self.0);
         queue.newest.insert(subject, notice);

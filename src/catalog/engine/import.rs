@@ -59,6 +59,7 @@ pub(crate) fn steps(catalog: &Catalog) -> Vec<Step> {
             retention_age_s: declared.retention.age.map(|age| age.as_secs()),
             all_in_sync: false,
             first_generation: Generation(0),
+            first_offset: 0,
             unknown: Unknown::new(),
         };
         steps.push(Step::put(

@@ -96,7 +96,7 @@ pub(crate) enum Key {
 }
 
 impl Key {
-    /// `None` for keys of a later release.
+    /// `None` for keys of a later release, and for most of a cluster whose prefix lies inside this one.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('/').unwrap_or((text, "")) {
             ("cluster", "") => Self::Cluster,
@@ -104,7 +104,8 @@ impl Key {
             ("node", id) => Self::Node(NodeId::new(id).ok()?),
             ("live", id) => Self::Live(NodeId::new(id).ok()?),
             ("claim", id) => Self::Claim(NodeId::new(id).ok()?),
-            ("tenant", id) => {
+            // A slash in a tenant's id is escaped, so one here ends the prefix of another cluster.
+            ("tenant", id) if !id.contains('/') => {
                 Self::Tenant(TenantId::new(&percent_decode_str(id).decode_utf8().ok()?).ok()?)
             }
             ("spec", name) => Self::Spec(Name::parse(name)?),

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use super::key::Name;
 use super::shard::Replica;
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Core to member, in order. A newer notice about a shard or a peer replaces the older one.
+/// Core to member, in order. A newer notice about a shard, a peer or a fence replaces the older one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Notice {
     Proposal(Proposal),
@@ -14,6 +15,19 @@ pub(crate) enum Notice {
         node: NodeId,
         is_silent: bool,
     },
+    Fenced(Fenced),
+}
+
+/// A broker has stopped serving a removed name, for good.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Fenced {
+    pub name: Name,
+    /// The last one that was removed.
+    pub generation: Generation,
+    pub node: NodeId,
+    /// This broker confirms core by core, and another one as a whole.
+    pub part: u16,
+    pub parts: u16,
 }
 
 /// A leader's change to its shard state. The member writes it until it is stored or superseded.

@@ -9,14 +9,18 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::removal::Fence;
 use super::store::Revision;
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId};
 use crate::wire::routing::Routing;
 
 const VERSION: u64 = 1;
-/// What this release knows of [`Cluster::needs`].
-pub(crate) const FEATURES: &[&str] = &["in-sync-replicas"];
+const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
+/// The broker confirms removals. No cluster needs it, so older releases can still join.
+pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
+/// What this release knows of [`Cluster::needs`], and registers in [`Node::features`].
+pub(crate) const FEATURES: &[&str] = &[IN_SYNC_REPLICAS, FENCES_REMOVALS];
 /// Shards in one cluster.
 pub(crate) const MAX_SHARDS: usize = 100_000;
 
@@ -96,7 +100,7 @@ impl Cluster {
             name,
             epoch: 1,
             state,
-            needs: FEATURES.iter().map(|&name| name.to_owned()).collect(),
+            needs: vec![IN_SYNC_REPLICAS.to_owned()],
             limits: PlannerLimits::default(),
             unknown: Unknown::new(),
         }
@@ -214,17 +218,28 @@ pub(crate) struct Spec {
     pub all_in_sync: bool,
     /// Logs below this generation belong to an earlier use of the name; 0 if there was none.
     pub first_generation: Generation,
+    /// Where its logs begin: above every offset of an earlier use.
+    #[serde(default)]
+    pub first_offset: u64,
     #[serde(flatten)]
     pub unknown: Unknown,
 }
 
 /// A removed stream or cache.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gone {
     /// None of its shards had a higher one.
     pub generation: Generation,
     /// The most that any use of the name had.
     pub shards: u32,
+    /// Where the next use begins; 0 if an older release removed it.
+    #[serde(default)]
+    pub next_offset: u64,
+    /// `None` once no broker can be serving it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

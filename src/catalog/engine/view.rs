@@ -1,6 +1,6 @@
 //! The store's content as typed values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::key::{Key, Name};
+use super::nesting::is_nested;
 use super::shard::{Replica, ShardState};
 use super::store::{Entry, Revision};
 use super::values::{
@@ -51,6 +52,8 @@ pub(crate) struct View {
     pub tenants: BTreeMap<TenantId, Versioned<TenantKeys>>,
     pub specs: BTreeMap<Name, Versioned<Spec>>,
     pub gone: BTreeMap<Name, Versioned<Gone>>,
+    /// Those of `gone` that have a fence.
+    pub fenced_names: BTreeSet<Name>,
     pub shards: BTreeMap<ShardId, Versioned<ShardState>>,
     /// Keys that cannot be read, and why. Each keeps its last readable value and revision here, so
     /// no write to it can succeed.
@@ -123,7 +126,8 @@ impl View {
         let Some(key) = Key::parse(&entry.key) else {
             return false;
         };
-        if entry.revision <= self.revision_of(&key) {
+        let known = self.revision_of(&key);
+        if entry.revision <= known || (known == 0 && is_nested(&key, entry)) {
             return false;
         }
         let taken = self.take(&key, entry);
@@ -132,14 +136,21 @@ impl View {
     }
 
     fn take(&mut self, key: &Key, entry: &Entry) -> Result<bool, String> {
-        let mut is_news = !matches!(key, Key::Planner | Key::Claim(_) | Key::Gone(_));
+        let mut is_news = !matches!(key, Key::Planner | Key::Claim(_));
         match key {
             Key::Cluster => self.cluster = read(entry)?,
             Key::Planner => self.planner = read(entry)?,
             Key::Claim(id) => set(&mut self.claims, id, read(entry)?),
             Key::Tenant(id) => set(&mut self.tenants, id, read(entry)?),
             Key::Spec(name) => set(&mut self.specs, name, read(entry)?),
-            Key::Gone(name) => set(&mut self.gone, name, read(entry)?),
+            Key::Gone(name) => {
+                let gone = read::<Gone>(entry)?;
+                match gone.as_ref().is_some_and(|gone| gone.fence.is_some()) {
+                    true => self.fenced_names.insert(name.clone()),
+                    false => self.fenced_names.remove(name),
+                };
+                set(&mut self.gone, name, gone);
+            }
             Key::Node(id) => {
                 let node = read::<Node>(entry)?;
                 if let Some(Err(error)) = node.as_ref().map(|node| HostPort::parse(&node.internal))

@@ -7,7 +7,8 @@ use tokio::runtime::{Builder, Runtime};
 use super::connection::Connection;
 use super::{Client, Settings};
 use crate::catalog::engine::key::Key;
-use crate::catalog::engine::store::{Body, Health, Request, Response, StoreError};
+use crate::catalog::engine::nesting::inner_prefix;
+use crate::catalog::engine::store::{Body, Entry, Health, Request, Response, Revision, StoreError};
 use crate::catalog::engine::view::View;
 use crate::catalog::HostPort;
 
@@ -57,34 +58,63 @@ impl BlockingClient {
 
     /// All keys at one revision.
     pub fn load(&self) -> Result<View, StoreError> {
-        match self.read_pages() {
-            Err(StoreError::Compacted) => self.read_pages(),
+        let (mut view, revision) = self.fold(|view: &mut View, entry| _ = view.apply(entry))?;
+        view.revision = revision;
+        Ok(view)
+    }
+
+    /// The prefixes of the clusters that lie inside this prefix, or around it.
+    pub fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
+        let prefix = &self.client.settings.url.prefix;
+        let (mut found, _) = self.fold(|found: &mut Vec<String>, entry| {
+            found.extend(inner_prefix(entry).map(|rest| format!("{prefix}{rest}")));
+        })?;
+        let path = prefix.trim_end_matches('/');
+        for outer in path.match_indices('/').skip(1).map(|(at, _)| &path[..at]) {
+            let mut settings = Settings::clone(&self.client.settings);
+            settings.url.prefix = format!("{outer}/");
+            let client =
+                Self::new(settings).map_err(|error| StoreError::Unavailable(error.to_string()))?;
+            match client.call(Request::Get(Key::Cluster.to_string())) {
+                Ok(Response {
+                    body: Body::Entries { entries, .. },
+                    ..
+                }) if !entries.is_empty() => found.push(outer.to_owned()),
+                // A user may have rights to its own prefix alone.
+                Ok(_) | Err(StoreError::Denied(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    fn fold<T: Default>(&self, add: impl Fn(&mut T, &Entry)) -> Result<(T, Revision), StoreError> {
+        match self.read_pages(&add) {
+            Err(StoreError::Compacted) => self.read_pages(&add),
             result => result,
         }
     }
 
-    fn read_pages(&self) -> Result<View, StoreError> {
-        let (mut view, mut next) = (View::default(), Some(String::new()));
+    fn read_pages<T: Default>(
+        &self,
+        add: impl Fn(&mut T, &Entry),
+    ) -> Result<(T, Revision), StoreError> {
+        let (mut all, mut revision, mut next) = (T::default(), 0, Some(String::new()));
         while let Some(from) = next {
-            let response = self.call(Request::Page {
-                from,
-                revision: view.revision,
-            })?;
+            let response = self.call(Request::Page { from, revision })?;
             let Body::Entries { entries, has_more } = response.body else {
                 unreachable!("a page is answered with entries");
             };
-            if view.revision == 0 {
-                view.revision = response.revision;
+            if revision == 0 {
+                revision = response.revision;
             }
-            for entry in &entries {
-                view.apply(entry);
-            }
+            entries.iter().for_each(|entry| add(&mut all, entry));
             next = entries
                 .last()
                 .filter(|_| has_more)
                 .map(|last| format!("{}\0", last.key));
         }
-        Ok(view)
+        Ok((all, revision))
     }
 
     /// Asks each endpoint once.

@@ -41,6 +41,7 @@ fn value(generation: u64) -> Gone {
     Gone {
         shards: 1,
         generation: Generation(generation),
+        ..Gone::default()
     }
 }
 

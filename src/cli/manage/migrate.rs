@@ -8,6 +8,7 @@ use serde_json::{json, Value};
 
 use super::brokers::{items, text, Admins};
 use super::moves::count;
+use super::nesting::refuse_nested;
 use super::session::{
     cluster_of, expect_state, refuse_any, set_state, shard_name, Consent, Plan, Store,
 };
@@ -103,6 +104,7 @@ impl Import {
                 "the file has {shards} shards; etcd takes at most {MAX_SHARDS}"
             )));
         }
+        refuse_nested(&self.consent.access)?;
         let store = self.consent.access.open()?;
         let view = store.load()?;
         let mut cluster = Cluster::new(

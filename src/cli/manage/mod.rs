@@ -4,7 +4,9 @@ mod brokers;
 mod declare;
 mod migrate;
 mod moves;
+mod nesting;
 mod recover;
+mod removal;
 mod session;
 mod status;
 

@@ -172,6 +172,10 @@ impl Store {
         self.0.load().map_err(store_error)
     }
 
+    pub fn nested_clusters(&self) -> Result<Vec<String>> {
+        self.0.nested_clusters().map_err(store_error)
+    }
+
     /// Returns whether every step was applied.
     pub fn write(&self, view: &View, steps: &[Step]) -> Result<bool> {
         for steps in steps.chunks(MAX_STEPS) {
@@ -213,8 +217,7 @@ impl Store {
             state: ClusterState::Recovering,
             ..cluster.clone()
         };
-        let mut close = Step::put(&Key::Cluster, before.revision_of(&Key::Cluster), &closed);
-        close.changes.push(Change::DeletePrefix("live/".to_owned()));
+        let close = Step::put(&Key::Cluster, before.revision_of(&Key::Cluster), &closed);
         let overtaken = || {
             CommandError::failed(
                 "another command is changing the cluster; try again when it has ended",
@@ -244,10 +247,16 @@ impl Store {
                 .entries
                 .into_iter()
                 .filter(|entry| !kept.contains(&entry.key) && !entry.key.starts_with("gone/"));
+            // Key by key: another cluster may have its prefix among them.
+            let damaged = view.unreadable.keys().cloned();
+            let registrations = (view.live.keys().cloned().map(Key::Live))
+                .chain(damaged.filter(|key| matches!(key, Key::Live(_))));
+            let stale =
+                (stale.map(|entry| entry.key)).chain(registrations.map(|it| it.to_string()));
             let changes = steps
                 .into_iter()
                 .map(|step| step.changes)
-                .chain(stale.map(|entry| vec![Change::Delete(entry.key)]));
+                .chain(stale.map(|key| vec![Change::Delete(key)]));
             Ok(changes
                 .map(|changes| Step {
                     unchanged: unchanged.clone(),

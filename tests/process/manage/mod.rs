@@ -3,7 +3,9 @@
 mod migration;
 mod moves;
 mod promises;
+mod nesting;
 mod recovery;
+mod reuse;
 
 use serde_json::Value;
 

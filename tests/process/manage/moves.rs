@@ -210,7 +210,7 @@ fn publish(brokers: &Brokers, record: &str) -> (u64, bytes::Bytes) {
         let (client, mut stream) = client(brokers, leader).await;
         let offset = stream.must_publish("s0", record).await;
         let mut events = client
-            .subscribe(&brokers.token(), "s0", StartAt::Offset(0))
+            .subscribe(&brokers.token(), "s0", StartAt::Earliest)
             .await;
         (
             offset,
@@ -230,7 +230,7 @@ fn n74_a_stream_is_removed_and_declared_again() {
         return;
     };
     let operator = Operator::of(&brokers);
-    publish(&brokers, "old");
+    let (mut last, _) = publish(&brokers, "old");
     for (record, replicas) in [("a", 3), ("b", 1), ("c", 1), ("d", 3)] {
         let before = brokers.shard("s0").generation;
         operator.change(&format!("remove {S0}"));
@@ -238,10 +238,12 @@ fn n74_a_stream_is_removed_and_declared_again() {
             "create {S0} --replicas {replicas} --consistency quorum"
         ));
         assert!(brokers.shard("s0").generation > before);
-        assert_eq!(publish(&brokers, record), (0, record.into()));
+        let (first, oldest) = publish(&brokers, record);
+        assert!(first > last + 1 && oldest == record, "{first} {oldest:?}");
+        last = first + 1;
         brokers.cluster.kill();
         brokers.start_all();
-        assert_eq!(publish(&brokers, "old"), (1, record.into()));
+        assert_eq!(publish(&brokers, "old"), (last, record.into()));
     }
     operator.change(&format!("remove {S0}"));
     eventually("empty logs", || {

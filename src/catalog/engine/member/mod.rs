@@ -3,6 +3,7 @@
 //! The driver calls [`Member::poll`] until it returns nothing, after every input and at
 //! [`Member::wake_at`]. It answers each request exactly once and never repeats a write.
 
+mod fences;
 mod follow;
 mod proposals;
 mod registration;
@@ -21,6 +22,7 @@ use super::view::{Snapshot, View};
 use crate::catalog::Catalog;
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
+use fences::Fences;
 use follow::Following;
 use proposals::Proposals;
 use registration::Registration;
@@ -59,6 +61,7 @@ pub(crate) enum Task {
     Register,
     Propose,
     Plan,
+    Fence,
 }
 
 #[derive(Debug)]
@@ -107,6 +110,7 @@ pub(crate) struct Member {
     following: Following,
     registration: Registration,
     proposals: Proposals,
+    fences: Fences,
     presence: Presence,
     planner: Planner,
     planned: VecDeque<Step>,
@@ -133,6 +137,7 @@ impl Member {
             config,
             view,
             proposals: Proposals::default(),
+            fences: Fences::default(),
             presence: Presence::default(),
             planner: Planner::default(),
             planned: VecDeque::new(),
@@ -200,6 +205,7 @@ impl Member {
         self.now = now;
         match notice {
             Notice::Proposal(proposal) => self.proposals.insert(proposal),
+            Notice::Fenced(fenced) => self.fences.insert(fenced),
             Notice::Peer { node, is_silent } => {
                 match is_silent {
                     true => self.presence.silent.insert(node),
@@ -242,7 +248,7 @@ impl Member {
                 self.on_written(revision);
                 if task == Task::Propose {
                     self.on_proposals_written(results, revision);
-                } else if task == Task::Register || self.planned.is_empty() {
+                } else if task != Task::Plan || self.planned.is_empty() {
                     // The next decision needs a view that shows this write.
                     self.pause(task, RETRY).awaited = Some(revision);
                 }
@@ -349,6 +355,7 @@ impl Member {
         if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
             self.register();
             self.propose();
+            self.advance_fences();
             self.plan();
         }
         if self.has_news && self.is_due(self.publish_from) {

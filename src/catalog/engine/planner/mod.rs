@@ -73,7 +73,8 @@ impl Planner {
                     rest.push(facts.relying_on(step, &next.joining));
                 }
             }
-            if existing < spec.shards {
+            // Two uses of a name are never served at once.
+            if existing < spec.shards && view.fence(name).is_none() {
                 rest.extend(facts.create(name, spec));
             }
         }

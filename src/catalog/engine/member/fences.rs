@@ -1,0 +1,66 @@
+//! Striking brokers off the fences of removed names, until none is left that could serve them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Member, Task};
+use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::notice::Fenced;
+use crate::catalog::engine::removal::LEASES_END_AFTER;
+use crate::catalog::engine::store::MAX_STEPS;
+use crate::ids::{Generation, NodeId};
+use crate::proto::MonoTime;
+
+/// What this broker knows of one removal.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The parts of each broker that have yet to confirm.
+    missing: BTreeMap<NodeId, BTreeSet<u16>>,
+    outvoted_at: Option<MonoTime>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Fences(BTreeMap<(Name, Generation), Progress>);
+
+impl Fences {
+    pub fn insert(&mut self, fenced: Fenced) {
+        let progress = self.0.entry((fenced.name, fenced.generation)).or_default();
+        let missing = progress.missing.entry(fenced.node);
+        let missing = missing.or_insert_with(|| (0..fenced.parts).collect());
+        missing.remove(&fenced.part);
+    }
+}
+
+impl Member {
+    pub(super) fn advance_fences(&mut self) {
+        let view = &self.view;
+        self.fences.0.retain(|(name, generation), _| {
+            view.fence(name).is_some_and(|(at, _)| at == *generation)
+        });
+        if view.fenced_names.is_empty() || !self.is_ready(Task::Fence) {
+            return;
+        }
+        let (view, mut steps) = (&self.view, Vec::new());
+        for (name, generation, stored) in view.fences() {
+            let progress = self.fences.0.entry((name.clone(), generation)).or_default();
+            let mut fence = stored.clone();
+            // An operator has declared a broker that the cluster has forgotten to be stopped for good.
+            fence.retain(|node| {
+                let is_known = view.nodes.contains_key(node)
+                    || view.unreadable.contains_key(&Key::Node(node.clone()));
+                is_known && !progress.missing.get(node).is_some_and(BTreeSet::is_empty)
+            });
+            let mut is_done = fence.holders.is_empty();
+            if !is_done && fence.is_outvoted() {
+                let at = *progress.outvoted_at.get_or_insert(self.now) + LEASES_END_AFTER;
+                is_done = at <= self.now;
+                if !is_done {
+                    self.wake_at = self.wake_at.min(at);
+                }
+            }
+            if (is_done || fence != *stored) && steps.len() < MAX_STEPS {
+                steps.push(view.set_fence(name, (!is_done).then_some(fence)));
+            }
+        }
+        self.write(Task::Fence, steps);
+    }
+}

@@ -1,0 +1,220 @@
+//! Putting a new catalog in force.
+//!
+//! The logs of a removed stream or cache are emptied. Declared again, it stays unknown to this core
+//! until that is durable. So no part ever sees one use turn into the next. A shard of the new use is led
+//! only once its log begins at that use's first offset; followers learn that offset from their leader.
+
+mod fences;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use storage_uring::{ControlEvent, LogRef};
+
+use super::context::{log_name, Context, Failure, Response, Ticket, Writer};
+use super::host::{Host, Storage};
+use super::replication::log_kind;
+use super::EventLoop;
+use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::view::View;
+use crate::catalog::{core_of, Catalog};
+use crate::ids::{Generation, ShardId};
+use crate::proto::replication::types::logs_of;
+use crate::proto::replication::ReplicateAnswer;
+
+#[derive(Default)]
+pub(super) struct ReusedNames {
+    /// For each name, the generation below which this core holds nothing.
+    emptied_below: BTreeMap<Name, Generation>,
+    fences: fences::Fences,
+    /// The newest catalog from etcd, with what is held back of it.
+    whole: Option<Arc<Catalog>>,
+    /// Some log has yet to be fenced, emptied or placed.
+    is_waiting: bool,
+    /// One has been since the catalog was last tried.
+    pub has_news: bool,
+}
+
+impl<H: Host> EventLoop<H> {
+    pub(super) fn on_catalog(&mut self, catalog: &Arc<Catalog>) {
+        let Some(view) = catalog.view() else {
+            return self.apply_catalog(catalog);
+        };
+        log_accepted_losses(&self.cx, view);
+        self.reused.fences.handle_view(view, &self.cx.me);
+        let emptied = &self.reused.emptied_below;
+        let is_known = |name: &Name| {
+            view.specs.contains_key(name) || !view.unreadable.contains_key(&Key::Spec(name.clone()))
+        };
+        let removed = view
+            .gone
+            .iter()
+            .filter(|(name, _)| is_known(name))
+            .map(|(name, gone)| {
+                // A name that was imported again starts at 0, and keeps what it holds.
+                let first = view
+                    .specs
+                    .get(name)
+                    .map_or(Generation(gone.generation.0.saturating_add(1)), |spec| {
+                        spec.first_generation
+                    });
+                (name, (gone.shards, first))
+            });
+        let mut hidden: Vec<_> = removed
+            .filter(|(name, (_, first))| emptied.get(name) != Some(first))
+            .collect();
+        let mut is_placed = self.apply_without(catalog, view, hidden.iter().map(|it| it.0));
+        let before = hidden.len();
+        hidden.retain(|&(name, (shards, first))| {
+            let logs = held_logs(&self.cx, name, shards).into_iter();
+            let left = logs.filter(|log| !empty_if_older(&mut self.cx, *log, first));
+            let is_empty = left.count() == 0;
+            if is_empty {
+                self.reused.emptied_below.insert(Name::clone(name), first);
+            }
+            !is_empty
+        });
+        if hidden.len() < before {
+            self.dispatch();
+            is_placed = self.apply_without(catalog, view, hidden.iter().map(|it| it.0));
+        }
+        let is_fenced = self.reused.fences.confirm(&mut self.cx, view);
+        self.reused.is_waiting = !(hidden.is_empty() && is_placed && is_fenced);
+        self.reused.whole = Some(Arc::clone(catalog));
+    }
+
+    pub(super) fn retry_catalog(&mut self) {
+        self.reused.has_news = false;
+        if let Some(catalog) = self.reused.whole.clone().filter(|_| self.reused.is_waiting) {
+            self.on_catalog(&catalog);
+            self.dispatch();
+        }
+    }
+
+    /// Refused until the fence is durable; the peer asks again.
+    pub(super) fn handle_fence(&mut self, ticket: Ticket, shard: &ShardId, generation: Generation) {
+        let (name, reused) = (Name::of(shard), &mut self.reused);
+        let view = reused.whole.as_deref().and_then(Catalog::view);
+        let is_news = view
+            .ok_or(Failure::NotReady)
+            .and_then(|view| reused.fences.handle_peer(view, &name, generation));
+        if is_news == Ok(true) {
+            (reused.is_waiting, reused.has_news) = (true, true);
+            tracing::warn!(%name, "a peer says that this name was removed while etcd could not be reached; it is not served any more");
+        }
+        let reply = is_news.and_then(|_| match reused.fences.is_pending(&name) {
+            true => Err(Failure::NotReady),
+            false => Ok(Response::Replicated(ReplicateAnswer::Ok {
+                durable_offset: 0,
+            })),
+        });
+        self.cx.reply(ticket, reply);
+    }
+
+    /// Also holds back what peers have fenced, and shards that are being placed. True if there are no such shards.
+    fn apply_without<'a>(
+        &mut self,
+        catalog: &Arc<Catalog>,
+        view: &View,
+        hidden: impl Iterator<Item = &'a Name>,
+    ) -> bool {
+        let mut hidden: BTreeSet<&Name> = hidden.collect();
+        let fenced: Vec<_> = self.reused.fences.ahead_of(view).cloned().collect();
+        hidden.extend(&fenced);
+        let me = self.cx.me.clone();
+        let unplaced: Vec<_> = catalog
+            .reused_shards(&me)
+            .filter(|(shard, _)| !hidden.contains(&Name::of(shard)))
+            .filter(|(shard, first)| !place_if_empty(&mut self.cx, shard, *first))
+            .map(|(shard, _)| shard)
+            .collect();
+        if hidden.is_empty() && unplaced.is_empty() {
+            self.apply_catalog(catalog);
+        } else {
+            let mut served = catalog.without(&hidden);
+            served.withhold(unplaced.iter().copied());
+            self.apply_catalog(&Arc::new(served));
+        }
+        unplaced.is_empty()
+    }
+
+    fn apply_catalog(&mut self, catalog: &Arc<Catalog>) {
+        self.cx.handle_catalog(catalog);
+        if self.cx.is_on_etcd() {
+            self.leader
+                .note_followed(self.follower.leaving(&self.cx.routes));
+        }
+        self.leader.handle_catalog(&mut self.cx, self.caches.logs());
+        self.follower.handle_catalog(&mut self.cx);
+        let cx = &mut self.leader.with(&mut self.cx);
+        self.logs.handle_catalog(cx);
+        self.caches.handle_catalog(cx);
+        self.groups.handle_catalog(cx, &mut self.caches);
+        self.forwards.handle_catalog(&mut self.cx, &mut self.links);
+        self.links.handle_catalog(&mut self.cx);
+    }
+}
+
+/// The logs that this core has of the name's first `shards` shards.
+fn held_logs(cx: &Context<impl Host>, name: &Name, shards: u32) -> Vec<LogRef> {
+    let shards = (0..shards).map(|number| name.shard(number));
+    shards
+        .filter(|shard| core_of(shard, cx.settings.cores).0 == cx.index)
+        .flat_map(|shard| {
+            let kinds = logs_of(shard.kind).iter();
+            kinds.map(move |&kind| log_name(&shard, log_kind(kind)))
+        })
+        .filter(|name| cx.storage.holds(name))
+        .filter_map(|name| cx.storage.open_log(&name).ok())
+        .collect()
+}
+
+/// True unless this core has to wait for the shard's main log to begin at `first`.
+fn place_if_empty(cx: &mut Context<impl Host>, shard: &ShardId, first: u64) -> bool {
+    if core_of(shard, cx.settings.cores).0 != cx.index {
+        return true;
+    }
+    let name = log_name(shard, log_kind(logs_of(shard.kind)[0]));
+    // Whoever uses a log that is unfit reports it.
+    let log = cx.storage.open_log(&name).ok();
+    let is_empty = |log: &LogRef| cx.storage.durable_tail(*log) == 0;
+    let Some(log) = log.filter(|log| is_empty(log) && cx.storage.damage(*log).is_none()) else {
+        return true;
+    };
+    if cx.storage.is_settled(log) {
+        // Housekeeping tries again after a refusal.
+        let _ = cx.write_event(log, ControlEvent::Place(first), Writer::Emptied);
+    }
+    false
+}
+
+/// True once the log holds nothing of an earlier use.
+fn empty_if_older(cx: &mut Context<impl Host>, log: LogRef, first: Generation) -> bool {
+    let state = cx.storage.state(log);
+    // A damaged log may have lost the record of its generation, and is never served anyway.
+    if state.accepted >= first.0 || cx.storage.damage(log).is_some() {
+        return true;
+    }
+    let is_settled = cx.storage.is_settled(log);
+    if is_settled && state.tail > 0 {
+        // Housekeeping tries again after a refusal.
+        let _ = cx.write_event(log, ControlEvent::Place(0), Writer::Emptied);
+    }
+    is_settled && state.tail == 0
+}
+
+fn log_accepted_losses(cx: &Context<impl Host>, view: &View) {
+    let Some(old) = cx.routes.catalog().view().filter(|_| cx.index == 0) else {
+        return;
+    };
+    for (shard, state) in &view.shards {
+        let is_news = |at: &_| {
+            old.shards
+                .get(shard)
+                .is_some_and(|old| old.generation < *at)
+        };
+        if let Some(generation) = state.accepted_loss.filter(is_news) {
+            tracing::warn!(%shard, %generation, leader = %state.leader.node, "an operator chose a leader that may lack committed records; replicas that hold more are rebuilt");
+        }
+    }
+}

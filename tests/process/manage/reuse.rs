@@ -1,0 +1,181 @@
+//! A name that is used again is a new stream or cache to every broker and client.
+
+use std::io::copy;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::ack::PublishOutcome;
+use serde_json::{json, Value};
+use tokio::runtime::Runtime;
+
+use super::{Operator, S0};
+use crate::etcd::harness::{eventually, prepare, start};
+use crate::support::brokers::Brokers;
+use crate::support::cache_client::CACHE;
+use crate::support::client::json_request;
+use crate::support::replica_set::{client, replicated};
+
+const ALONE: &str = "stream/t1/default/alone";
+const VALUES: &str = "cache/t1/default/first";
+
+/// A broker's way to etcd. Holds its connections, or `None` while it is cut.
+struct Relay(SocketAddr, Arc<Mutex<Option<Vec<TcpStream>>>>);
+
+impl Relay {
+    fn to(target: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let relay = Self(
+            listener.local_addr().unwrap(),
+            Arc::new(Mutex::new(Some(Vec::new()))),
+        );
+        let open = Arc::clone(&relay.1);
+        std::thread::spawn(move || {
+            for near in listener.incoming().flatten() {
+                let mut open = open.lock().unwrap();
+                let (Some(open), Ok(far)) = (open.as_mut(), TcpStream::connect(target)) else {
+                    continue;
+                };
+                for ends in [[&near, &far], [&far, &near]] {
+                    let [mut from, mut to] = ends.map(|it| it.try_clone().unwrap());
+                    to.set_nodelay(true).unwrap();
+                    std::thread::spawn(move || copy(&mut from, &mut to));
+                }
+                open.extend([near, far]);
+            }
+        });
+        relay
+    }
+
+    fn cut(&self) {
+        for stream in self.1.lock().unwrap().take().into_iter().flatten() {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+
+    fn heal(&self) {
+        *self.1.lock().unwrap() = Some(Vec::new());
+    }
+}
+
+/// The offset, if node 0 acknowledges.
+fn publish(brokers: &Brokers, stream: &str) -> Option<u64> {
+    let work = async { client(brokers, 0).await.1.publish(stream, "r").await };
+    match Runtime::new().unwrap().block_on(work) {
+        PublishOutcome::Accepted { offset } => offset,
+        PublishOutcome::Failed(_) => None,
+    }
+}
+
+/// The answer of node 0.
+fn ask(brokers: &Brokers, name: &str, mut request: Value) -> Value {
+    request["request_id"] = 1.into();
+    Runtime::new().unwrap().block_on(async {
+        let (_client, mut stream) = client(brokers, 0).await;
+        stream.send(json_request(name, request)).await;
+        stream.answers.json().await
+    })
+}
+
+/// The version, if it is stored.
+fn put_if(brokers: &Brokers, key: &str, condition: Value) -> Option<u64> {
+    let put = json!({"type": "cache_put_if", "key": key, "value": "dg==", "condition": condition});
+    let answer = ask(brokers, CACHE, put);
+    answer["version"]
+        .as_u64()
+        .filter(|_| answer["applied"] == true)
+}
+
+#[test]
+fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
+    let Some(mut brokers) = prepare(2, |spec| {
+        let alone = |name, node| ShardedSpec::new(name, 1).led_by(&[node]);
+        spec.streams = vec![alone("alone", 0), alone("kept", 0), alone("s0", 1)];
+        spec.streams[0].shards = 5;
+        spec.caches = vec![alone(CACHE, 0)];
+        spec.extra_args.push("--catalog-lease-s=3".into());
+    }) else {
+        return;
+    };
+    let relay = Relay::to(brokers.etcd().members[0].client_addr);
+    let url = format!("etcd://{}", relay.0);
+    brokers.cluster.node_mut(0).set_flag("--catalog", url);
+    brokers.start_all();
+    let operator = Operator::of(&brokers);
+
+    // Its peer tells a broker that has lost etcd, which serves the rest on.
+    relay.cut();
+    assert_eq!(publish(&brokers, "alone"), Some(0));
+    assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));
+    operator.change(&format!("remove {ALONE}"));
+    assert_eq!(publish(&brokers, "alone"), None);
+    operator.change(&format!("remove {VALUES}"));
+    assert_eq!(put_if(&brokers, "b", "absent".into()), None);
+    operator.change(&format!("create {ALONE} --replicas 1"));
+    assert_eq!(publish(&brokers, "alone"), None);
+    assert_eq!(publish(&brokers, "kept"), Some(0));
+    relay.heal();
+    eventually("the new stream", || publish(&brokers, "alone").is_some());
+
+    // Nobody can tell a dead broker from one that is cut off from everything but its clients.
+    brokers.kill(1);
+    let waits = |line: &str| {
+        let line = format!("{line} --yes --wait --timeout 1s");
+        operator.is_refused(&line, 1, "not finished");
+    };
+    waits(&format!("remove {S0}"));
+    waits(&format!("create {S0} --replicas 1"));
+    assert!(operator.wait_attention("removal_pending")["detail"]
+        .to_string()
+        .contains("node-2"));
+    operator.is_refused(&format!("status --shard {S0}/0"), 2, "there is no shard");
+    for name in [S0, ALONE, "stream/t1/default/kept"] {
+        operator.json(&format!("remove {name} --yes"));
+    }
+    waits("remove tenant/t1");
+    operator.change(&format!("remove {S0} --accept-loss"));
+    brokers.start_node(1);
+    operator.wait_healthy();
+}
+
+#[test]
+fn offsets_and_versions_of_an_earlier_use_match_nothing() {
+    let Some(brokers) = start(1, |spec| spec.caches = vec![replicated(CACHE, 1, "leader")]) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let fill = |count| {
+        let (mut offset, mut version) = (None, None);
+        for key in 0..count {
+            eventually("a publish", || {
+                offset = publish(&brokers, "s0");
+                offset.is_some()
+            });
+            eventually("a put", || {
+                version = put_if(&brokers, &key.to_string(), "absent".into());
+                version.is_some()
+            });
+        }
+        (offset.unwrap(), version.unwrap())
+    };
+    let mut saved = fill(2);
+    for _ in 0..2 {
+        for name in [S0, VALUES] {
+            operator.change(&format!("remove {name}"));
+            operator.change(&format!("create {name} --replicas 1"));
+        }
+        let (offset, version) = std::mem::replace(&mut saved, fill(2));
+        let resume = json!({"type": "subscribe", "start": {"offset": offset + 1}});
+        assert_eq!(ask(&brokers, "s0", resume)["reason"], "too_old");
+        let watch = json!({"type": "cache_watch", "prefix": "", "from_offset": version + 1});
+        assert_eq!(ask(&brokers, CACHE, watch)["resnapshot"], true);
+        assert_eq!(put_if(&brokers, "1", json!({"version": version})), None);
+        let publish_at = |next: u64| {
+            let request =
+                json!({"type": "publish_if", "payloads": ["dg=="], "expected_offset": next});
+            ask(&brokers, "s0", request)["type"].clone()
+        };
+        assert_eq!(publish_at(offset + 1), "publish_refused");
+        assert_eq!(publish_at(saved.0 + 1), "publish_ok");
+    }
+}
