@@ -9,14 +9,16 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{value_parser, Args};
 
 use super::moves::{aim, is_moving};
+use super::nesting::refuse_nested;
+use super::removal;
 use super::session::{expect_state, refuse_any, seconds, Consent, Plan};
 use super::Result;
 use crate::catalog::engine::import::tenant_keys;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::Goal;
-use crate::catalog::engine::store::{Change, Step};
+use crate::catalog::engine::store::Step;
 use crate::catalog::engine::values::{
-    Cluster, ClusterState, Gone, Id, Spec, TenantKeys, Unknown, MAX_SHARDS,
+    Cluster, ClusterState, Id, Spec, TenantKeys, Unknown, MAX_SHARDS,
 };
 use crate::catalog::engine::view::View;
 use crate::catalog::{self, parse_jwks, Consistency};
@@ -27,8 +29,6 @@ use crate::limits::MAX_RETENTION_BYTES;
 use crate::units::parse_size;
 use crate::wire::routing::Routing;
 
-/// Generations skipped at a removal, for promotions between reading the shards and deleting them.
-const REMOVAL_MARGIN: u64 = 1000;
 /// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
 const QUORUM_FROM: u16 = 3;
 
@@ -95,6 +95,7 @@ pub(in crate::cli) struct Init {
 
 impl Init {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        refuse_nested(&self.consent.access)?;
         let cluster = Cluster::new(Id(rand::random()), self.name.clone(), ClusterState::Running);
         let plan = |view: &View| {
             let is_empty = view.snapshot().entries.is_empty() && view.unreadable.is_empty();
@@ -209,6 +210,9 @@ impl Declaration {
         let Subject::Sharded(name) = &self.name else {
             return 0;
         };
+        if view.fence(name).is_some() {
+            return removal::pending(view, |it| it == name);
+        }
         view.specs.get(name).map_or(0, |spec| {
             let ready = view.shards_of(name).filter(|(_, state)| {
                 !is_moving(state) && state.replicas.len() >= spec.replicas.into()
@@ -293,6 +297,11 @@ impl Create {
             shards <= MAX_SHARDS,
             format!("the cluster would have {shards} shards; at most {MAX_SHARDS} are allowed"),
         )?;
+        let (first_generation, first_offset) = view.next_use(name).ok_or_else(|| {
+            CommandError::usage(
+                "the earlier uses of this name took all its offsets; choose another",
+            )
+        })?;
         let defaults = Spec {
             shards: self.shards,
             replicas: 1,
@@ -304,9 +313,8 @@ impl Create {
             retention_bytes: None,
             retention_age_s: None,
             all_in_sync: false,
-            first_generation: Generation(
-                view.gone.get(name).map_or(0, |gone| gone.generation.0 + 1),
-            ),
+            first_generation,
+            first_offset,
             unknown: Unknown::new(),
         };
         let spec = self.declaration.applied_to(view, name, defaults)?;
@@ -476,13 +484,22 @@ pub(in crate::cli) struct Remove {
     /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME
     #[arg(value_parser = subject)]
     name: Subject,
+    /// Do not wait for brokers that hold the stream or cache and cannot be reached
+    #[arg(long)]
+    accept_loss: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
 impl Remove {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
-        self.consent.run(out, |view| self.plan(view), |_| 0)
+        let is_removed = |name: &Name| match &self.name {
+            Subject::Cluster => false,
+            Subject::Tenant(id) => name.tenant == *id,
+            Subject::Sharded(it) => name == it,
+        };
+        let pending = |view: &View| removal::pending(view, is_removed);
+        self.consent.run(out, |view| self.plan(view), pending)
     }
 
     fn plan(&self, view: &View) -> Result<Plan> {
@@ -502,40 +519,8 @@ impl Remove {
                     vec![Step::delete(&key, view.revision_of(&key))],
                 ))
             }
-            Subject::Sharded(name) if view.specs.contains_key(name) => {
-                let spec = &view.specs[name];
-                let highest = view
-                    .shards_of(name)
-                    .fold(spec.first_generation, |highest, (_, state)| {
-                        highest.max(state.generation)
-                    });
-                let gone = Gone {
-                    generation: Generation(
-                        view.gone
-                            .get(name)
-                            .map_or(highest, |gone| gone.generation.max(highest))
-                            .0
-                            + REMOVAL_MARGIN,
-                    ),
-                    shards: view
-                        .gone
-                        .get(name)
-                        .map_or(0, |gone| gone.shards)
-                        .max(spec.shards),
-                };
-                let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision);
-                step.changes
-                    .push(Change::put(&Key::Gone(name.clone()), &gone, None));
-                step.changes
-                    .push(Change::DeletePrefix(format!("shard/{name}/")));
-                Ok(Plan {
-                    password: Some(name.to_string()),
-                    ..Plan::new(
-                        format!("remove {name} and give up all it holds"),
-                        vec![step],
-                    )
-                })
-            }
+            Subject::Sharded(name) => removal::plan(view, name, self.accept_loss)
+                .ok_or_else(|| CommandError::usage("there is no such tenant, stream or cache")),
             _ => Err(CommandError::usage(
                 "there is no such tenant, stream or cache",
             )),

@@ -179,6 +179,7 @@ fn attention(view: &View) -> Vec<Attention> {
             ));
         }
     }
+    all.extend(super::removal::waits(view).map(|it| Attention::told("removal_pending", &it)));
     for (name, spec) in &view.specs {
         let whole = view
             .shards_of(name)
