@@ -68,8 +68,26 @@ impl Led {
     }
 }
 
+/// The host, for checks that know only one use of each name.
+struct Observer<'a>(&'a SimHost);
+
+impl Observer<'_> {
+    fn index_of(&self, shard: &ShardId) -> usize {
+        self.0.index_of(shard)
+    }
+
+    fn after_turn(&self, check: impl FnOnce(&mut Core, &mut Env) + 'static) {
+        self.0.after_turn(|core, env| {
+            if !env.etcd.reuses_names {
+                check(core, env);
+            }
+        });
+    }
+}
+
 /// Copies what the checkers need of a decision.
 pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
+    let host = Observer(host);
     let key_of = |shard: &ShardId, log| LogKey {
         shard: host.index_of(shard),
         log,
@@ -233,7 +251,8 @@ impl Core {
     /// Once a leader's logs are verified, its followers are compared with them.
     pub(super) fn note_verified(&mut self, env: &mut Env, shard: usize, is_verified: bool) {
         let led = self.seen.led.get_mut(&shard);
-        if let Some(led) = led.filter(|led| is_verified && !led.is_verified) {
+        let is_checked = is_verified && !env.etcd.reuses_names;
+        if let Some(led) = led.filter(|led| is_checked && !led.is_verified) {
             led.is_verified = true;
             let keys = logs_of_shard(env, shard);
             env.judge
@@ -384,6 +403,9 @@ impl Core {
     pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
         let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
         env.note(|| format!("n{node} {key:?}: queues {change:?}"));
+        if env.etcd.reuses_names {
+            return;
+        }
         env.note_append(node, key, change);
         if let Change::RaiseBase { base } = change {
             env.judge.on_base_raised(node, key, *base, journal);
@@ -469,6 +491,9 @@ impl Core {
 
     /// A change is durable, or never will be.
     pub(super) fn on_done(&mut self, env: &mut Env, done: &Done) {
+        if env.etcd.reuses_names {
+            return;
+        }
         let (node, key, journal) = (self.at.node, done.key, &self.journal);
         if let Some(image) = journal.on_disk(key) {
             env.judge.on_disk(node, key, image);

@@ -103,6 +103,7 @@ impl Core {
                 return self.on_forward(wire, Message::CacheOp(op), frame)
             }
             (_, Some(Ok(Extension::Survey { .. }))) => return wire.send(frame),
+            (_, Some(Ok(Extension::Fence { .. }))) => return wire.send(frame),
             (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
             (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
                 Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
@@ -179,6 +180,9 @@ impl Core {
     }
 
     fn on_replicate(&self, mut wire: Wire<'_>, mut request: RequestFrame, frame: Bytes) {
+        if wire.env.etcd.reuses_names {
+            return wire.send(frame);
+        }
         let (env, ends) = (&mut *wire.env, (self.at.node, wire.to));
         let shard = env
             .catalog

@@ -38,7 +38,7 @@ fn few(state: &ShardState) -> usize {
 
 impl Env {
     fn require(&mut self, invariant: u8, holds: bool, seen: impl FnOnce() -> String) {
-        if !holds {
+        if !holds && !self.etcd.reuses_names {
             self.judge.fail(invariant, seen());
         }
     }
@@ -81,6 +81,10 @@ impl Env {
 
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
+        if self.etcd.reuses_names {
+            // Nobody follows who holds the shard then, so no further replica may be damaged.
+            return true;
+        }
         let state = self.state(shard);
         state
             .in_sync
@@ -191,7 +195,8 @@ impl Env {
     }
 
     pub(super) fn check_proposal(&mut self, node: usize, proposal: &Proposal) {
-        let Proposed::Report { in_sync, .. } = &proposal.change else {
+        let (Proposed::Report { in_sync, .. }, false) = (&proposal.change, self.etcd.reuses_names)
+        else {
             return;
         };
         let of = (
@@ -295,7 +300,7 @@ impl World {
         let stamp = env.etcd.store.revision
             + env.judge.promises.changes
             + env.judge.replication.counts.marks;
-        if std::mem::replace(&mut env.etcd.watch.stamp, stamp) == stamp {
+        if std::mem::replace(&mut env.etcd.watch.stamp, stamp) == stamp || env.etcd.reuses_names {
             return;
         }
         for shard in 0..env.catalog.shards.len() {

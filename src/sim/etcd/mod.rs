@@ -1,11 +1,12 @@
 //! Runs whose catalog is on etcd: every broker has the real member, and nobody promotes by hand.
 //!
 //! `store` is etcd, `transport` the way there and back, `broker` a process and its member, `acts` what
-//! goes wrong and what the operator wants, `check` the invariants.
+//! goes wrong and what the operator wants, `reuse` its removals, `check` the invariants.
 
 mod acts;
 mod broker;
 mod check;
+mod reuse;
 mod store;
 mod transport;
 
@@ -53,6 +54,8 @@ pub(super) struct Etcd {
     pub is_on: bool,
     /// Whether leases and the waits of guarded operations are a fraction of their defaults.
     pub is_hurried: bool,
+    /// Whether names are removed and declared again; see [`reuse`].
+    pub reuses_names: bool,
     pub store: Store,
     /// The store's content now.
     pub view: View,
@@ -71,6 +74,7 @@ impl Etcd {
         Self {
             is_on: false,
             is_hurried: false,
+            reuses_names: false,
             store: Store::default(),
             view: View::default(),
             brokers: (0..nodes).map(Broker::new).collect(),
@@ -158,7 +162,8 @@ impl Env {
             self.etcd.view.apply(&entry);
             assert_eq!(self.etcd.view.unreadable.first_key_value(), None);
             let is_written = |shard: &usize| self.shard_key(*shard).to_string() == entry.key;
-            let Some(shard) = (0..self.catalog.shards.len()).find(is_written) else {
+            let shard = (0..self.catalog.shards.len()).find(is_written);
+            let Some(shard) = shard.filter(|_| !self.etcd.reuses_names) else {
                 continue;
             };
             self.check_stored(shard);

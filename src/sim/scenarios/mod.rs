@@ -26,6 +26,7 @@ mod failover;
 mod histories;
 mod promises;
 mod replication;
+mod reuse;
 mod script;
 
 pub(super) use script::{Tamper, Wiretap};
@@ -36,4 +37,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(failover::ALL)
         .chain(histories::ALL)
         .chain(promises::ALL)
+        .chain(reuse::ALL)
 }

@@ -1,0 +1,38 @@
+//! An operator who removes names and declares them again.
+//!
+//! The checkers of logs and shard states know one use of each name, so they rest from the first removal on.
+
+use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::values::Spec;
+use crate::sim::env::Env;
+
+impl Env {
+    pub(crate) fn name_of(&self, shard: usize) -> Name {
+        Name::of(&self.catalog.shards[shard].id)
+    }
+
+    /// From now on requests to the store are also lost, late and repeated.
+    pub(crate) fn begin_reuse(&mut self) {
+        (self.etcd.reuses_names, self.may_inject) = (true, true);
+        self.etcd.transport.faults_per_mille = *self.etcd.choices.pick(&[0, 30, 120]);
+    }
+
+    /// Returns what was declared.
+    pub(crate) fn remove_name(&mut self, shard: usize) -> Spec {
+        let name = self.name_of(shard);
+        let spec = Spec::clone(&self.etcd.view.specs[&name]);
+        self.write_store(&[self.etcd.view.removal(&name, true)]);
+        spec
+    }
+
+    pub(crate) fn create_name(&mut self, shard: usize, spec: Spec) {
+        let name = self.name_of(shard);
+        let (first_generation, first_offset) = self.etcd.view.next_use(&name).expect("few uses");
+        let spec = Spec {
+            first_generation,
+            first_offset,
+            ..spec
+        };
+        self.put(&Key::Spec(name), &spec);
+    }
+}
