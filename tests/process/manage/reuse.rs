@@ -94,6 +94,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
         spec.streams[0].shards = 5;
         spec.caches = vec![alone(CACHE, 0)];
         spec.extra_args.push("--catalog-lease-s=3".into());
+        spec.cores_per_node = 2;
     }) else {
         return;
     };
@@ -129,7 +130,8 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
         .to_string()
         .contains("node-2"));
     operator.is_refused(&format!("status --shard {S0}/0"), 2, "there is no shard");
-    for name in [S0, ALONE, "stream/t1/default/kept"] {
+    for declared in operator.json("status")["declared"].as_array().unwrap() {
+        let name = declared["name"].as_str().unwrap();
         operator.json(&format!("remove {name} --yes"));
     }
     waits("remove tenant/t1");
