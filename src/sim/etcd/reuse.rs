@@ -11,9 +11,9 @@ impl Env {
         Name::of(&self.catalog.shards[shard].id)
     }
 
-    /// From now on requests to the store are also lost, late and repeated.
+    /// From now on, faults include requests to the store that are lost, late or repeated.
     pub(crate) fn begin_reuse(&mut self) {
-        (self.etcd.reuses_names, self.may_inject) = (true, true);
+        self.etcd.reuses_names = true;
         self.etcd.transport.faults_per_mille = *self.etcd.choices.pick(&[0, 30, 120]);
     }
 

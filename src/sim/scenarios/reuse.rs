@@ -1,8 +1,8 @@
 //! A stream and a cache are removed and declared again, under faults that the seed draws, while a client
 //! of every broker writes to them.
 //!
-//! * I70: no write that is sent after a removal has finished is acknowledged by the removed use.
-//! * I71: a reader or watcher with an offset of an earlier use is refused, or given all values anew.
+//! * I90: no write that is sent after a removal has finished is acknowledged by the removed use.
+//! * I91: a reader or watcher with an offset of an earlier use is refused, or given all values anew.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,8 @@ use crate::wire::client::{Answer, ToClient};
 
 const USES: usize = 3;
 const STEP_MS: u64 = 250;
+/// Under faults without end, a lagging follower may never catch up with the writes.
+const FAULTS_LAST_US: u64 = 30_000_000;
 
 scenarios! {
     names_are_used_again: Setup::etcd(4),
@@ -48,6 +50,7 @@ struct Run<'w> {
     writes: BTreeMap<u32, Write>,
     answers: BTreeMap<u32, Answer>,
     choices: Choices,
+    struck_at_us: u64,
 }
 
 impl Run<'_> {
@@ -97,7 +100,7 @@ impl Run<'_> {
             let Some(offset) = offset else { continue };
             assert!(
                 offset >= floor,
-                "I70: n{} acknowledges {offset} of shard {shard} after all below {floor} was removed",
+                "I90: n{} acknowledges {offset} of shard {shard} after all below {floor} was removed",
                 at.node
             );
             let known = &mut self.known[shard];
@@ -107,6 +110,7 @@ impl Run<'_> {
     }
 
     fn step(&mut self) {
+        self.w.env.may_inject &= self.w.env.now_us < self.struck_at_us + FAULTS_LAST_US;
         for shard in [STREAM, CACHE] {
             let (view, name) = (&self.w.env.etcd.view, self.w.env.name_of(shard));
             let is_finished = view.fence(&name).is_none() || view.shards_of(&name).count() > 0;
@@ -142,6 +146,7 @@ impl Run<'_> {
         side.truncate(*self.choices.pick(&[1, 1, usize::MAX]));
         let (w, for_us) = (&mut *self.w, self.choices.between(3_000_000, 25_000_000));
         let until_us = w.env.now_us + for_us;
+        (self.struck_at_us, w.env.may_inject) = (w.env.now_us, true);
         let kind = self.choices.below(8);
         for &node in &side {
             match kind {
@@ -214,7 +219,7 @@ impl Run<'_> {
                 Some(Answer::SubscribeCursorError(_)) => return,
                 Some(Answer::CacheWatchStarted(it)) if it.resnapshot => return,
                 Some(answer @ (Answer::Subscribed(_) | Answer::CacheWatchStarted(_))) => {
-                    panic!("I71: offset {from} of an earlier use is answered {answer:?}")
+                    panic!("I91: offset {from} of an earlier use is answered {answer:?}")
                 }
                 _ => {}
             }
@@ -235,6 +240,7 @@ fn names_are_used_again(w: &mut World) {
         writes: BTreeMap::new(),
         answers: BTreeMap::new(),
         choices,
+        struck_at_us: 0,
     };
     run.until("a first write", |run| {
         run.known.iter().all(|it| it.highest.is_some())
