@@ -2,8 +2,8 @@
 
 mod migration;
 mod moves;
-mod promises;
 mod nesting;
+mod promises;
 mod recovery;
 mod reuse;
 
