@@ -16,7 +16,8 @@ use super::shard::min_in_sync;
 use super::store::{Change, Step};
 use super::values::{Gone, Spec, Unknown, FENCES_REMOVALS};
 use super::view::View;
-use crate::catalog::{Catalog, Consistency, MAX_SHARDS};
+use crate::catalog::declared::MAX_SHARDS;
+use crate::catalog::{Catalog, Consistency};
 use crate::ids::{Generation, NodeId, ShardId};
 
 /// Generations skipped at a removal, for promotions between reading the shards and deleting them.

@@ -39,6 +39,7 @@ struct Run<'w> {
     programs: Applications,
     lines: [Line; Applications::PROGRAMS],
     choices: Choices,
+    active: std::ops::Range<usize>,
     has_retention: bool,
     reader: Reader,
 }
@@ -51,7 +52,6 @@ struct Reader {
     next: u64,
     /// The last answer had no events.
     is_at_end: bool,
-    active: std::ops::Range<usize>,
 }
 
 impl Run<'_> {
