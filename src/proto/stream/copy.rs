@@ -34,7 +34,7 @@ pub(super) struct CopyRecord<K> {
     pub producers: Vec<Snapshot>,
 }
 
-impl<'a> CopyRecord<&'a str> {
+impl CopyRecord<&str> {
     /// `values` belong to the keys, in their order.
     pub fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
         let mut out = CommitRecord::encode(&[], &[]);

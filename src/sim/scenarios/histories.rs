@@ -41,6 +41,8 @@ struct Run<'w> {
     choices: Choices,
     active: std::ops::Range<usize>,
     has_retention: bool,
+    /// No program sends a request.
+    is_quiet: bool,
     reader: Reader,
 }
 
@@ -102,7 +104,8 @@ impl Run<'_> {
                 self.lines[number].connection = self.connect(node);
             }
             let line = &mut self.lines[number];
-            if let (Some(connection), None) = (line.connection, line.asked_us) {
+            if let (Some(connection), None, false) = (line.connection, line.asked_us, self.is_quiet)
+            {
                 let requests = self.programs.requests(number);
                 line.asked_us = (!requests.is_empty()).then_some(now_us);
                 requests
@@ -266,6 +269,7 @@ fn histories(w: &mut World, has_retention: bool) {
         lines: Default::default(),
         choices,
         has_retention,
+        is_quiet: false,
         reader: Reader::default(),
     };
     for _ in 0..ROUNDS {
@@ -273,6 +277,12 @@ fn histories(w: &mut World, has_retention: bool) {
         run.w.env.may_inject = run.choices.chance(400);
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
+        if has_retention && run.choices.chance(500) {
+            // The next leader finds nothing but copies.
+            run.is_quiet = true;
+            (0..8).for_each(|_| run.step(300));
+            run.is_quiet = false;
+        }
         run.strike();
         // The step grows, from those of requests in flight to those of leases.
         (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
