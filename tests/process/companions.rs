@@ -155,19 +155,22 @@ async fn n32_groups_and_dead_letters_outlive_their_leader() {
     }
     let mut member = GroupClient::connect(&brokers, 0, STREAM).await;
     assert_eq!(member.poll(3, 10_000).await, [(0, 1), (1, 1), (2, 1)]);
-    for offset in 0..3 {
+    for offset in 0..2 {
         assert_eq!(member.ack(offset).await, Ok(()));
     }
     assert_eq!(member.poll(3, 0).await, [(3, 1), (4, 1), (5, 1)]);
     assert_eq!(member.ack(4).await, Ok(()), "out of order");
     assert_eq!(member.dead_letter(5).await, Ok(()));
     assert_eq!(member.dead_letters().await, [5]);
+    // It moves the position, whose write takes the ack of 4 along.
+    assert_eq!(member.ack(2).await, Ok(()));
     let cursors = status_of(&brokers, 0, RECORDS);
     assert_eq!(cursors["role"], "leader");
     shipped(&brokers, LETTERS, 1).await;
     shipped(&brokers, CURSORS, 1).await;
     // The last move of the position travels like everything else; nobody waits for it.
-    wait_companions_level(&brokers).await;
+    brokers.wait_fresh_status(0).await;
+    wait_level(&brokers, 0, RECORDS, 8).await;
 
     fail_over(&mut brokers, "stream", STREAM, RECORDS).await;
     let (_client, mut stream) = client(&brokers, 1).await;
@@ -175,9 +178,9 @@ async fn n32_groups_and_dead_letters_outlive_their_leader() {
     let mut member = GroupClient::connect(&brokers, 1, STREAM).await;
     assert_eq!(member.describe().await.committed, Some(3));
     assert_eq!(member.dead_letters().await, [5], "the whole group moved");
-    // 3 was never finished; 4 was, in the memory of a broker that is gone; 5 is buried.
+    // 3 was never finished; 4 was; 5 is buried.
     let again = member.poll(10, 10_000).await;
-    assert_eq!(again, [(3, 1), (4, 1), (6, 1), (7, 1), (8, 1)]);
+    assert_eq!(again, [(3, 1), (6, 1), (7, 1), (8, 1)]);
     for (offset, _) in again {
         assert_eq!(member.ack(offset).await, Ok(()));
     }
@@ -189,21 +192,6 @@ async fn n32_groups_and_dead_letters_outlive_their_leader() {
     for log in [CURSORS, LETTERS] {
         let copy = equal_copies(&brokers, &[0, 1, 2], log);
         assert!(copy.tail() > 0, "{log:?}");
-    }
-}
-
-/// Waits until the followers' copies of positions and dead letters stand still at one length.
-async fn wait_companions_level(brokers: &Brokers) {
-    let deadline = std::time::Instant::now() + LATER;
-    loop {
-        let reach = |node, log| crate::support::replica_set::reach(brokers, node, log);
-        let is_level = reach(1, CURSORS) == 3 && reach(2, CURSORS) == 3;
-        if is_level {
-            return;
-        }
-        let seen = (reach(1, CURSORS), reach(2, CURSORS));
-        assert!(std::time::Instant::now() < deadline, "{seen:?}");
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
 }
 

@@ -128,21 +128,13 @@ async fn a_promoted_leader_resumes_each_group_where_it_had_come_to() {
     }
     let mut member = GroupClient::connect(&brokers, 0, STREAM.name).await;
     assert_eq!(member.poll(6, 10_000).await.len(), 6);
-    // One record of the cursor log for each: 1, 2, and 4 once 2 is a dead letter and 3 is acked.
-    assert_eq!(member.ack(0).await, Ok(()));
-    assert_eq!(member.ack(1).await, Ok(()));
-    assert_eq!(member.ack(3).await, Ok(()));
-    assert_eq!(member.dead_letter(2).await, Ok(()));
-    // Finished in memory only, past the position.
-    assert_eq!(member.ack(5).await, Ok(()));
-    for follower in [1, 2] {
-        STREAM
-            .wait_reach(&brokers, follower, "group_dead_letters", 1)
-            .await;
-        STREAM
-            .wait_reach(&brokers, follower, "group_cursors", 3)
-            .await;
+    for offset in [0, 3, 5] {
+        assert_eq!(member.ack(offset).await, Ok(()));
     }
+    assert_eq!(member.dead_letter(2).await, Ok(()));
+    // It moves the position to 4, whose write takes the ack of 5 along.
+    assert_eq!(member.ack(1).await, Ok(()));
+    STREAM.wait_level(&brokers, 0).await;
     let leader = fail_over(&mut brokers, STREAM).await;
     // Before the first record of its own generation a leader shows nothing of a quorum stream.
     let client = Client::connect(&brokers, leader).await;
@@ -155,12 +147,8 @@ async fn a_promoted_leader_resumes_each_group_where_it_had_come_to() {
     let info = member.describe().await;
     assert_eq!((info.committed, info.dead_letters), (Some(4), 1));
     assert_eq!(member.dead_letters().await, [2]);
-    let again = member.poll(4, 10_000).await;
-    assert_eq!(
-        again,
-        [(4, 1), (5, 1), (6, 1), (7, 1)],
-        "none below the position"
-    );
+    let again = member.poll(3, 10_000).await;
+    assert_eq!(again, [(4, 1), (6, 1), (7, 1)], "none that is finished");
     assert_eq!(member.redrive(2).await, Ok(()));
     assert_eq!(member.poll(1, 10_000).await, [(2, 1)]);
     assert_eq!(member.ack(2).await, Ok(()));

@@ -54,6 +54,8 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
+    // Catalogs reach a core 50 ms apart, so this is just before the leader hears of its successor.
+    w.pass(35);
     ack_now(w, 1);
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
     w.pass(200);

@@ -150,9 +150,19 @@ async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose(
     });
     insist(&brokers, publish()).await;
     insist(&brokers, get).await;
-    for request in [commit, lock("third")] {
-        assert_eq!(ask(&brokers, request).await["code"], "shard_unavailable");
+    // It times out until the other follower's registration has ended too.
+    let deadline = Instant::now() + LATER;
+    loop {
+        let answer = ask(&brokers, commit.clone()).await;
+        assert!(is_error(&answer) && Instant::now() < deadline, "{answer}");
+        if answer["code"] == "shard_unavailable" {
+            break;
+        }
     }
+    assert_eq!(
+        ask(&brokers, lock("third")).await["code"],
+        "shard_unavailable"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
