@@ -287,7 +287,11 @@ impl Judge {
         self.count("group_ranges", progress.finished.iter().len() as u64);
         self.count("group_skips", has_skipped.into());
         // A copy may be of a position that was written about records which are gone.
-        for passed in progress.finished.iter().chain([from..written.about(&ends)]) {
+        for passed in progress
+            .finished
+            .iter()
+            .chain(Some(from..written.about(&ends)))
+        {
             self.passed_only_finished(node, at, passed, journal);
         }
     }
@@ -314,7 +318,7 @@ impl Judge {
             };
             let ends = ends_of(journal.on_disk(key_of(key.shard, SimLog::Stream)));
             let finished = progress_on_disk(at, journal).finished;
-            for passed in finished.iter().chain([0..position.about(&ends)]) {
+            for passed in finished.iter().chain(Some(0..position.about(&ends))) {
                 self.passed_only_finished(node, at, passed, journal);
             }
         }
