@@ -1,4 +1,4 @@
-//! Retention by age and TTLs under wrong clocks and differing settings, judged by the true time (I70 to I72).
+//! Retention by age and TTLs under wrong clocks and differing settings, judged by the true time (I65 to I67).
 //!
 //! Any wall clock may step while its broker runs. One broker of a seed may also start with a wrong clock, and one may
 //! have a shorter default age than the others.
@@ -161,7 +161,7 @@ impl Env {
             let told = self.ageing.leaders_base.get(&key.shard).copied();
             if !led.contains(&key.shard) && Some(base) > told {
                 let seen = format!("n{} trims {key:?} to {base}; leaders: {told:?}", at.node);
-                self.judge.fail(71, seen);
+                self.judge.fail(66, seen);
             }
         }
         has_trimmed
@@ -176,7 +176,7 @@ impl Env {
         if let Some(age_us) = age_us.filter(is_young) {
             let seen =
                 format!("n{node} deletes {offset} of {key:?} at {age_us} of {limit_us:?} us");
-            self.judge.fail(70, seen);
+            self.judge.fail(65, seen);
         }
     }
 
@@ -192,7 +192,7 @@ impl Env {
         };
         if error_us > self.slack_us() {
             let seen = format!("the TTLs of n{node} go by a time that is {error_us} us off");
-            self.judge.fail(72, seen);
+            self.judge.fail(67, seen);
         }
     }
 

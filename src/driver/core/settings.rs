@@ -78,7 +78,7 @@ pub(crate) struct Setup {
     pub catalog: Arc<Catalog>,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
-    pub agreement: Arc<super::SharedAgreement>,
+    pub agreement: Arc<super::context::SharedAgreement>,
 }
 
 /// Replicas rebuilt at once, and the pace of moves, over all cores of the broker.

@@ -176,7 +176,7 @@ fn a_follower_that_trimmed_alone(w: &mut World) {
     w.kill(2);
     w.boot(2);
     let is_whole = |w: &World| w.log(2, Stream).records.len() == 3;
-    assert!(w.within(20_000, is_whole), "I71: it stays incomplete");
+    assert!(w.within(20_000, is_whole), "I66: it stays incomplete");
 }
 
 fn a_leader_that_trimmed_alone(w: &mut World) {
@@ -190,7 +190,7 @@ fn a_leader_that_trimmed_alone(w: &mut World) {
     w.pass(3_000);
     for node in [0, 2] {
         let held = w.log(node, Stream).records.len();
-        assert_eq!(held, 4, "I71: a leader has what it lacks discarded");
+        assert_eq!(held, 4, "I66: a leader has what it lacks discarded");
     }
     w.reassign(0);
     w.until(|w| w.log(1, Stream).records.len() == 4);

@@ -1,8 +1,8 @@
 //! A stream and a cache are removed and declared again, under faults that the seed draws, while a client
 //! of every broker writes to them.
 //!
-//! * I90: no write that is sent after a removal has finished is acknowledged by the removed use.
-//! * I91: a reader or watcher with an offset of an earlier use is refused, or given all values anew.
+//! * I68: no write that is sent after a removal has finished is acknowledged by the removed use.
+//! * I69: a reader or watcher with an offset of an earlier use is refused, or given all values anew.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,7 @@ impl Run<'_> {
             let Some(offset) = offset else { continue };
             assert!(
                 offset >= floor,
-                "I90: n{} acknowledges {offset} of shard {shard} after all below {floor} was removed",
+                "I68: n{} acknowledges {offset} of shard {shard} after all below {floor} was removed",
                 at.node
             );
             let known = &mut self.known[shard];
@@ -219,7 +219,7 @@ impl Run<'_> {
                 Some(Answer::SubscribeCursorError(_)) => return,
                 Some(Answer::CacheWatchStarted(it)) if it.resnapshot => return,
                 Some(answer @ (Answer::Subscribed(_) | Answer::CacheWatchStarted(_))) => {
-                    panic!("I91: offset {from} of an earlier use is answered {answer:?}")
+                    panic!("I69: offset {from} of an earlier use is answered {answer:?}")
                 }
                 _ => {}
             }

@@ -1,6 +1,6 @@
 //! Retention by age where times do not ascend along a log.
 
-use super::{payload, Sim, SimOptions};
+use super::{Sim, SimOptions};
 use crate::machine::{Retention, Trim};
 
 const AGE_US: u64 = 1_800_000_000;
@@ -13,7 +13,7 @@ fn append(sim: &mut Sim, shard: u32, time_us: u64) {
         ..Retention::default()
     };
     sim.machine.set_retention(log, retention);
-    let record = payload(shard, 0, 1000);
+    let record = [7; 1000];
     let records = [&record[..]].into_iter();
     sim.machine.append(log, 1, time_us, 0, records, 0).unwrap();
     sim.settle();
