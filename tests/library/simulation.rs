@@ -100,6 +100,9 @@ fn simulated_clusters_keep_their_invariants() {
         "heads_given_up_by_followers",
         "copies",
         "expiries",
+        "trims_by_age",
+        "starts_with_a_wrong_clock",
+        "brokers_with_other_defaults",
         "openings_of_compacted_logs",
         "first_records",
         "groups_taken_over",
@@ -192,7 +195,8 @@ fn clusters_on_etcd_keep_their_invariants() {
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    let lost = (2891..20_000).find_map(|seed| {
+    // A change to the simulator moves such seeds; `sim --unsafe-promotion` finds the next.
+    let lost = (2602..2660).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)
     });

@@ -126,9 +126,9 @@ fn a_copy_of_a_state_gives_up_what_its_leader_has_given_up() {
 
 #[test]
 fn a_copy_keeps_what_it_does_not_know_to_be_its_leaders() {
-    // Another kind of log.
+    // A stream leaves it to its retention.
     let mut f = holding(50);
-    assert_eq!(refusal(f.trim(1, 30)), refused(PeerCode::LogConflict));
+    assert_eq!(f.trim(1, 30), ok(50));
     assert_eq!(f.applied.base, 0);
     // Beyond its end.
     let mut f = holding_a_state();
