@@ -120,7 +120,9 @@ pub struct WallClock {
 impl WallClock {
     pub fn or_skip() -> Option<Self> {
         let args = ["-m", "-f", "+0", "printenv", "LD_PRELOAD"];
-        let Ok(library) = Command::new("faketime").args(args).output() else {
+        // It fails if a killed process with the same id has left its shared memory behind.
+        let mut tries = (0..20).map_while(|_| Command::new("faketime").args(args).output().ok());
+        let Some(library) = tries.find(|it| it.status.success()) else {
             assert!(std::env::var_os("CI").is_none(), "CI needs faketime");
             eprintln!("SKIPPED: faketime is missing");
             return None;
