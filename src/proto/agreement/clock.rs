@@ -66,12 +66,16 @@ impl Time {
         }
     }
 
-    /// How far the earliest clock of the last `window_us` is behind the steady one, in whole seconds.
+    /// How far the earliest clock of the last `window_us` is behind the steady one, rounded up to whole
+    /// seconds. Less than one is the error of measuring it.
     pub fn lag_us(&self, window_us: u64, now: MonoTime) -> u64 {
         let is_recent = |at: MonoTime| at.as_micros().saturating_add(window_us) > now.as_micros();
         let recent = self.behind.iter().filter(|(at, _)| is_recent(*at));
         let lag = self.origin - recent.fold(self.earliest, |min, (_, it)| min.min(*it));
-        (lag.max(0) / SECOND_US * SECOND_US) as u64
+        match lag < SECOND_US {
+            true => 0,
+            false => (lag as u64).next_multiple_of(SECOND_US as u64),
+        }
     }
 
     fn remember(&mut self, mut origin: i64, now: MonoTime) {

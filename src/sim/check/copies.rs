@@ -51,14 +51,15 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
-                    self.forget_copy(node, key);
+                    // An earlier leader may yet get what was true when it was answered.
+                    self.forget_answers_from(node, key, generation);
                 }
                 if self.legacy_nodes[node] || image.base() == image.tail() {
                     let end = image.tail().min(self.committed_tail(key));
                     let known = self.refilled.entry((node, key)).or_default();
                     *known = end.max(*known);
                 }
-                self.forget_given_up(node, key);
+                self.forget_given_up(node, key, image.base());
                 self.on_placed(node, key, generation);
             }
             Change::Append { first, records, .. } => {
@@ -146,9 +147,13 @@ impl Judge {
 
     /// What was known of a copy is gone with it.
     pub fn forget_copy(&mut self, node: usize, key: LogKey) {
+        self.forget_answers_from(node, key, 0);
+    }
+
+    fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64) {
         self.replication.verified.remove(&(node, key));
-        for ((of, _), answered) in &mut self.replication.answered {
-            if *of == key {
+        for ((of, generation), answered) in &mut self.replication.answered {
+            if *of == key && *generation >= first {
                 answered.remove(&node);
             }
         }

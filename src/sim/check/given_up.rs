@@ -11,6 +11,8 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 #[derive(Debug, Default)]
 pub struct GivenUp {
     records: BTreeMap<(usize, LogKey), BTreeMap<u64, Bytes>>,
+    /// The same before the last placing, which may have failed, and where the copy began then.
+    before_placing: BTreeMap<(usize, LogKey), (u64, BTreeMap<u64, Bytes>)>,
     /// Below what each broker has given up of its log.
     pub(super) bases: BTreeMap<(usize, LogKey), u64>,
 }
@@ -27,8 +29,11 @@ impl Judge {
     }
 
     /// A copy begins anew somewhere: what it gave up before is nothing it can speak for.
-    pub(super) fn forget_given_up(&mut self, node: usize, key: LogKey) {
-        self.given_up.records.remove(&(node, key));
+    pub(super) fn forget_given_up(&mut self, node: usize, key: LogKey, base: u64) {
+        if let Some(records) = self.given_up.records.remove(&(node, key)) {
+            let before = &mut self.given_up.before_placing;
+            before.insert((node, key), (base, records));
+        }
         self.given_up.bases.remove(&(node, key));
     }
 
@@ -91,7 +96,9 @@ impl Judge {
         };
         let by_leader = self.given_up.bases.get(&(leader.node, key));
         let from = leader.base.max(by_leader.copied().unwrap_or(0));
-        let held = self.given_up.records.get(&(node, key));
+        let before = self.given_up.before_placing.get(&(node, key));
+        let before = before.filter(|it| it.0 == image.base).map(|it| &it.1);
+        let held = self.given_up.records.get(&(node, key)).or(before);
         let lacks = (from..image.base.min(upto)).find(|offset| {
             match held.and_then(|held| held.get(offset)) {
                 Some(record) => leader.get(*offset) != Some(record),

@@ -253,6 +253,12 @@ impl Cursor {
         // Nothing it holds was compared with this log, and its head was somebody else's, or was given up for
         // records that this log lacks. Shipping on from where it asks would leave a hole that nobody can see.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
+        // An empty stream has nothing by which to compare it, and loses nothing by beginning where this log does.
+        let is_empty_ahead = (self.exchange.status()).is_some_and(|it| {
+            (it.base, it.tail) == (expected, expected) && it.generation != Some(at.generation)
+        }) && expected > at.log.base;
+        let is_anothers =
+            is_anothers || (is_empty_ahead && self.position.is_none() && at.log.restated.is_none());
         // It asks for a record to compare, and there is none: it is told where the log begins.
         let has_nothing = match sent {
             Sent::Probe { at: probed } => probed == expected && expected >= at.log.synced,

@@ -341,6 +341,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         if let Some(rebuild) = news.rebuild {
             self.take_rebuild_news(at, follower, rebuild, slots);
+            if (rebuild, log) == (RebuildNews::Started, ReplicaLog::GroupDeadLetters) {
+                self.on_letters_discarded(place);
+            }
         }
         if news.superseded {
             return self.on_superseded(slots);

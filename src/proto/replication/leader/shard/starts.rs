@@ -1,5 +1,5 @@
 //! Where the followers' logs of a stream begin: telling them how far they may trim, and rebuilding one that has
-//! trimmed too far.
+//! trimmed too far or has positions without their dead letters.
 
 use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader, ShippedLog};
 use crate::proto::replication::leader::answers::{News, Setting};
@@ -45,31 +45,48 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether the limits allow a replica to lack the records below `start`.
     pub(crate) fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
         for place in 0..self.spec.followers.len() {
-            let (view, can_spare) = (self.view(0), self.can_spare(place));
-            let main = &mut self.logs[0];
+            let main = &self.logs[0];
             if main.late_start(&main.cursors[place]) != Some(start) {
                 continue;
             }
-            let cursor = &mut main.cursors[place];
             if is_allowed {
-                cursor.exchange.allowed_start = start;
-            } else if can_spare {
-                let (reason, follower) = (HaltReason::NeedsBootstrap, FollowerIdx(place as u16));
-                let mut setting = Setting {
-                    log: &view,
-                    generation: self.spec.generation,
-                    limits: &self.spec.limits,
-                    now,
-                    random: &mut self.random,
-                };
-                cursor.halt_for(reason, &mut setting, &mut News::default());
-                self.events.push_back(ShardEvent::Halted {
-                    follower,
-                    log: main.log,
-                    reason,
-                });
+                self.logs[0].cursors[place].exchange.allowed_start = start;
+            } else if self.can_spare(place) {
+                self.halt_for_rebuild(0, place, now);
             }
         }
+    }
+
+    /// A follower has discarded its dead letters. Positions that only it holds may have passed some of them.
+    pub(super) fn on_letters_discarded(&mut self, place: usize) {
+        let has_own_positions = |it: &ShippedLog| {
+            let cursor = &it.cursors[place];
+            let is_longer = cursor.exchange.status().map(|it| it.tail) > Some(it.synced);
+            it.log == ReplicaLog::GroupCursors
+                && is_longer
+                && cursor.is_shipped_to()
+                && !cursor.holds_slot
+        };
+        if let Some(at) = self.logs.iter().position(has_own_positions) {
+            self.halt_for_rebuild(at, place, MonoTime::ZERO);
+        }
+    }
+
+    fn halt_for_rebuild(&mut self, at: usize, place: usize, now: MonoTime) {
+        let mut setting = Setting {
+            log: &self.view(at),
+            generation: self.spec.generation,
+            limits: &self.spec.limits,
+            now,
+            random: &mut self.random,
+        };
+        let (reason, shipped) = (HaltReason::NeedsBootstrap, &mut self.logs[at]);
+        shipped.cursors[place].halt_for(reason, &mut setting, &mut News::default());
+        self.events.push_back(ShardEvent::Halted {
+            follower: FollowerIdx(place as u16),
+            log: shipped.log,
+            reason,
+        });
     }
 
     /// A follower that makes the majority for its records is better than none, wherever it begins.
