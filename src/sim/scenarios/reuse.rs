@@ -2,7 +2,7 @@
 //! of every broker writes to them.
 //!
 //! * I68: no write that is sent after a removal has finished is acknowledged by the removed use.
-//! * I69: a reader or watcher with an offset of an earlier use is refused, or given all values anew.
+//! * I69: a reader or watcher with an offset of an earlier use is refused, or gets a new snapshot.
 
 use std::collections::BTreeMap;
 

@@ -152,7 +152,7 @@ impl CommitMachine {
         state.retention.is_expired(time_us, wall_us)
     }
 
-    /// Raises the base of a log towards `end`, as far as its bound allows. Returns the base that is on its way.
+    /// Raises the base of a log towards `end`, as far as its bound allows. Returns the base that it has queued.
     pub(super) fn trim_to(
         &mut self,
         log: LogRef,

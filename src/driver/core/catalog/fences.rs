@@ -38,7 +38,7 @@ fn awaits(view: &View, name: &Name, me: &NodeId) -> bool {
 }
 
 impl Fences {
-    /// True if that is news.
+    /// True if that changes what was known.
     fn raise(&mut self, name: &Name, generation: Generation) -> bool {
         let is_news = self.0.get(name).is_none_or(|it| it.generation < generation);
         if is_news {
