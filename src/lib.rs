@@ -13,34 +13,22 @@
 //! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
 //! The feature `broker-only`, in place of the default ones, leaves the simulator out.
 
-// Hooks that only the simulator reads.
-#![cfg_attr(
-    all(feature = "broker-only", not(feature = "sim")),
-    allow(dead_code, unused_imports)
-)]
-
-pub mod auth;
-pub mod catalog;
-pub mod config;
-pub mod ids;
-pub mod limits;
-pub mod metrics;
-pub mod proto;
 #[cfg(any(feature = "sim", not(feature = "broker-only")))]
-pub mod sim;
-pub mod tls;
-pub mod units;
-pub mod version;
-pub mod wire;
+#[doc(inline)]
+pub use felix_uring_broker::sim;
+#[doc(inline)]
+pub use felix_uring_broker::{auth, ids, limits, metrics, proto, tls, units, version, wire};
 
-#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub mod admin;
+pub mod catalog;
 #[cfg(feature = "runtime")]
 pub mod cli;
 #[cfg(feature = "runtime")]
 pub mod cluster;
-#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+pub mod config;
 pub mod driver;
-mod logging;
 #[cfg(feature = "runtime")]
 pub mod preflight;
+
+#[cfg(feature = "runtime")]
+use felix_uring_broker::logging;

@@ -12,29 +12,22 @@
 
 #[cfg(feature = "runtime")]
 mod client;
-mod inquiries;
-pub(crate) mod lag;
-#[cfg(feature = "runtime")]
-mod notices;
-mod process;
 #[cfg(feature = "runtime")]
 mod routes;
 #[cfg(feature = "runtime")]
 mod server;
-mod snapshot;
-mod state;
 
 #[cfg(feature = "runtime")]
 pub use client::{get, HttpError, HttpResponse};
-pub use process::ProcessUsage;
 #[cfg(feature = "runtime")]
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
-pub(crate) use snapshot::MemberSnapshot;
-pub use snapshot::{
+
+#[doc(inline)]
+pub use felix_uring_broker::admin::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
-    HaltedSnapshot, HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure,
-    ShardSnapshot, StorageSnapshot,
+    HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
+    ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot, LIVE_SILENCE,
 };
+// The rest is for this crate alone.
 #[cfg(feature = "runtime")]
-pub(crate) use state::DiskLayout;
-pub use state::{NodeInfo, Readiness, SharedState, LIVE_SILENCE};
+pub(crate) use felix_uring_broker::admin::*;

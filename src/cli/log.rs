@@ -12,6 +12,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_broker::dump::{write_record, Show};
 use serde::Serialize;
 use serde_json::json;
 use storage_uring::datadir::{Layout, Meta};
@@ -23,7 +24,6 @@ use super::exit::{output_error, CommandError, Exit};
 use super::owner::ActingAs;
 use super::serve::command_error;
 use crate::driver::disks::Disks;
-use crate::wire::internal::hex::to_hex;
 
 /// Payload bytes read at once.
 const BATCH_BYTES: usize = 256 << 10;
@@ -530,6 +530,11 @@ fn dump_log(
 ) -> Result<(), CommandError> {
     let mut next = args.from.max(log.base);
     let mut left = args.limit.unwrap_or(u64::MAX);
+    let show = match args.payload {
+        PayloadForm::Hex => Show::Hex,
+        PayloadForm::Text => Show::Text,
+        PayloadForm::None => Show::Length,
+    };
     while left > 0 {
         let batch = reader
             .read(log.id, next, BATCH_BYTES)
@@ -546,105 +551,10 @@ fn dump_log(
                 return Ok(());
             }
             left -= 1;
-            print_record(args, name, offset, payload, out).map_err(output_error)?;
+            let written = write_record(out, name, offset, payload, show, args.dir.json);
+            written.map_err(output_error)?;
         }
         next = batch.next_offset;
     }
     Ok(())
-}
-
-fn print_record(
-    args: &DumpArgs,
-    log: &str,
-    offset: u64,
-    payload: &[u8],
-    out: &mut dyn Write,
-) -> std::io::Result<()> {
-    let shown = match args.payload {
-        PayloadForm::Hex => Some(to_hex(payload)),
-        PayloadForm::Text => Some(String::from_utf8_lossy(payload).into_owned()),
-        PayloadForm::None => None,
-    };
-    if args.dir.json {
-        let mut line = json!({ "log": log, "offset": offset, "bytes": payload.len() });
-        if let Some(text) = shown {
-            line["payload"] = json!(text);
-        }
-        writeln!(out, "{line}")
-    } else {
-        // A payload with line feeds must not look like several records.
-        let text = shown.map(|text| match args.payload {
-            PayloadForm::Text => escaped(&text),
-            PayloadForm::Hex | PayloadForm::None => text,
-        });
-        write!(out, "{log} {offset} {}", payload.len())?;
-        if let Some(text) = text {
-            out.write_all(b" ")?;
-            out.write_all(text.as_bytes())?;
-        }
-        out.write_all(b"\n")
-    }
-}
-
-/// As [`str::escape_debug`], which takes its time over every character: most need no escape, and of those of
-/// a binary payload most are replacements for what is no text.
-fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + text.len() / 4);
-    for (at, c) in text.char_indices() {
-        match c {
-            '"' | '\'' | '\\' => out.extend(['\\', c]),
-            ' '..='~' | char::REPLACEMENT_CHARACTER => out.push(c),
-            '\0'..='\x1f' | '\x7f' => push_control(&mut out, c),
-            _ if at == 0 => out.extend(c.escape_debug()),
-            _ if c.is_alphanumeric() => out.push(c),
-            _ => push_escaped_behind_another(&mut out, c),
-        }
-    }
-    out
-}
-
-fn push_control(out: &mut String, c: char) {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    match c {
-        '\0' => out.push_str("\\0"),
-        '\t' => out.push_str("\\t"),
-        '\n' => out.push_str("\\n"),
-        '\r' => out.push_str("\\r"),
-        _ => {
-            let (high, low) = (c as usize >> 4, c as usize & 15);
-            out.push_str("\\u{");
-            if high > 0 {
-                out.push(DIGITS[high & 15].into());
-            }
-            out.push(DIGITS[low].into());
-            out.push('}');
-        }
-    }
-}
-
-/// A character that combines with the one before it is escaped only where there is none.
-fn push_escaped_behind_another(out: &mut String, c: char) {
-    let mut pair = String::from("x");
-    pair.push(c);
-    out.extend(pair.escape_debug().skip(1));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_is_escaped_as_the_standard_library_does() {
-        let every: String = (0..=0x3_ffffu32).filter_map(char::from_u32).collect();
-        for text in [
-            "",
-            "plain",
-            "a \"b\" 'c' \\ \n\t\0\x1b\x7f",
-            "\u{301}e\u{301}",
-            "\u{fffd}\u{fffd}x",
-        ] {
-            assert_eq!(escaped(text), text.escape_debug().to_string(), "{text:?}");
-        }
-        assert!(escaped(&every) == every.escape_debug().to_string());
-    }
 }

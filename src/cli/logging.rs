@@ -2,7 +2,7 @@
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{Directive, EnvFilter};
 
 use super::exit::CommandError;
 use crate::config::{Config, ServeArgs};
@@ -73,6 +73,7 @@ impl LogArgs {
                 self.filter
             ))
         })?;
+        let filter = in_broker_crate(&self.filter).fold(filter, EnvFilter::add_directive);
         // quinn-udp announces that it halts segmentation offload, a decision that is not its to take here.
         let filter = match "quinn_udp=off".parse() {
             Ok(quiet) if !self.filter.contains("quinn_udp") => filter.add_directive(quiet),
@@ -90,9 +91,24 @@ impl LogArgs {
     }
 }
 
+/// The directives that name a module by its public path, for the crate that defines most of those modules.
+fn in_broker_crate(filter: &str) -> impl Iterator<Item = Directive> + '_ {
+    filter.split(',').filter_map(|directive| {
+        let module = directive.trim().strip_prefix("felix_uring::")?;
+        format!("felix_uring_broker::{module}").parse().ok()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_filter_for_a_public_path_also_selects_the_crate_behind_it() {
+        let added = in_broker_crate("warn,felix_uring::driver::core=debug,quinn_proto=trace");
+        let added: Vec<String> = added.map(|directive| directive.to_string()).collect();
+        assert_eq!(added, ["felix_uring_broker::driver::core=debug"]);
+    }
 
     #[test]
     fn a_bad_filter_is_a_usage_error_with_a_remedy() {

@@ -20,13 +20,14 @@ mod error;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 mod etcd;
 mod gather;
-pub(crate) mod home;
 mod model;
 mod open;
 mod print;
 mod read;
 mod settings;
 mod variables;
+
+pub(crate) use felix_uring_broker::home;
 
 #[cfg(feature = "runtime")]
 pub(crate) use args::HostArgs;

@@ -8,14 +8,13 @@ use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec};
+use shard_executor::rt::{CoreHandle, CoreSpec};
 use shard_executor::topology::{
     place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
-use storage_uring::{RecoveredSet, Storage};
 
-use super::core::{Control, Core, CoreEnd, CoreParts};
+use super::core::{Control, CoreEnd, CoreParts, Launch};
 use super::data_dir::DataDirWatch;
 use super::disks::Disks;
 use super::identity::CatalogKeeper;
@@ -289,15 +288,16 @@ impl Broker {
                 preempt_ms: config.executor.preempt.as_millis() as u64,
                 ..CoreSpec::new(index)
             };
-            let storage_config = settings::storage_config(&config, index as u16);
-            let (recovered, groups) = (Arc::clone(&recovered), config.groups);
-            let (ready_tx, ended_tx) = (ready_tx.clone(), ended_tx.clone());
-            let core = spawn_core(spec, move || async move {
-                let result = run_core(parts, storage_config, recovered, groups, &ready_tx).await;
-                let _ = ended_tx.send(index);
-                result
-            })
-            .map_err(|error| ServeError::Start(error.to_string()))?;
+            let launch = Launch {
+                storage: settings::storage_config(&config, index as u16),
+                recovered: Arc::clone(&recovered),
+                groups: config.groups,
+                ready: ready_tx.clone(),
+                ended: ended_tx.clone(),
+            };
+            let core = launch
+                .spawn(spec, parts)
+                .map_err(|error| ServeError::Start(error.to_string()))?;
             cores.push(core);
         }
         for _ in 0..core_count {
@@ -397,28 +397,6 @@ fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError
         (None, None) => {}
     }
     Ok(())
-}
-
-async fn run_core(
-    parts: CoreParts,
-    config: storage_uring::StorageConfig,
-    recovered: Arc<RecoveredSet>,
-    groups: crate::proto::group::GroupLimits,
-    ready: &mpsc::Sender<Result<(), String>>,
-) -> CoreResult {
-    let index = parts.index;
-    let opened = match Storage::open(config, recovered).await {
-        Ok(storage) => {
-            let metrics = parts.state.metrics().clone();
-            storage.observe_commits(Box::new(move |us| {
-                metrics.health(index.into()).storage_commit_us.record_us(us)
-            }));
-            Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
-        }
-        Err(error) => Err(format!("core {index}: {error}")),
-    };
-    let _ = ready.send(opened.as_ref().map(drop).map_err(String::clone));
-    Ok(opened?.with_group_limits(groups).run().await)
 }
 
 fn placement(config: &Config) -> Result<Placement, ServeError> {

@@ -90,7 +90,10 @@ fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<
 #[test]
 fn every_part_is_documented_and_uses_only_those_below_it() {
     let order = documented_order();
-    let files = sources(&Path::new(ROOT).join("src/driver/core"), &CORE.join("::"));
+    let files = sources(
+        &Path::new(ROOT).join("src/broker/driver/core"),
+        &CORE.join("::"),
+    );
     let (mut modules, mut found) = (BTreeSet::new(), Vec::new());
     for (module, text) in &files {
         modules.extend(module.split("::").nth(CORE.len()));

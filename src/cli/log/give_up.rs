@@ -15,7 +15,7 @@ use crate::catalog::engine::view::View;
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::cli::serve::command_error;
 use crate::driver::core::shard_of;
-use crate::driver::identity::membership::{self, Remembered};
+use crate::driver::identity::membership;
 use crate::ids::ShardId;
 
 const DISOWN_PLAN: &str = "The directory gets a new storage id: none of its replicas is in sync or leads until it has caught up.\n\
@@ -98,7 +98,7 @@ impl Target {
 /// Whether a cluster on etcd may count on the records of this directory: of these logs, or of any.
 fn is_relied_on(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<bool, CommandError> {
     let Some(remembered) =
-        Remembered::read(check_data_dir(&target.dir)?.main()).map_err(command_error)?
+        membership::read_remembered(check_data_dir(&target.dir)?.main()).map_err(command_error)?
     else {
         return Ok(false);
     };

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use storage_uring::RecoveredSet;
 
 use super::join::{Answer, Survey};
-use super::membership::Remembered;
+use super::membership;
 use super::{
     files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
 };
@@ -68,7 +68,7 @@ impl CatalogKeeper {
         })
         .map_err(refused)?;
         // The directory has left etcd, if it was there, and may be imported into another cluster.
-        Remembered::forget(dir)
+        membership::forget(dir)
             .map_err(|error| start_error("cannot remove catalog.json", &error))?;
         let started = Instant::now();
         let mut keeper = Self {

@@ -1,50 +1,36 @@
 //! What a data directory keeps of its cluster on etcd: a copy of the catalog, and its storage id.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
 use storage_uring::datadir::{Layout, Meta};
 
 use super::files::{read_if_present, remove, replace};
-use crate::catalog::engine::values::{decode, encode, Id};
-use crate::catalog::engine::view::Snapshot;
+use crate::catalog::engine::remembered::Remembered;
+use crate::catalog::engine::values::Id;
 use crate::driver::serve::start_error;
 use crate::driver::ServeError;
 
 const CATALOG: &str = "catalog.json";
 const DISOWNED: &str = "disowned";
 
-/// For clients and for brokers.
-pub(crate) type Listeners = [SocketAddr; 2];
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Remembered {
-    /// At the broker's last registration.
-    pub listeners: Option<Listeners>,
-    pub snapshot: Snapshot,
+pub(crate) fn read_remembered(dir: &Path) -> Result<Option<Remembered>, ServeError> {
+    let path = dir.join(CATALOG);
+    let decoded = read_if_present(&path)?.map(|bytes| Remembered::decode(&bytes));
+    decoded.transpose().map_err(|why| {
+        ServeError::Damaged(format!(
+            "{} {why}, or remove the file: the next start reads it from etcd",
+            path.display()
+        ))
+    })
 }
 
-impl Remembered {
-    pub fn read(dir: &Path) -> Result<Option<Self>, ServeError> {
-        let path = dir.join(CATALOG);
-        let decoded = read_if_present(&path)?.map(|bytes| decode(&String::from_utf8_lossy(&bytes)));
-        decoded.transpose().map_err(|why| {
-            ServeError::Damaged(format!(
-                "{} {why}, or remove the file: the next start reads it from etcd",
-                path.display()
-            ))
-        })
-    }
+pub(crate) fn remember(dir: &Path, remembered: &Remembered) -> io::Result<()> {
+    replace(&dir.join(CATALOG), remembered.encode().as_bytes())
+}
 
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
-        replace(&dir.join(CATALOG), encode(self).as_bytes())
-    }
-
-    pub fn forget(dir: &Path) -> io::Result<()> {
-        remove(&dir.join(CATALOG))
-    }
+pub(crate) fn forget(dir: &Path) -> io::Result<()> {
+    remove(&dir.join(CATALOG))
 }
 
 /// The directory's uuid seeds every checksum and cannot change, so [`disown`] adds to it.

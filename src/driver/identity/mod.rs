@@ -47,7 +47,7 @@ pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, S
     let dir = disks.main();
     if config.etcd.is_some() {
         check_node(config, identity.as_ref())?;
-        return membership::Remembered::read(dir).map(|_| Vec::new());
+        return membership::read_remembered(dir).map(|_| Vec::new());
     }
     let guard = Guard::new(
         node,

@@ -17,11 +17,12 @@ use tokio::sync::watch;
 
 use super::core::Control;
 use super::identity::files;
-use super::identity::membership::{storage_id, Listeners, Remembered};
+use super::identity::membership::{read_remembered, remember, storage_id};
 use super::serve::start_error;
 use super::signals::Signals;
 use super::ServeError;
 use crate::admin::SharedState;
+use crate::catalog::engine::remembered::{Listeners, Remembered};
 use crate::catalog::engine::view::View;
 use crate::catalog::guard::Identity;
 use crate::catalog::{etcd, Catalog};
@@ -85,7 +86,7 @@ impl Membership {
         signals: &Signals,
     ) -> Result<Option<(Self, Arc<Catalog>)>, ServeError> {
         let dir = &config.data_dir;
-        let remembered = Remembered::read(dir)?;
+        let remembered = read_remembered(dir)?;
         let is_new = remembered.is_none();
         let admission = Admission::new(config, remembered.as_ref(), recovered, state)?;
         let member = thread::member(config, storage_id(dir)?, remembered);
@@ -174,11 +175,11 @@ impl Membership {
         if let Some(identity) = next.identity.as_ref().filter(|_| is_changed) {
             files::write_identity(&self.dir, identity)?;
         }
-        Remembered {
+        let remembered = Remembered {
             listeners: next.listeners,
             snapshot: next.view.snapshot(),
-        }
-        .write(&self.dir)?;
+        };
+        remember(&self.dir, &remembered)?;
         self.saved = Some(next);
         Ok(())
     }

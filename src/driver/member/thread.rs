@@ -13,6 +13,7 @@ use super::outbox::Outbox;
 use super::{Report, Stage, SAVE_PERIOD};
 use crate::admin::{MemberSnapshot, SharedState};
 use crate::catalog::engine::member::{Member, MemberConfig, Output, Task};
+use crate::catalog::engine::remembered::Remembered;
 use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
 use crate::catalog::engine::values::{Id, Node};
 use crate::catalog::engine::view::View;
@@ -20,7 +21,6 @@ use crate::catalog::etcd::{Client, Settings};
 use crate::catalog::{core_of, Catalog};
 use crate::config::Config;
 use crate::driver::core::{wall_us, Control};
-use crate::driver::identity::membership::Remembered;
 use crate::driver::serve::catalog_snapshot;
 use crate::proto::MonoTime;
 

@@ -1,0 +1,72 @@
+//! From a catalog file to keys.
+
+use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
+
+use super::key::{Key, Name};
+use super::shard::{Replica, ShardState};
+use super::store::Step;
+use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
+use crate::catalog::{Catalog, NodeIdx, TenantKey};
+use crate::ids::Generation;
+
+pub fn tenant_keys(keys: &[TenantKey]) -> Vec<PublicKey> {
+    let public = |key: &TenantKey| PublicKey {
+        kid: key.kid.clone(),
+        x: BASE64_URL_SAFE_NO_PAD.encode(key.x),
+    };
+    keys.iter().map(public).collect()
+}
+
+/// Creates every key but `cluster`, with the file's placement and nobody in sync.
+pub fn steps(catalog: &Catalog) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for info in catalog.nodes() {
+        let node = Node {
+            client: info.client_addr.to_string(),
+            internal: info.internal_addr.to_string(),
+            weight: 1,
+            ..Node::default()
+        };
+        steps.push(Step::put(&Key::Node(info.node_id.clone()), 0, &node));
+    }
+    for tenant in catalog.tenants() {
+        let keys = TenantKeys {
+            keys: tenant_keys(&tenant.keys),
+            unknown: Unknown::new(),
+        };
+        steps.push(Step::put(&Key::Tenant(tenant.id.clone()), 0, &keys));
+    }
+    for declared in catalog.sharded() {
+        for (shard, assignment) in (0..).zip(&declared.assignments) {
+            let id = |at: &NodeIdx| catalog.node(*at).node_id.clone();
+            let leader = Replica {
+                node: id(&assignment.leader()),
+                storage: None,
+            };
+            let state = ShardState::new(
+                assignment.generation,
+                leader,
+                assignment.replicas.iter().map(id).collect(),
+            );
+            steps.push(Step::put(&Key::Shard(declared.shard_id(shard)), 0, &state));
+        }
+        let spec = Spec {
+            shards: declared.shards(),
+            replicas: declared.replicas,
+            routing: declared.routing,
+            consistency: declared.consistency,
+            retention_bytes: declared.retention.bytes,
+            retention_age_s: declared.retention.age.map(|age| age.as_secs()),
+            all_in_sync: false,
+            first_generation: Generation(0),
+            first_offset: 0,
+            unknown: Unknown::new(),
+        };
+        steps.push(Step::put(
+            &Key::Spec(Name::of(&declared.shard_id(0))),
+            0,
+            &spec,
+        ));
+    }
+    steps
+}

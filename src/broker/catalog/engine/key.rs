@@ -1,0 +1,156 @@
+//! The keys of a cluster, relative to its prefix.
+
+use std::fmt;
+
+use percent_encoding::{percent_decode_str, utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
+
+use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// A stream or a cache. Displayed as in keys: `stream/t1/default/orders`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    pub kind: ShardKind,
+    pub tenant: TenantId,
+    pub namespace: Namespace,
+    pub name: StreamName,
+}
+
+impl Name {
+    pub fn of(shard: &ShardId) -> Self {
+        Self {
+            kind: shard.kind,
+            tenant: shard.tenant.clone(),
+            namespace: shard.namespace.clone(),
+            name: shard.name.clone(),
+        }
+    }
+
+    pub fn shard(&self, shard: u32) -> ShardId {
+        let Self {
+            kind,
+            tenant,
+            namespace,
+            name,
+        } = self.clone();
+        ShardId {
+            kind,
+            tenant,
+            namespace,
+            name,
+            shard,
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('/');
+        let mut next = || percent_decode_str(parts.next()?).decode_utf8().ok();
+        let name = Self {
+            kind: match &*next()? {
+                "stream" => ShardKind::Stream,
+                "cache" => ShardKind::Cache,
+                _ => return None,
+            },
+            tenant: TenantId::new(&next()?).ok()?,
+            namespace: Namespace::new(&next()?).ok()?,
+            name: StreamName::new(&next()?).ok()?,
+        };
+        parts.next().is_none().then_some(name)
+    }
+
+    /// `stream/t1/default/orders/17`.
+    pub fn parse_shard(text: &str) -> Option<ShardId> {
+        let (name, number) = text.rsplit_once('/')?;
+        Some(Self::parse(name)?.shard(number.parse().ok()?))
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.kind {
+            ShardKind::Stream => "stream",
+            ShardKind::Cache => "cache",
+        })?;
+        [
+            self.tenant.as_str(),
+            self.namespace.as_str(),
+            self.name.as_str(),
+        ]
+        .iter()
+        .try_for_each(|part| write!(f, "/{}", utf8_percent_encode(part, ESCAPED)))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    Cluster,
+    Planner,
+    Node(NodeId),
+    Live(NodeId),
+    Claim(NodeId),
+    Tenant(TenantId),
+    Spec(Name),
+    Gone(Name),
+    Shard(ShardId),
+}
+
+impl Key {
+    /// `None` for keys of a later release, and for most of a cluster whose prefix lies inside this one.
+    pub fn parse(text: &str) -> Option<Self> {
+        Some(match text.split_once('/').unwrap_or((text, "")) {
+            ("cluster", "") => Self::Cluster,
+            ("planner", "") => Self::Planner,
+            ("node", id) => Self::Node(NodeId::new(id).ok()?),
+            ("live", id) => Self::Live(NodeId::new(id).ok()?),
+            ("claim", id) => Self::Claim(NodeId::new(id).ok()?),
+            // A slash in a tenant's id is escaped, so one here ends the prefix of another cluster.
+            ("tenant", id) if !id.contains('/') => {
+                Self::Tenant(TenantId::new(&percent_decode_str(id).decode_utf8().ok()?).ok()?)
+            }
+            ("spec", name) => Self::Spec(Name::parse(name)?),
+            ("gone", name) => Self::Gone(Name::parse(name)?),
+            ("shard", shard) => Self::Shard(Name::parse_shard(shard)?),
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("cluster"),
+            Self::Planner => f.write_str("planner"),
+            Self::Node(id) => write!(f, "node/{id}"),
+            Self::Live(id) => write!(f, "live/{id}"),
+            Self::Claim(id) => write!(f, "claim/{id}"),
+            Self::Tenant(id) => write!(f, "tenant/{}", utf8_percent_encode(id.as_str(), ESCAPED)),
+            Self::Spec(name) => write!(f, "spec/{name}"),
+            Self::Gone(name) => write!(f, "gone/{name}"),
+            Self::Shard(id) => write!(f, "shard/{}/{:05}", Name::of(id), id.shard),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_survive_the_way_through_a_key() {
+        let text = "shard/cache/t%201/a%2Fb/%C3%A4_-.%25/00017";
+        let Some(Key::Shard(id)) = Key::parse(text) else {
+            panic!("not a shard");
+        };
+        assert_eq!(id.to_string(), "cache:t 1/a/b/ä_-.%#17");
+        assert_eq!(Key::Shard(id).to_string(), text);
+        for other in [
+            "spec/stream/t/n",
+            "spec/stream/t/n/x/y",
+            "quota/t",
+            "node/a_b",
+        ] {
+            assert_eq!(Key::parse(other), None, "{other}");
+        }
+    }
+}

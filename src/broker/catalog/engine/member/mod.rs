@@ -1,0 +1,442 @@
+//! One broker's part in the cluster.
+//!
+//! The driver calls [`Member::poll`] until it returns nothing, after every input and at
+//! [`Member::wake_at`]. It answers each request exactly once and never repeats a write.
+
+mod fences;
+mod follow;
+mod proposals;
+mod registration;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::notice::{Notice, ProposalId};
+use super::planner::{Planner, Presence};
+use super::shard::min_in_sync;
+use super::store::{Body, Health, Request, Response, Revision, Step, StoreError, MAX_STEPS};
+use super::values::{Id, Node};
+use super::view::{Snapshot, View};
+use crate::catalog::Catalog;
+use crate::ids::NodeId;
+use crate::proto::MonoTime;
+use fences::Fences;
+use follow::Following;
+use proposals::Proposals;
+use registration::Registration;
+
+/// Between two catalogs for the cores, and between two rounds of planning.
+const GATHER: Duration = Duration::from_millis(50);
+/// The first pause after a failure; it doubles up to eight times that.
+const RETRY: Duration = Duration::from_millis(200);
+/// Planning without a change, for what depends on time.
+const PLAN_PERIOD: Duration = Duration::from_millis(500);
+const HEALTH_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub struct MemberConfig {
+    pub me: NodeId,
+    pub storage: Id,
+    /// Drawn at each start.
+    pub process: Id,
+    /// Addresses, rack, zone and weight; the member fills in the rest.
+    pub node: Node,
+    /// Seconds since the epoch, for display only.
+    pub started_s: u64,
+    pub lease: Duration,
+    /// How long a suspected broker has to show through the store that it runs.
+    pub confirm_after: Duration,
+    /// Names the catalog in messages.
+    pub source: PathBuf,
+}
+
+/// Each has at most one request in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Task {
+    Read,
+    Lease,
+    Health,
+    Register,
+    Propose,
+    Plan,
+    Fence,
+}
+
+#[derive(Debug)]
+pub enum Output {
+    Request(Task, Request),
+    /// Watches the prefix from this revision on, in place of any earlier watch.
+    Watch {
+        id: u64,
+        from: Revision,
+    },
+    /// Asks the watch for a progress event.
+    Progress,
+    /// For every core; a newer one replaces it.
+    Catalog(Arc<Catalog>),
+    /// For the shard's core, which waits for it. No earlier proposal of the shard can land any more.
+    Stored(ProposalId),
+    /// The broker must not run; cause and remedy.
+    Fatal(String),
+}
+
+/// Why the catalog is not followed or written. The broker serves on.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Trouble {
+    #[error(transparent)]
+    Store(StoreError),
+    #[error("the catalog went back: etcd has lost writes that this broker has seen; run `felix-uring cluster recover`")]
+    WentBack,
+    #[error("the catalog is being rewritten; if the command was interrupted, run it again")]
+    Recovering,
+}
+
+#[derive(Debug, Default)]
+struct Call {
+    /// The highest revision seen when the request in flight was sent.
+    in_flight: Option<Revision>,
+    failures: u32,
+    not_before: MonoTime,
+    /// Ends that pause early once the view has reached it.
+    awaited: Option<Revision>,
+}
+
+#[derive(Debug)]
+pub struct Member {
+    config: MemberConfig,
+    view: View,
+    following: Following,
+    registration: Registration,
+    proposals: Proposals,
+    fences: Fences,
+    presence: Presence,
+    planner: Planner,
+    planned: VecDeque<Step>,
+    plan_at: MonoTime,
+    planned_at: MonoTime,
+    calls: BTreeMap<Task, Call>,
+    trouble: Option<(Trouble, MonoTime)>,
+    health: Option<Health>,
+    has_news: bool,
+    publish_from: MonoTime,
+    has_failed: bool,
+    outputs: VecDeque<Output>,
+    now: MonoTime,
+    wake_at: MonoTime,
+}
+
+impl Member {
+    /// `remembered` is the data directory's copy of the catalog.
+    pub fn new(config: MemberConfig, remembered: Option<&Snapshot>, now: MonoTime) -> Self {
+        let view = remembered.map(View::of).unwrap_or_default();
+        Self {
+            following: Following::new(view.revision),
+            registration: Registration::new(config.lease),
+            config,
+            view,
+            proposals: Proposals::default(),
+            fences: Fences::default(),
+            presence: Presence::default(),
+            planner: Planner::default(),
+            planned: VecDeque::new(),
+            plan_at: now,
+            planned_at: now,
+            calls: BTreeMap::new(),
+            trouble: None,
+            health: None,
+            has_news: false,
+            publish_from: now,
+            has_failed: false,
+            outputs: VecDeque::new(),
+            now,
+            wake_at: now,
+        }
+    }
+
+    /// The driver stores its snapshot when its revision has changed.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// What is wrong, and since when.
+    pub fn trouble(&self) -> Option<&(Trouble, MonoTime)> {
+        self.trouble.as_ref()
+    }
+
+    pub fn is_planner(&self) -> bool {
+        self.view
+            .planner()
+            .is_some_and(|holder| holder.process == self.config.process)
+    }
+
+    pub fn wake_at(&self) -> MonoTime {
+        self.wake_at
+    }
+
+    /// The catalog for the cores. Until the broker has registered, it leads nothing by it.
+    pub fn catalog(&self) -> Arc<Catalog> {
+        let mut catalog = self.view.catalog(self.config.source.clone());
+        for (id, state) in &self.view.shards {
+            if state.leader.node == self.config.me && !self.may_lead(state) {
+                catalog.withheld.insert(id.clone());
+            }
+        }
+        Arc::new(catalog)
+    }
+
+    /// After [`stop`](Self::stop): whether all that others can take over has been taken.
+    pub fn is_drained(&self) -> bool {
+        let (view, me) = (&self.view, &self.config.me);
+        let is_needed = view.shards.values().any(|state| {
+            let others = state.replicas.iter().filter(|node| *node != me);
+            let active = others.filter(|node| view.is_active(node) && !view.is_cut(me, node));
+            let has_duty =
+                (state.leader.node == *me && state.refused.is_none()) || state.is_in_sync(me);
+            has_duty
+                && view.is_present(&state.leader)
+                && active.count() > min_in_sync(state.replicas.len())
+        });
+        !is_needed || !view.is_running() || self.trouble.is_some()
+    }
+
+    pub fn handle_notice(&mut self, notice: Notice, now: MonoTime) {
+        self.now = now;
+        match notice {
+            Notice::Proposal(proposal) => self.proposals.insert(proposal),
+            Notice::Fenced(fenced) => self.fences.insert(fenced),
+            Notice::Peer { node, is_silent } => {
+                match is_silent {
+                    true => self.presence.silent.insert(node),
+                    false => self.presence.silent.remove(&node),
+                };
+                self.plan_soon();
+            }
+        }
+    }
+
+    pub fn handle_response(
+        &mut self,
+        task: Task,
+        result: Result<Response, StoreError>,
+        now: MonoTime,
+    ) {
+        self.now = now;
+        let call = self.calls.entry(task).or_default();
+        let Some(seen) = call.in_flight.take() else {
+            return;
+        };
+        let Response { revision, body } = match result {
+            Ok(response) => response,
+            Err(error) => return self.on_failure(task, error),
+        };
+        call.failures = 0;
+        match body {
+            Body::Entries { entries, has_more } => {
+                self.on_entries(&entries, has_more, revision, seen)
+            }
+            Body::Lease { id, ttl } => {
+                self.on_lease(id, ttl);
+                self.expect_revision(revision);
+            }
+            Body::Revoked => self.on_lease_ended(),
+            Body::Health(health) => self.on_health(health),
+            Body::ClusterChanged => self.check_again(),
+            Body::Written(_) if revision < seen => self.went_back(),
+            Body::Written(results) => {
+                self.on_written(revision);
+                if task == Task::Propose {
+                    self.on_proposals_written(results, revision);
+                } else if task != Task::Plan || self.planned.is_empty() {
+                    // The next decision needs a view that shows this write.
+                    self.pause(task, RETRY).awaited = Some(revision);
+                }
+            }
+        }
+    }
+
+    fn on_failure(&mut self, task: Task, error: StoreError) {
+        if task == Task::Health {
+            // It may need rights that brokers lack.
+            self.health = None;
+            self.pause(task, HEALTH_PERIOD);
+            return;
+        }
+        let call = self.calls.entry(task).or_default();
+        let pause = match error {
+            StoreError::Invalid(_) => Duration::from_secs(60),
+            _ => RETRY * (1 << call.failures.min(3)),
+        };
+        call.failures = call.failures.saturating_add(1);
+        self.pause(task, pause);
+        match error {
+            StoreError::LeaseExpired => self.on_lease_ended(),
+            StoreError::Full | StoreError::Invalid(_) => self.report(Trouble::Store(error)),
+            error => self.on_interrupted(error),
+        }
+    }
+
+    fn on_health(&mut self, health: Health) {
+        let is_filling = |health: &Health| health.used_bytes > health.quota_bytes / 5 * 3;
+        if is_filling(&health) && !self.health.as_ref().is_some_and(is_filling) {
+            tracing::warn!(health.used_bytes, health.quota_bytes, "etcd is over 60 % full; set its --auto-compaction-retention and run `etcdctl defrag`");
+        }
+        if self.health.is_none() && health.version.starts_with("3.4.") {
+            tracing::warn!(
+                health.version,
+                "etcd 3.4 is no longer maintained; use 3.5 or newer"
+            );
+        }
+        if health.is_full {
+            self.report(Trouble::Store(StoreError::Full));
+        } else if matches!(self.trouble, Some((Trouble::Store(StoreError::Full), _))) {
+            self.recovered();
+        }
+        self.health = Some(health);
+        self.pause(Task::Health, HEALTH_PERIOD);
+    }
+
+    /// Logs each kind of trouble once.
+    fn report(&mut self, trouble: Trouble) {
+        let is_known = self
+            .trouble
+            .as_ref()
+            .is_some_and(|(known, _)| match (known, &trouble) {
+                (Trouble::Store(a), Trouble::Store(b)) => {
+                    std::mem::discriminant(a) == std::mem::discriminant(b)
+                }
+                _ => *known == trouble,
+            });
+        if !is_known {
+            tracing::warn!("{trouble}");
+            self.trouble = Some((trouble, self.now));
+        }
+    }
+
+    fn recovered(&mut self) {
+        if self.trouble.take().is_some() {
+            tracing::info!(
+                revision = self.view.revision,
+                "the catalog is available again"
+            );
+            self.distrust_absences();
+        }
+    }
+
+    /// Gives every broker the time to register again.
+    fn distrust_absences(&mut self) {
+        self.presence.trusted_from = self.now + self.registration.ttl + Duration::from_secs(2);
+    }
+
+    fn fail(&mut self, why: String) {
+        self.has_failed = true;
+        self.outputs.push_back(Output::Fatal(why));
+    }
+
+    pub fn poll(&mut self, now: MonoTime) -> Option<Output> {
+        self.now = now;
+        if self.outputs.is_empty() {
+            self.wake_at = now + HEALTH_PERIOD;
+            if !self.has_failed {
+                self.advance();
+            }
+        }
+        self.outputs.pop_front()
+    }
+
+    fn advance(&mut self) {
+        self.follow();
+        self.keep_lease();
+        if self.is_current() && self.is_ready(Task::Health) {
+            self.send(Task::Health, Request::Health);
+        }
+        // Some versions of etcd let nested writes pass their own alarm.
+        if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
+            self.register();
+            self.propose();
+            self.advance_fences();
+            self.plan();
+        }
+        if self.has_news && self.is_due(self.publish_from) {
+            (self.has_news, self.publish_from) = (false, self.now + GATHER * self.view.scale());
+            self.outputs.push_back(Output::Catalog(self.catalog()));
+        }
+    }
+
+    fn on_view_changed(&mut self) {
+        if self.presence.observe(&self.view, self.now) {
+            self.planned.clear();
+            self.plan_soon();
+        }
+        self.check_registration();
+        self.plan_at = self
+            .plan_at
+            .min(self.planned_at + GATHER * self.view.scale());
+    }
+
+    fn plan_soon(&mut self) {
+        self.plan_at = self.planned_at + GATHER;
+    }
+
+    fn plan(&mut self) {
+        if !self.is_planner() || !self.view.is_running() {
+            return self.planned.clear();
+        }
+        if !self.is_ready(Task::Plan) {
+            return;
+        }
+        if self.planned.is_empty() && self.is_due(self.plan_at) {
+            self.planned = self
+                .planner
+                .plan(&self.view, &self.presence, self.now)
+                .into();
+            (self.planned_at, self.plan_at) = (
+                self.now,
+                self.now + PLAN_PERIOD.max(2 * GATHER * self.view.scale()),
+            );
+            self.is_due(self.plan_at);
+        }
+        let steps = self
+            .planned
+            .drain(..self.planned.len().min(MAX_STEPS))
+            .collect();
+        self.write(Task::Plan, steps);
+    }
+
+    /// If not, the member asks to be woken then.
+    fn is_due(&mut self, at: MonoTime) -> bool {
+        if at > self.now {
+            self.wake_at = self.wake_at.min(at);
+        }
+        at <= self.now
+    }
+
+    fn is_ready(&mut self, task: Task) -> bool {
+        let Some(call) = self.calls.get(&task) else {
+            return true;
+        };
+        let has_arrived = call
+            .awaited
+            .is_some_and(|revision| self.view.revision >= revision);
+        call.in_flight.is_none() && (has_arrived || self.is_due(call.not_before))
+    }
+
+    fn pause(&mut self, task: Task, time: Duration) -> &mut Call {
+        let call = self.calls.entry(task).or_default();
+        (call.not_before, call.awaited) = (self.now + time, None);
+        call
+    }
+
+    fn send(&mut self, task: Task, request: Request) {
+        self.pause(task, Duration::ZERO).in_flight = Some(self.following.highest);
+        self.outputs.push_back(Output::Request(task, request));
+    }
+
+    fn write(&mut self, task: Task, steps: Vec<Step>) {
+        if let Some(cluster) = self.view.cluster.as_ref().filter(|_| !steps.is_empty()) {
+            let cluster = Some(Arc::clone(&cluster.text));
+            self.send(task, Request::Write { cluster, steps });
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! What a broker's cores and its member tell each other.
+
+use std::sync::Arc;
+
+use super::key::Name;
+use super::shard::Replica;
+use crate::ids::{Generation, NodeId, ShardId};
+
+/// Core to member, in order. A newer notice about a shard, a peer or a fence replaces the older one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notice {
+    Proposal(Proposal),
+    /// A broker has stopped answering, or answers again.
+    Peer {
+        node: NodeId,
+        is_silent: bool,
+    },
+    Fenced(Fenced),
+}
+
+/// A broker has stopped serving a removed name, for good.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fenced {
+    pub name: Name,
+    /// The last one that was removed.
+    pub generation: Generation,
+    pub node: NodeId,
+    /// This broker confirms core by core, and another one as a whole.
+    pub part: u16,
+    pub parts: u16,
+}
+
+/// A leader's change to its shard state. The member writes it until it is stored or superseded.
+///
+/// It may land at any time until a later proposal of the shard is confirmed as stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    pub id: ProposalId,
+    pub change: Proposed,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProposalId {
+    pub shard: Arc<ShardId>,
+    pub generation: Generation,
+    /// Rises for each shard over the life of the process.
+    pub number: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Proposed {
+    /// Opens the shard, withdraws a refusal and names the in-sync replicas.
+    Report {
+        in_sync: Vec<Replica>,
+        min_offset: u64,
+        caught_up: Vec<NodeId>,
+    },
+    /// Makes this stored in-sync replica the leader. Never confirmed: the next catalog shows it.
+    HandOver(NodeId),
+    /// This broker cannot lead, for a reason that operators read.
+    Refusal(String),
+    /// The same, but because of its disk: nothing shows that it lacks a committed record.
+    StepDown(String),
+}

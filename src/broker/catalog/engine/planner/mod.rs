@@ -1,0 +1,209 @@
+//! The planner: from a view to the next write of every shard that needs one.
+//!
+//! It remembers only how long it has waited. Two planners at once do no harm, since each write
+//! compares what it was decided on. It never promotes a follower that is not in sync and never
+//! lowers a number of replicas unasked.
+
+mod moves;
+mod presence;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::key::{Key, Name};
+use super::shard::{min_in_sync, Replica, ShardState};
+use super::store::Step;
+use super::values::{Intent, Spec, MAX_SHARDS};
+use super::view::{Versioned, View};
+use crate::catalog::Consistency;
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::MonoTime;
+use moves::{Moves, Timers};
+pub use presence::Presence;
+
+/// How long reports of a partition must stand before a registered leader is replaced.
+const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Default)]
+pub(crate) struct Planner {
+    timers: Timers,
+}
+
+/// What one round of planning goes by.
+#[derive(Clone, Copy)]
+struct Facts<'a> {
+    view: &'a View,
+    presence: &'a Presence,
+    now: MonoTime,
+}
+
+impl Planner {
+    /// At most one step for each key; promotions first, those of `quorum` shards foremost.
+    pub fn plan(&mut self, view: &View, presence: &Presence, now: MonoTime) -> Vec<Step> {
+        let Some(cluster) = view.cluster.as_ref().filter(|_| view.is_running()) else {
+            return Vec::new();
+        };
+        let facts = Facts {
+            view,
+            presence,
+            now,
+        };
+        let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers);
+        let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
+        for (name, spec) in &view.specs {
+            let mut existing = 0;
+            for (id, state) in view.shards_of(name) {
+                existing += 1;
+                if !view.is_writable(id) {
+                    continue;
+                }
+                if let Some(reason) = facts.leader_fault(state) {
+                    if let Some(step) = facts.promote(id, state) {
+                        *deposed.entry((&state.leader.node, reason)).or_default() += 1;
+                        match spec.consistency {
+                            Consistency::Quorum => first.push(step),
+                            Consistency::Leader => second.push(step),
+                        }
+                        continue;
+                    }
+                }
+                if let Some(next) = moves.next(id, state, spec) {
+                    let step = Step::put(&Key::Shard(id.clone()), state.revision, &next);
+                    rest.push(facts.relying_on(step, &next.joining));
+                }
+            }
+            // Two uses of a name are never served at once.
+            if existing < spec.shards && view.fence(name).is_none() {
+                rest.extend(facts.create(name, spec));
+            }
+        }
+        for ((leader, reason), shards) in deposed {
+            tracing::warn!(%leader, reason, shards, "promoting in-sync replicas");
+        }
+        rest.extend(facts.forget_left());
+        first.into_iter().chain(second).chain(rest).collect()
+    }
+}
+
+impl Facts<'_> {
+    fn reaches_majority(&self, state: &ShardState, from: &NodeId) -> bool {
+        let is_up = |node| {
+            self.view.live.contains_key::<NodeId>(node)
+                || !self.presence.silent.contains::<NodeId>(node)
+        };
+        let others = state
+            .replicas
+            .iter()
+            .filter(|node| *node != from && is_up(node));
+        others.filter(|node| !self.view.is_cut(from, node)).count()
+            >= min_in_sync(state.replicas.len())
+    }
+
+    fn leader_fault(&self, state: &ShardState) -> Option<&'static str> {
+        let leader = &state.leader;
+        if state.refused.is_some() {
+            return Some("it refuses to lead");
+        }
+        if !self.view.live.contains_key(&leader.node) {
+            return self
+                .presence
+                .is_gone(&leader.node, self.now)
+                .then_some("it is gone");
+        }
+        if leader.storage.is_some() && !self.view.is_present(leader) {
+            return Some("it has another data directory");
+        }
+        let has_settled = self.now.since(self.presence.changed_at) >= PARTITION_SETTLES;
+        (has_settled && !self.reaches_majority(state, &leader.node))
+            .then_some("it cannot reach its followers")
+    }
+
+    fn promote(&self, id: &ShardId, state: &Versioned<ShardState>) -> Option<Step> {
+        let has_stepped_down = |replica: &Replica| state.stepped_down.contains(&replica.node);
+        // Two full disks must not pass the shard back and forth.
+        let needs_another = has_stepped_down(&state.leader) && self.view.is_present(&state.leader);
+        let can_lead = |replica: &&Replica| {
+            !(needs_another && has_stepped_down(replica))
+                && self.view.is_present(replica)
+                && self.reaches_majority(state, &replica.node)
+        };
+        let chosen = state
+            .in_sync
+            .iter()
+            .filter(can_lead)
+            .min_by_key(|replica| {
+                let place = state.target().iter().position(|node| *node == replica.node);
+                (
+                    has_stepped_down(replica),
+                    !self.view.is_active(&replica.node),
+                    place.unwrap_or(usize::MAX),
+                )
+            })?;
+        let step = Step::put(
+            &Key::Shard(id.clone()),
+            state.revision,
+            &state.led_by(chosen.clone(), false),
+        );
+        // A write that lands late must not depose a leader that has come back.
+        let old = Key::Live(state.leader.node.clone());
+        Some(
+            self.relying_on(step, [&chosen.node])
+                .if_unchanged(&old, self.view.revision_of(&old)),
+        )
+    }
+
+    /// Applies only while these brokers keep their data directories and intents.
+    fn relying_on<'a>(&self, step: Step, nodes: impl IntoIterator<Item = &'a NodeId>) -> Step {
+        let keys = nodes.into_iter().map(|node| Key::Node(node.clone()));
+        keys.fold(step, |step, key| {
+            step.if_unchanged(&key, self.view.revision_of(&key))
+        })
+    }
+
+    fn create(&self, name: &Name, spec: &Versioned<Spec>) -> Vec<Step> {
+        let view = self.view;
+        let wanted = usize::from(spec.replicas);
+        let ids = (0..spec.shards).map(|shard| name.shard(shard));
+        let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
+        let create = |id: ShardId| {
+            let replicas = view.place(&id, Vec::new(), wanted);
+            // With fewer, `quorum` would acknowledge on fewer disks than it promises.
+            let needed = match spec.consistency {
+                Consistency::Quorum => min_in_sync(wanted) + 1,
+                Consistency::Leader => 1,
+            };
+            let leader = view.replica(replicas.first().filter(|_| replicas.len() >= needed)?);
+            let state = ShardState::new(spec.first_generation.max(Generation(1)), leader, replicas);
+            let step = Step::put(&Key::Shard(id), 0, &state)
+                .if_unchanged(&Key::Spec(name.clone()), spec.revision);
+            Some(self.relying_on(step, &state.replicas))
+        };
+        missing
+            .take(MAX_SHARDS.saturating_sub(view.shards.len()))
+            .map_while(create)
+            .collect()
+    }
+
+    /// Brokers that an operator has removed, once they have stopped and hold nothing.
+    fn forget_left(&self) -> impl Iterator<Item = Step> + '_ {
+        let view = self.view;
+        let is_named = |id| {
+            view.shards
+                .values()
+                .any(|state| state.holders().chain(state.target()).any(|node| node == id))
+        };
+        let leaving = view
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.intent == Intent::Leaving);
+        leaving
+            .filter(move |(id, _)| {
+                self.presence.is_gone(id, self.now) && view.unreadable.is_empty() && !is_named(*id)
+            })
+            .map(|(id, node)| {
+                Step::delete(&Key::Node(id.clone()), node.revision)
+                    .if_unchanged(&Key::Live(id.clone()), 0)
+            })
+    }
+}

@@ -1,0 +1,32 @@
+//! The copy of the catalog that a broker keeps in its data directory, to start from while etcd is away.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::values::{decode, encode};
+use super::view::Snapshot;
+
+/// For clients and for brokers.
+pub type Listeners = [SocketAddr; 2];
+
+#[derive(Serialize, Deserialize)]
+pub struct Remembered {
+    /// At the broker's last registration.
+    pub listeners: Option<Listeners>,
+    pub snapshot: Snapshot,
+}
+
+// Not inlined, so that megabytes of JSON are handled by optimised code.
+impl Remembered {
+    #[inline(never)]
+    pub fn encode(&self) -> Arc<str> {
+        encode(self)
+    }
+
+    #[inline(never)]
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        decode(&String::from_utf8_lossy(bytes))
+    }
+}

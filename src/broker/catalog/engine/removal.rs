@@ -1,0 +1,273 @@
+//! Removing a stream or cache, so that a name used again is a new one to everybody.
+//!
+//! Brokers serve without the store, so a removal holds only once they are known to have stopped. Until
+//! then the key `gone` has a [`Fence`] that lists them, and the name gets no new shards.
+//!
+//! Clients keep offsets and versions, and have nothing else to tell two uses of a name apart. So each use
+//! has offsets of its own, and those of an earlier one look trimmed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::key::{Key, Name};
+use super::shard::min_in_sync;
+use super::store::{Change, Step};
+use super::values::{Gone, Spec, Unknown, FENCES_REMOVALS};
+use super::view::View;
+use crate::catalog::declared::MAX_SHARDS;
+use crate::catalog::{Catalog, Consistency};
+use crate::ids::{Generation, NodeId, ShardId};
+
+/// Generations skipped at a removal, for promotions between reading the shards and deleting them.
+const REMOVAL_MARGIN: u64 = 1000;
+/// Offsets for each use of a name. The end of a log is not known here, and its broker may be dead.
+pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
+/// Some clients keep offsets in signed integers.
+const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
+/// Outlasts a lease that followers granted to a leader before they were fenced.
+pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
+
+/// Who may still be serving a removed name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// Brokers with a replica that have not confirmed the removal.
+    pub holders: BTreeSet<NodeId>,
+    /// Those of them that may be acknowledging writes without any follower.
+    pub leaders: BTreeSet<NodeId>,
+    /// So many holders are no majority of any shard.
+    pub minority: usize,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+impl Fence {
+    pub fn retain(&mut self, is_awaited: impl Fn(&NodeId) -> bool) {
+        self.holders.retain(&is_awaited);
+        self.leaders.retain(&is_awaited);
+    }
+
+    /// Whether the remaining holders can acknowledge nothing once their leases have ended.
+    pub fn is_outvoted(&self) -> bool {
+        self.leaders.is_empty() && self.holders.len() <= self.minority
+    }
+}
+
+impl View {
+    /// The removal of that name, if it waits for brokers, with the last generation that was removed.
+    pub fn fence(&self, name: &Name) -> Option<(Generation, &Fence)> {
+        let gone = self.gone.get(name)?;
+        // A name that was imported again keeps what it holds.
+        let is_imported = |spec: &Spec| spec.first_generation <= gone.generation;
+        let fence = gone.fence.as_ref()?;
+        (!self.specs.get(name).is_some_and(|it| is_imported(it)))
+            .then_some((gone.generation, fence))
+    }
+
+    /// All removals that wait for brokers.
+    pub fn fences(&self) -> impl Iterator<Item = (&Name, Generation, &Fence)> {
+        self.fenced_names.iter().filter_map(|name| {
+            let (generation, fence) = self.fence(name)?;
+            Some((name, generation, fence))
+        })
+    }
+
+    /// Replaces the fence of a removed name.
+    pub fn set_fence(&self, name: &Name, fence: Option<Fence>) -> Step {
+        let old = &self.gone[name];
+        let gone = Gone {
+            fence,
+            ..Gone::clone(old)
+        };
+        Step::put(&Key::Gone(name.clone()), old.revision, &gone)
+    }
+
+    /// Where the next use of a name begins. `None` once its offsets are used up.
+    pub fn next_use(&self, name: &Name) -> Option<(Generation, u64)> {
+        let Some(gone) = self.gone.get(name) else {
+            return Some((Generation(0), 0));
+        };
+        let offset = match gone.next_offset {
+            // An older release removed it. Each use so far has left a margin of generations.
+            0 => (gone.generation.0 / REMOVAL_MARGIN)
+                .checked_mul(OFFSETS_PER_USE)
+                .filter(|offset| *offset <= MAX_FIRST_OFFSET / 2)
+                .unwrap_or(OFFSETS_PER_USE),
+            offset => offset,
+        };
+        (offset <= MAX_FIRST_OFFSET).then_some((Generation(gone.generation.0 + 1), offset))
+    }
+
+    /// Removes a declared name. Without `is_fenced`, no broker is waited for.
+    pub fn removal(&self, name: &Name, is_fenced: bool) -> Step {
+        let (spec, earlier) = (&self.specs[name], self.gone.get(name));
+        let mut gone = earlier.map(|it| Gone::clone(it)).unwrap_or_default();
+        let mut generation = gone.generation.max(spec.first_generation);
+        let mut offset = gone.next_offset.max(spec.first_offset);
+        for (_, state) in self.shards_of(name) {
+            generation = generation.max(state.generation);
+            offset = offset.max(state.min_offset);
+        }
+        gone.generation = Generation(generation.0 + REMOVAL_MARGIN);
+        gone.next_offset = (offset / OFFSETS_PER_USE + 1).saturating_mul(OFFSETS_PER_USE);
+        gone.shards = gone.shards.max(spec.shards);
+        gone.fence = self.next_fence(name, spec).filter(|_| is_fenced);
+        let key = Key::Gone(name.clone());
+        let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision)
+            .if_unchanged(&key, self.revision_of(&key));
+        step.changes.push(Change::put(&key, &gone, None));
+        // By the first digit of the shard's number, which spares the keys of a cluster nested here.
+        let shards = |digit| Change::DeletePrefix(format!("shard/{name}/{digit}"));
+        step.changes.extend((0..=MAX_SHARDS / 10_000).map(shards));
+        step
+    }
+
+    fn next_fence(&self, name: &Name, spec: &Spec) -> Option<Fence> {
+        let earlier = self.fence(name).map(|(_, fence)| fence.clone());
+        let is_held_back = earlier.is_some();
+        let mut fence = earlier.unwrap_or(Fence {
+            holders: BTreeSet::new(),
+            leaders: BTreeSet::new(),
+            minority: usize::MAX,
+            unknown: Unknown::new(),
+        });
+        for (_, state) in self.shards_of(name) {
+            let holders = state.holders().chain(state.target());
+            fence.holders.extend(holders.cloned());
+            // The leader may not know of the replica that was added last.
+            let replicas = state.replicas.len().min(state.target().len());
+            fence.minority = fence.minority.min(replicas.saturating_sub(1) / 2);
+            let is_short = state.in_sync.len() < min_in_sync(state.replicas.len());
+            if is_short || spec.consistency == Consistency::Leader {
+                fence.leaders.insert(state.leader.node.clone());
+            }
+        }
+        if !is_held_back && self.shards_of(name).count() < spec.shards as usize {
+            // The planner may be placing the others right now.
+            fence.holders.extend(self.live.keys().cloned());
+            fence.minority = 0;
+        }
+        // An older release would never confirm.
+        fence.retain(|id| {
+            self.nodes
+                .get(id)
+                .is_some_and(|node| node.features.iter().any(|it| it == FENCES_REMOVALS))
+        });
+        (!fence.holders.is_empty()).then_some(fence)
+    }
+}
+
+impl Catalog {
+    /// The shards of names used again that this broker may lead, each with its first offset.
+    pub(crate) fn reused_shards<'a>(
+        &'a self,
+        me: &'a NodeId,
+    ) -> impl Iterator<Item = (&'a ShardId, u64)> {
+        self.view().into_iter().flat_map(move |view| {
+            let reused = view.specs.iter().filter(|(_, it)| it.first_offset > 0);
+            reused.flat_map(move |(name, spec)| {
+                view.shards_of(name)
+                    .filter(move |(id, it)| it.leader.node == *me && !self.withheld.contains(id))
+                    .map(|(id, _)| (id, spec.first_offset))
+            })
+        })
+    }
+
+    /// These shards are not led.
+    pub(crate) fn withhold<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>) {
+        self.withheld.extend(shards.cloned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::engine::store::Entry;
+    use crate::catalog::engine::values::decode;
+
+    const NAME: &str = "stream/t/n/s";
+
+    fn put(view: &mut View, key: String, value: String) {
+        view.revision += 1;
+        view.apply(&Entry {
+            key,
+            value: Some(value.into()),
+            revision: view.revision,
+        });
+        assert!(view.unreadable.is_empty(), "{:?}", view.unreadable);
+    }
+
+    /// One shard, led by the first of `replicas`. Broker `o` runs an older release.
+    fn removed(consistency: &str, replicas: &str, in_sync: &str) -> Gone {
+        let mut view = View::default();
+        let list = |nodes: &str, each: fn(char) -> String| {
+            Vec::from_iter(nodes.chars().map(each)).join(",")
+        };
+        let replica = |node| format!(r#"{{"node":"{node}"}}"#);
+        for node in replicas.chars() {
+            let feature = if node == 'o' { "" } else { FENCES_REMOVALS };
+            let value = format!(
+                r#"{{"v":1,"client":"h:1","internal":"h:2","weight":1,"intent":"active","features":["{feature}"]}}"#
+            );
+            put(&mut view, format!("node/{node}"), value);
+        }
+        let spec = format!(
+            r#"{{"v":1,"shards":1,"replicas":1,"routing":"modulo","consistency":"{consistency}","all_in_sync":false,"first_generation":0}}"#
+        );
+        put(&mut view, format!("spec/{NAME}"), spec);
+        let state = format!(
+            r#"{{"v":1,"generation":7,"phase":"open","leader":{},"replicas":[{}],"in_sync":[{}],"min_offset":5,"clean_start":true}}"#,
+            list(&replicas[..1], replica),
+            list(replicas, |node| format!(r#""{node}""#)),
+            list(in_sync, replica),
+        );
+        put(&mut view, format!("shard/{NAME}/00000"), state);
+        let step = view.removal(&Name::parse(NAME).unwrap(), true);
+        let Change::Put { value, .. } = &step.changes[1] else {
+            panic!("{step:?}");
+        };
+        decode(value).unwrap()
+    }
+
+    #[test]
+    fn a_removal_waits_for_all_who_could_acknowledge_together() {
+        for (consistency, replicas, in_sync, silent, is_outvoted) in [
+            ("quorum", "a", "", "a", false),
+            ("quorum", "ab", "b", "a", false),
+            ("quorum", "abc", "b", "a", true),
+            ("quorum", "abc", "b", "ab", false),
+            ("quorum", "abc", "", "a", false),
+            ("quorum", "abcd", "bc", "ab", false),
+            ("quorum", "abcde", "bc", "ab", true),
+            ("leader", "abc", "b", "a", false),
+            ("leader", "abc", "b", "b", true),
+        ] {
+            let mut fence = removed(consistency, replicas, in_sync).fence.unwrap();
+            fence.retain(|node| silent.contains(node.as_str()));
+            assert_eq!(
+                fence.is_outvoted(),
+                is_outvoted,
+                "{consistency} {replicas} {in_sync} {silent}"
+            );
+        }
+        assert_eq!(removed("leader", "o", "").fence, None);
+    }
+
+    #[test]
+    fn the_next_use_begins_above_all_earlier_ones_whichever_release_removed_it() {
+        assert_eq!(removed("leader", "a", "").next_offset, OFFSETS_PER_USE);
+        for (fields, expected) in [
+            (r#""generation":3004"#, Some(3 * OFFSETS_PER_USE)),
+            (r#""generation":1790000000"#, Some(OFFSETS_PER_USE)),
+            (r#""generation":3004,"next_offset":7"#, Some(7)),
+            (r#""generation":1,"next_offset":9223372036854775807"#, None),
+        ] {
+            let mut view = View::default();
+            let gone = format!(r#"{{"v":1,"shards":1,{fields}}}"#);
+            put(&mut view, format!("gone/{NAME}"), gone);
+            let next = view.next_use(&Name::parse(NAME).unwrap());
+            assert_eq!(next.map(|(_, offset)| offset), expected, "{fields}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! From a view to the catalog that cores route by.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
+
+use super::key::Name;
+use super::values::{ClusterState, PublicKey, Spec};
+use super::view::View;
+use crate::catalog::{
+    Assignment, Catalog, Consistency, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention,
+    Tenant, TenantKey,
+};
+use crate::ids::{Generation, NodeId, ShardId};
+
+impl View {
+    /// A stream or cache appears once all its shards exist. Each assignment lists the leader, the
+    /// other replicas by name, and then the joining ones.
+    pub fn catalog(&self, source: PathBuf) -> Catalog {
+        let nodes: Vec<_> = (self.nodes.iter())
+            .filter_map(|(id, node)| {
+                Some(NodeInfo {
+                    node_id: id.clone(),
+                    client_addr: node.client.as_str().into(),
+                    internal_addr: HostPort::parse(&node.internal).ok()?,
+                })
+            })
+            .collect();
+        let node_index = nodes
+            .iter()
+            .map(|node| node.node_id.clone())
+            .zip((0..=u16::MAX).map(NodeIdx))
+            .collect();
+        let tenants: Vec<_> = (self.tenants.iter())
+            .map(|(id, tenant)| Tenant {
+                id: id.clone(),
+                keys: tenant.keys.iter().filter_map(tenant_key).collect(),
+            })
+            .filter(|tenant| !tenant.keys.is_empty())
+            .collect();
+        let specs = self.specs.iter();
+        Catalog {
+            generation: Generation(0),
+            source,
+            sharded: specs
+                .filter_map(|(name, spec)| self.sharded(name, spec, &node_index))
+                .collect(),
+            nodes,
+            node_index,
+            tenant_index: tenants
+                .iter()
+                .map(|tenant| tenant.id.clone())
+                .zip(0..)
+                .collect(),
+            tenants,
+            cluster: self
+                .cluster
+                .as_ref()
+                .and_then(|cluster| cluster.name.clone()),
+            by_hand: Default::default(),
+            withheld: Default::default(),
+            view: Some(Arc::new(self.clone())),
+        }
+    }
+
+    /// Whether the shard is declared `quorum` with several replicas and counts only its leader so far. It
+    /// takes no writes then. Nothing is copied during an import, so there the file's meaning holds.
+    pub fn awaits_second_replica(&self, id: &ShardId) -> bool {
+        let is_promised =
+            |spec: &Spec| spec.consistency == Consistency::Quorum && spec.replicas > 1;
+        self.shards.get(id).is_some_and(|it| it.replicas.len() == 1)
+            && self
+                .specs
+                .get(&Name::of(id))
+                .is_some_and(|it| is_promised(it))
+            && self
+                .cluster
+                .as_ref()
+                .is_some_and(|it| it.state != ClusterState::Importing)
+    }
+
+    fn sharded(
+        &self,
+        name: &Name,
+        spec: &Spec,
+        nodes: &HashMap<NodeId, NodeIdx>,
+    ) -> Option<ShardedSpec> {
+        let mut assignments = Vec::new();
+        for (id, state) in self.shards_of(name) {
+            let leader = *nodes.get(&state.leader.node)?;
+            let holders = state.holders().map(|node| nodes.get(node).copied());
+            let mut holders: Vec<_> = holders.collect::<Option<_>>()?;
+            // The stored order is a preference, which may change within a generation.
+            holders[..state.replicas.len()].sort_unstable_by_key(|&node| (node != leader, node));
+            if id.shard < spec.shards {
+                assignments.push(Assignment {
+                    replicas: holders.into(),
+                    generation: state.generation,
+                });
+            }
+        }
+        (assignments.len() == spec.shards as usize).then(|| ShardedSpec {
+            kind: name.kind,
+            tenant: name.tenant.clone(),
+            namespace: name.namespace.clone(),
+            name: name.name.clone(),
+            routing: spec.routing,
+            replicas: spec.replicas,
+            consistency: spec.consistency,
+            retention: StreamRetention {
+                bytes: spec.retention_bytes,
+                age: spec.retention_age_s.map(Duration::from_secs),
+            },
+            assignments: assignments.into(),
+            line: 0,
+        })
+    }
+}
+
+impl Catalog {
+    /// The same without routes to these streams and caches.
+    pub fn without(&self, names: &BTreeSet<&Name>) -> Self {
+        let mut catalog = self.clone();
+        catalog
+            .sharded
+            .retain(|spec| !names.contains(&Name::of(&spec.shard_id(0))));
+        catalog
+    }
+}
+
+fn tenant_key(key: &PublicKey) -> Option<TenantKey> {
+    let x = BASE64_URL_SAFE_NO_PAD
+        .decode(&key.x)
+        .ok()?
+        .try_into()
+        .ok()?;
+    Some(TenantKey {
+        kid: key.kid.clone(),
+        x,
+    })
+}

@@ -1,0 +1,193 @@
+//! The shard state: one key with a shard's assignment and its in-sync replicas.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::values::{Id, Unknown};
+use crate::ids::{Generation, NodeId};
+
+/// One data directory's copy of a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    pub node: NodeId,
+    /// `None` if the broker had never registered; such a follower cannot be promoted.
+    pub storage: Option<Id>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// Nothing has been shipped at this generation.
+    Assigned,
+    Open,
+}
+
+/// Lets a leader recognise its own write when the answer was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writer {
+    pub process: Id,
+    pub number: u64,
+}
+
+/// Where a move ends. Any planner can resume it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Goal {
+    /// The preferred leader first.
+    pub replicas: Vec<NodeId>,
+    /// The move includes making that one the leader.
+    pub first_leads: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardState {
+    pub generation: Generation,
+    pub phase: Phase,
+    pub leader: Replica,
+    /// Who counts towards a majority, the leader included; the preferred leader first.
+    pub replicas: Vec<NodeId>,
+    /// Shipped to, but not counted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub joining: Vec<NodeId>,
+    /// Those of `joining` that have caught up in all logs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub caught_up: Vec<NodeId>,
+    /// Followers that hold every committed record. Only they may be promoted.
+    pub in_sync: Vec<Replica>,
+    /// The commit offset at the leader's last write. No shorter log may lead.
+    pub min_offset: u64,
+    /// No earlier leader can still be serving reads, so this one need not wait.
+    pub clean_start: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writer: Option<Writer>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub goal: Option<Goal>,
+    /// The follower that the leader is asked to hand over to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub successor: Option<NodeId>,
+    /// Why the leader cannot lead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+    /// Leaders whose disks have failed or filled up since the last report. They stay in sync.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stepped_down: BTreeSet<NodeId>,
+    /// The last generation whose leader an operator chose although it may lack committed records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accepted_loss: Option<Generation>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+/// The followers that a majority of `replicas` needs beside its leader.
+pub fn min_in_sync(replicas: usize) -> usize {
+    replicas / 2
+}
+
+impl ShardState {
+    pub fn new(generation: Generation, leader: Replica, replicas: Vec<NodeId>) -> Self {
+        Self {
+            generation,
+            phase: Phase::Assigned,
+            leader,
+            replicas,
+            joining: Vec::new(),
+            caught_up: Vec::new(),
+            in_sync: Vec::new(),
+            min_offset: 0,
+            clean_start: true,
+            writer: None,
+            goal: None,
+            successor: None,
+            refused: None,
+            stepped_down: BTreeSet::new(),
+            accepted_loss: None,
+            unknown: Unknown::new(),
+        }
+    }
+
+    /// Replicas, then joining ones.
+    pub fn holders(&self) -> impl Iterator<Item = &NodeId> {
+        self.replicas.iter().chain(&self.joining)
+    }
+
+    /// The replicas once the move in progress, if any, has ended.
+    pub fn target(&self) -> &[NodeId] {
+        self.goal
+            .as_ref()
+            .map_or(&self.replicas, |goal| &goal.replicas)
+    }
+
+    /// A sole holder opens without a write.
+    pub fn is_open(&self) -> bool {
+        self.refused.is_none() && (self.phase == Phase::Open || self.holders().count() == 1)
+    }
+
+    pub fn is_in_sync(&self, node: &NodeId) -> bool {
+        self.in_sync.iter().any(|replica| replica.node == *node)
+    }
+
+    pub fn next_generation(&self) -> Self {
+        Self {
+            generation: Generation(self.generation.0.saturating_add(1)),
+            phase: Phase::Assigned,
+            caught_up: Vec::new(),
+            writer: None,
+            successor: None,
+            refused: None,
+            ..self.clone()
+        }
+    }
+
+    /// Led by an in-sync replica. The old leader holds all it acknowledged, so it is in sync until
+    /// the new one opens, unless it has found its logs unfit.
+    pub fn led_by(&self, leader: Replica, clean_start: bool) -> Self {
+        let mut next = self.next_generation();
+        next.in_sync.retain(|replica| replica.node != leader.node);
+        if self.refused.is_none() || self.stepped_down.contains(&self.leader.node) {
+            next.in_sync.push(self.leader.clone());
+        }
+        Self {
+            leader,
+            clean_start,
+            ..next
+        }
+    }
+
+    /// `None` if the leader, or an in-sync replica that is still needed, would leave.
+    pub fn held_by(&self, replicas: Vec<NodeId>, joining: Vec<NodeId>) -> Option<Self> {
+        let mut next = Self {
+            replicas,
+            joining,
+            ..self.next_generation()
+        };
+        next.in_sync
+            .retain(|replica| next.replicas.contains(&replica.node));
+        let mut needed = min_in_sync(next.replicas.len());
+        if self
+            .replicas
+            .iter()
+            .all(|node| next.replicas.contains(node))
+        {
+            needed = needed.min(self.in_sync.len());
+        }
+        (next.in_sync.len() >= needed && next.replicas.contains(&self.leader.node)).then_some(next)
+    }
+
+    /// Whether cores would act alike on both. A leader's own reports are no news to them.
+    pub(super) fn is_same_assignment(&self, other: &Self) -> bool {
+        self.generation == other.generation
+            && self.successor == other.successor
+            && self.goal == other.goal
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        let is_repeated = |(at, node)| self.holders().take(at).any(|earlier| earlier == node);
+        let mut named = self.in_sync.iter().chain([&self.leader]);
+        let is_valid = named.all(|replica| self.replicas.contains(&replica.node))
+            && !self.holders().enumerate().any(is_repeated)
+            && !self.target().is_empty();
+        is_valid.then_some(()).ok_or_else(|| {
+            "has replica lists that contradict each other; put its last value back".to_owned()
+        })
+    }
+}

@@ -1,0 +1,178 @@
+//! What is asked of the store. Keys are relative to the cluster's prefix.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::key::Key;
+use super::values::encode;
+
+/// Steps in one transaction; etcd allows 128 operations, those of the longest step included.
+pub const MAX_STEPS: usize = 100;
+/// Keys in one page.
+pub const PAGE_KEYS: usize = 1000;
+
+/// The store's write counter. A key that does not exist is at 0.
+pub type Revision = u64;
+pub(crate) type LeaseId = i64;
+
+/// A key as its last write left it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub key: String,
+    /// `None`: deleted or absent.
+    #[serde(serialize_with = "write_text", deserialize_with = "read_text")]
+    pub value: Option<Arc<str>>,
+    pub revision: Revision,
+}
+
+fn write_text<S: serde::Serializer>(text: &Option<Arc<str>>, to: S) -> Result<S::Ok, S::Error> {
+    text.as_deref().serialize(to)
+}
+
+fn read_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Arc<str>>, D::Error> {
+    Ok(Option::<String>::deserialize(from)?.map(Arc::from))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    Put {
+        key: String,
+        value: Arc<str>,
+        lease: Option<LeaseId>,
+    },
+    Delete(String),
+    DeletePrefix(String),
+}
+
+impl Change {
+    pub fn put(key: &Key, value: &impl Serialize, lease: Option<LeaseId>) -> Self {
+        Self::Put {
+            key: key.to_string(),
+            value: encode(value),
+            lease,
+        }
+    }
+}
+
+/// Changes that are applied together, and only if no key has been written since it was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// Never empty.
+    pub unchanged: Vec<(String, Revision)>,
+    pub changes: Vec<Change>,
+}
+
+impl Step {
+    pub fn new(key: &Key, read_at: Revision, change: Change) -> Self {
+        Self {
+            unchanged: vec![(key.to_string(), read_at)],
+            changes: vec![change],
+        }
+    }
+
+    pub fn put(key: &Key, read_at: Revision, value: &impl Serialize) -> Self {
+        Self::new(key, read_at, Change::put(key, value, None))
+    }
+
+    pub fn delete(key: &Key, read_at: Revision) -> Self {
+        Self::new(key, read_at, Change::Delete(key.to_string()))
+    }
+
+    pub fn if_unchanged(mut self, key: &Key, read_at: Revision) -> Self {
+        self.unchanged.push((key.to_string(), read_at));
+        self
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    /// Linearizable.
+    Get(String),
+    /// Up to [`PAGE_KEYS`] keys from `from` on, at a revision or, with 0, linearizable.
+    Page {
+        from: String,
+        revision: Revision,
+    },
+    /// Up to [`MAX_STEPS`] independent steps, if the key `cluster` has this value (`None`: is absent).
+    Write {
+        cluster: Option<Arc<str>>,
+        steps: Vec<Step>,
+    },
+    Grant(Duration),
+    KeepAlive(LeaseId),
+    Revoke(LeaseId),
+    Health,
+}
+
+impl Request {
+    /// After this the driver answers [`StoreError::Unavailable`] and turns to another endpoint.
+    pub fn timeout(&self) -> Duration {
+        match self {
+            Self::KeepAlive(_) | Self::Get(_) => Duration::from_secs(1),
+            _ => Duration::from_secs(2),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Response {
+    /// The store's revision when it answered.
+    pub revision: Revision,
+    pub body: Body,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Body {
+    /// Of `Get` and `Page`, in the order of their keys.
+    Entries {
+        entries: Vec<Entry>,
+        has_more: bool,
+    },
+    /// One for each step. A refused step returns the first key it compared.
+    Written(Vec<Result<(), Entry>>),
+    /// The key `cluster` has another value; nothing was written.
+    ClusterChanged,
+    /// Of `Grant` and `KeepAlive`.
+    Lease {
+        id: LeaseId,
+        ttl: Duration,
+    },
+    Revoked,
+    Health(Health),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Health {
+    pub version: String,
+    pub used_bytes: u64,
+    pub quota_bytes: u64,
+    /// The alarm `NOSPACE` is raised.
+    pub is_full: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// A write may have been applied, or may still be.
+    #[error("etcd does not answer: {0}")]
+    Unavailable(String),
+    #[error("etcd refuses the credentials or the access: {0}")]
+    Denied(String),
+    #[error("etcd is full; run `etcdctl compact`, `etcdctl defrag` and `etcdctl alarm disarm`")]
+    Full,
+    #[error("the lease has expired")]
+    LeaseExpired,
+    #[error("etcd has compacted the revision that was being read")]
+    Compacted,
+    #[error("etcd refuses the request as invalid: {0}; its --max-txn-ops and --max-request-bytes must be at least the defaults")]
+    Invalid(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// Whole revisions, in order.
+    Changed(Vec<Entry>),
+    Progress(Revision),
+    Ended(StoreError),
+}

@@ -1,0 +1,257 @@
+//! The values of all keys but the shards'.
+//!
+//! Each is a JSON object with a version. Fields that this release does not know are written back.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::removal::Fence;
+use super::store::Revision;
+use crate::catalog::Consistency;
+use crate::ids::{Generation, NodeId};
+use crate::wire::routing::Routing;
+
+const VERSION: u64 = 1;
+const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
+/// The broker confirms removals. No cluster needs it, so older releases can still join.
+pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
+/// What this release knows of [`Cluster::needs`], and registers in [`Node::features`].
+pub(crate) const FEATURES: &[&str] = &[IN_SYNC_REPLICAS, FENCES_REMOVALS];
+/// Shards in one cluster.
+pub const MAX_SHARDS: usize = 100_000;
+
+pub type Unknown = serde_json::Map<String, serde_json::Value>;
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<T> {
+    v: u64,
+    #[serde(flatten)]
+    value: T,
+}
+
+pub fn encode(value: &impl Serialize) -> Arc<str> {
+    let text = serde_json::to_string(&Envelope { v: VERSION, value });
+    text.expect("values are structs whose maps have text keys")
+        .into()
+}
+
+/// The error is for operators.
+pub fn decode<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let version = match serde_json::from_str::<Envelope<T>>(text) {
+        Ok(Envelope { v: VERSION, value }) => return Ok(value),
+        Ok(other) => other.v,
+        Err(error) => match serde_json::from_str::<Envelope<Unknown>>(text) {
+            Ok(other) if other.v != VERSION => other.v,
+            _ => return Err(format!("is damaged ({error}); put its last value back")),
+        },
+    };
+    Err(format!(
+        "has version {version}, for which this release is too old; upgrade it"
+    ))
+}
+
+/// A random number that names a cluster, a data directory or a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Id(pub u64);
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl From<Id> for String {
+    fn from(id: Id) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for Id {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        u64::from_str_radix(&text, 16).map(Self)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    pub id: Id,
+    pub name: Option<String>,
+    /// Raised by each recovery. Revisions of different epochs cannot be compared.
+    pub epoch: u64,
+    pub state: ClusterState,
+    /// Features without which a broker may not join.
+    pub needs: Vec<String>,
+    pub limits: PlannerLimits,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+impl Cluster {
+    pub fn new(id: Id, name: Option<String>, state: ClusterState) -> Self {
+        Self {
+            id,
+            name,
+            epoch: 1,
+            state,
+            needs: vec![IN_SYNC_REPLICAS.to_owned()],
+            limits: PlannerLimits::default(),
+            unknown: Unknown::new(),
+        }
+    }
+}
+
+/// Generations change by themselves only while the cluster is `Running`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClusterState {
+    Running,
+    /// Some brokers still read the file.
+    Importing,
+    /// Some brokers already read the file.
+    Frozen,
+    /// Keys are being written in bulk, and brokers do not follow them.
+    Recovering,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlannerLimits {
+    /// Until the replicas of an absent broker are placed elsewhere; 0 is never.
+    pub replace_after_s: u64,
+    /// Until a returned broker gets its leaderships back; 0 is never.
+    pub return_after_s: u64,
+    /// Until a step of a move is given up; 0 is never.
+    pub move_timeout_s: u64,
+    /// Sent by one broker to joining replicas; 0 is no limit.
+    pub move_bytes_per_second: u64,
+    /// Joining replicas on one broker.
+    pub copies_at_once: usize,
+    /// Leaderships leaving one broker, and as many again for each 1000 shards of the cluster.
+    pub handovers_at_once: usize,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+impl Default for PlannerLimits {
+    fn default() -> Self {
+        Self {
+            replace_after_s: 900,
+            return_after_s: 300,
+            move_timeout_s: 1800,
+            move_bytes_per_second: 50_000_000,
+            copies_at_once: 2,
+            handovers_at_once: 10,
+            unknown: Unknown::new(),
+        }
+    }
+}
+
+/// A broker, running or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub client: String,
+    pub internal: String,
+    pub admin: Option<String>,
+    /// Its data directory and its last process; `None` until an imported broker has registered.
+    pub storage: Option<Id>,
+    pub process: Option<Id>,
+    pub rack: Option<String>,
+    pub zone: Option<String>,
+    /// 1 to 16.
+    pub weight: u8,
+    pub intent: Intent,
+    pub features: Vec<String>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Intent {
+    #[default]
+    Active,
+    /// Gives up its leaderships and in-sync places, until its next start.
+    Draining,
+    /// Gives up its replicas too, and is forgotten once it has stopped.
+    Leaving,
+}
+
+/// A broker's registration, bound to its lease. Only that process writes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Live {
+    pub storage: Id,
+    pub process: Id,
+    /// Seconds since the epoch, for display only.
+    pub started_s: u64,
+    pub stopping: bool,
+    /// The brokers it does not hear, each with the revision that broker's registration had then.
+    /// A suspect proves that it runs by writing its registration again.
+    pub suspects: BTreeMap<NodeId, Revision>,
+    /// The process whose claim to this node id it rejects.
+    pub rejects: Option<Id>,
+}
+
+/// The holder of the key `planner`, or of a claim to a node id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    pub node: NodeId,
+    pub process: Id,
+}
+
+/// A stream or cache. The planner creates its shards.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    pub shards: u32,
+    pub replicas: u16,
+    pub routing: Routing,
+    pub consistency: Consistency,
+    pub retention_bytes: Option<u64>,
+    pub retention_age_s: Option<u64>,
+    /// Keep every follower in sync, not only as many as a majority needs.
+    pub all_in_sync: bool,
+    /// Logs below this generation belong to an earlier use of the name; 0 if there was none.
+    pub first_generation: Generation,
+    /// Where its logs begin: above every offset of an earlier use.
+    #[serde(default)]
+    pub first_offset: u64,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+/// A removed stream or cache.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gone {
+    /// None of its shards had a higher one.
+    pub generation: Generation,
+    /// The most that any use of the name had.
+    pub shards: u32,
+    /// Where the next use begins; 0 if an older release removed it.
+    #[serde(default)]
+    pub next_offset: u64,
+    /// `None` once no broker can be serving it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantKeys {
+    pub keys: Vec<PublicKey>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublicKey {
+    pub kid: String,
+    /// Ed25519, in unpadded base64url.
+    pub x: String,
+}

@@ -1,0 +1,358 @@
+//! The store's content as typed values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::key::{Key, Name};
+use super::nesting::is_nested;
+use super::shard::{Replica, ShardState};
+use super::store::{Entry, Revision};
+use super::values::{
+    decode, Cluster, ClusterState, Gone, Holder, Intent, Live, Node, Spec, TenantKeys,
+};
+use crate::catalog::HostPort;
+use crate::ids::{NodeId, ShardId, TenantId};
+
+/// A value and the revision of its last write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Versioned<T> {
+    pub value: Arc<T>,
+    pub revision: Revision,
+    pub text: Arc<str>,
+}
+
+impl<T> Deref for Versioned<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+/// A view without its leased keys, as a broker keeps it on disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub revision: Revision,
+    pub entries: Vec<Entry>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct View {
+    /// Every change up to here is included.
+    pub revision: Revision,
+    pub cluster: Option<Versioned<Cluster>>,
+    pub planner: Option<Versioned<Holder>>,
+    pub nodes: BTreeMap<NodeId, Versioned<Node>>,
+    pub live: BTreeMap<NodeId, Versioned<Live>>,
+    pub claims: BTreeMap<NodeId, Versioned<Holder>>,
+    pub tenants: BTreeMap<TenantId, Versioned<TenantKeys>>,
+    pub specs: BTreeMap<Name, Versioned<Spec>>,
+    pub gone: BTreeMap<Name, Versioned<Gone>>,
+    /// Those of `gone` that have a fence.
+    pub fenced_names: BTreeSet<Name>,
+    pub shards: BTreeMap<ShardId, Versioned<ShardState>>,
+    /// Keys that cannot be read, and why. Each keeps its last readable value and revision here, so
+    /// no write to it can succeed.
+    pub unreadable: BTreeMap<Key, String>,
+}
+
+fn read<T: DeserializeOwned>(entry: &Entry) -> Result<Option<Versioned<T>>, String> {
+    let Some(text) = entry.value.clone() else {
+        return Ok(None);
+    };
+    let value = Arc::new(decode(&text)?);
+    Ok(Some(Versioned {
+        value,
+        revision: entry.revision,
+        text,
+    }))
+}
+
+fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
+    };
+}
+
+fn entries<'a, K: Clone, T>(
+    map: &'a BTreeMap<K, Versioned<T>>,
+    key: fn(K) -> Key,
+) -> impl Iterator<Item = Entry> + 'a {
+    map.iter()
+        .map(move |(id, value)| entry(&key(id.clone()), value))
+}
+
+fn entry<T>(key: &Key, value: &Versioned<T>) -> Entry {
+    Entry {
+        key: key.to_string(),
+        value: Some(Arc::clone(&value.text)),
+        revision: value.revision,
+    }
+}
+
+impl View {
+    pub fn of(snapshot: &Snapshot) -> Self {
+        let mut view = Self {
+            revision: snapshot.revision,
+            ..Self::default()
+        };
+        for entry in &snapshot.entries {
+            view.apply(entry);
+        }
+        view
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        let cluster = self.cluster.iter().map(|value| entry(&Key::Cluster, value));
+        let entries = cluster
+            .chain(entries(&self.nodes, Key::Node))
+            .chain(entries(&self.tenants, Key::Tenant))
+            .chain(entries(&self.specs, Key::Spec))
+            .chain(entries(&self.gone, Key::Gone))
+            .chain(entries(&self.shards, Key::Shard));
+        Snapshot {
+            revision: self.revision,
+            entries: entries.collect(),
+        }
+    }
+
+    /// Takes a change unless a newer one of that key is known. Returns whether cores need to know.
+    pub fn apply(&mut self, entry: &Entry) -> bool {
+        let Some(key) = Key::parse(&entry.key) else {
+            return false;
+        };
+        let known = self.revision_of(&key);
+        if entry.revision <= known || (known == 0 && is_nested(&key, entry)) {
+            return false;
+        }
+        let taken = self.take(&key, entry);
+        set(&mut self.unreadable, &key, taken.clone().err());
+        taken.unwrap_or(true)
+    }
+
+    fn take(&mut self, key: &Key, entry: &Entry) -> Result<bool, String> {
+        let mut is_news = !matches!(key, Key::Planner | Key::Claim(_));
+        match key {
+            Key::Cluster => self.cluster = read(entry)?,
+            Key::Planner => self.planner = read(entry)?,
+            Key::Claim(id) => set(&mut self.claims, id, read(entry)?),
+            Key::Tenant(id) => set(&mut self.tenants, id, read(entry)?),
+            Key::Spec(name) => set(&mut self.specs, name, read(entry)?),
+            Key::Gone(name) => {
+                let gone = read::<Gone>(entry)?;
+                match gone.as_ref().is_some_and(|gone| gone.fence.is_some()) {
+                    true => self.fenced_names.insert(name.clone()),
+                    false => self.fenced_names.remove(name),
+                };
+                set(&mut self.gone, name, gone);
+            }
+            Key::Node(id) => {
+                let node = read::<Node>(entry)?;
+                if let Some(Err(error)) = node.as_ref().map(|node| HostPort::parse(&node.internal))
+                {
+                    return Err(format!(
+                        "has an internal address that {error}; delete it and restart that broker"
+                    ));
+                }
+                set(&mut self.nodes, id, node);
+            }
+            Key::Live(id) => {
+                let live = read::<Live>(entry)?;
+                let role = |live: &Versioned<Live>| (live.process, live.stopping);
+                is_news = live.as_ref().map(role) != self.live.get(id).map(role);
+                set(&mut self.live, id, live);
+            }
+            Key::Shard(id) => {
+                let state = read::<ShardState>(entry)?;
+                if let Some(state) = &state {
+                    state.check()?;
+                    is_news = !self
+                        .shards
+                        .get(id)
+                        .is_some_and(|old| old.is_same_assignment(state));
+                }
+                set(&mut self.shards, id, state);
+            }
+        }
+        Ok(is_news)
+    }
+
+    /// What a write to `key` compares.
+    pub fn revision_of(&self, key: &Key) -> Revision {
+        fn of<T>(value: Option<&Versioned<T>>) -> Revision {
+            value.map_or(0, |value| value.revision)
+        }
+        match key {
+            Key::Cluster => of(self.cluster.as_ref()),
+            Key::Planner => of(self.planner.as_ref()),
+            Key::Node(id) => of(self.nodes.get(id)),
+            Key::Live(id) => of(self.live.get(id)),
+            Key::Claim(id) => of(self.claims.get(id)),
+            Key::Tenant(id) => of(self.tenants.get(id)),
+            Key::Spec(name) => of(self.specs.get(name)),
+            Key::Gone(name) => of(self.gone.get(name)),
+            Key::Shard(id) => of(self.shards.get(id)),
+        }
+    }
+
+    pub fn is_writable(&self, shard: &ShardId) -> bool {
+        self.unreadable.is_empty() || !self.unreadable.contains_key(&Key::Shard(shard.clone()))
+    }
+
+    pub fn shards_of(
+        &self,
+        name: &Name,
+    ) -> impl Iterator<Item = (&ShardId, &Versioned<ShardState>)> {
+        self.shards.range(name.shard(0)..=name.shard(u32::MAX))
+    }
+
+    /// Work that passes over all shards is done this many times less often, in larger batches.
+    pub fn scale(&self) -> u32 {
+        1 + (self.shards.len() / 1000).min(39) as u32
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.state == ClusterState::Running)
+    }
+
+    /// Known not to be registered. During a migration, brokers that read the file never are.
+    pub fn is_absent(&self, node: &NodeId) -> bool {
+        self.is_running() && !self.live.contains_key(node)
+    }
+
+    /// Registered, and neither draining, leaving nor stopping.
+    pub fn is_active(&self, node: &NodeId) -> bool {
+        self.live.get(node).is_some_and(|live| !live.stopping)
+            && self
+                .nodes
+                .get(node)
+                .is_some_and(|node| node.intent == Intent::Active)
+    }
+
+    /// The broker with the data directory it last registered.
+    pub fn replica(&self, node: &NodeId) -> Replica {
+        Replica {
+            node: node.clone(),
+            storage: self.nodes.get(node).and_then(|node| node.storage),
+        }
+    }
+
+    /// Whether the broker is registered with that very data directory.
+    pub fn is_present(&self, replica: &Replica) -> bool {
+        self.live
+            .get(&replica.node)
+            .is_some_and(|live| Some(live.storage) == replica.storage)
+    }
+
+    /// Whether either broker reports that it does not hear the other.
+    pub fn is_cut(&self, a: &NodeId, b: &NodeId) -> bool {
+        let suspects = |by, of| {
+            self.live
+                .get::<NodeId>(by)
+                .is_some_and(|live| live.suspects.contains_key::<NodeId>(of))
+        };
+        suspects(a, b) || suspects(b, a)
+    }
+
+    /// The elected planner, unless its process has lost its registration.
+    pub fn planner(&self) -> Option<&Holder> {
+        let holder = self.planner.as_deref()?;
+        (self.live.get(&holder.node)?.process == holder.process).then_some(holder)
+    }
+
+    /// Whether a write that `earlier`, of the same epoch, has seen is missing here.
+    pub(super) fn has_lost_writes_of(&self, earlier: &Self) -> bool {
+        let is_lost = |key: Key, revision| {
+            self.revision_of(&key) < revision && !self.unreadable.contains_key(&key)
+        };
+        let is_removed = |name: &Name, revision| {
+            self.gone
+                .get(name)
+                .is_some_and(|gone| gone.revision > revision)
+        };
+        let is_older = |id, state: &ShardState| {
+            self.shards
+                .get::<ShardId>(id)
+                .is_some_and(|now| now.generation < state.generation)
+        };
+        let is_reverted = |key: Key| self.revision_of(&key) < earlier.revision_of(&key);
+        // It was removed, or `earlier` would have it.
+        let is_revived =
+            |key: Key| earlier.revision_of(&key) == 0 && self.revision_of(&key) <= earlier.revision;
+        let mut tenants = self.tenants.keys().cloned().map(Key::Tenant);
+        let nodes = self.nodes.keys().cloned().map(Key::Node);
+        if nodes
+            .chain(tenants.clone())
+            .chain([Key::Cluster])
+            .any(is_reverted)
+            || tenants.any(is_revived)
+        {
+            return true;
+        }
+        earlier.shards.iter().any(|(id, state)| {
+            is_older(id, state)
+                || (is_lost(Key::Shard(id.clone()), state.revision)
+                    && !is_removed(&Name::of(id), state.revision))
+        }) || earlier.specs.iter().any(|(name, spec)| {
+            is_lost(Key::Spec(name.clone()), spec.revision) && !is_removed(name, spec.revision)
+        }) || earlier
+            .gone
+            .iter()
+            .any(|(name, gone)| is_lost(Key::Gone(name.clone()), gone.revision))
+    }
+
+    /// Keeps from `earlier` what has become unreadable since.
+    pub(super) fn inherit_unreadable(&mut self, earlier: &Self) {
+        if self.unreadable.is_empty() {
+            return;
+        }
+        for entry in earlier.snapshot().entries {
+            if let Some(key) =
+                Key::parse(&entry.key).filter(|key| self.unreadable.contains_key(key))
+            {
+                // It was read once before.
+                let _ = self.take(&key, &entry);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_brings_token_keys_back_is_a_loss() {
+        let view = |revision, written_at: Option<u64>| {
+            let tenant = written_at.map(|revision| Entry {
+                key: "tenant/t".into(),
+                value: Some(r#"{"v":1,"keys":[]}"#.into()),
+                revision,
+            });
+            View::of(&Snapshot {
+                revision,
+                entries: tenant.into_iter().collect(),
+            })
+        };
+        for (seen, found, is_loss) in [
+            (Some(8), Some(5), true),
+            (None, Some(5), true),
+            (Some(8), Some(8), false),
+            (None, Some(11), false),
+            (Some(8), None, false),
+        ] {
+            assert_eq!(
+                view(1000, found).has_lost_writes_of(&view(10, seen)),
+                is_loss,
+                "{seen:?} {found:?}"
+            );
+        }
+    }
+}

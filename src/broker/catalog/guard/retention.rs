@@ -1,0 +1,131 @@
+//! Lowered retention waits out a grace period: a file caught half written, or a typing error, can be
+//! corrected before it deletes anything.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::Catalog;
+use crate::proto::MonoTime;
+
+/// Retention of a stream. `None` is the broker's setting; 0 is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    pub bytes: Option<u64>,
+    pub age_s: Option<u64>,
+}
+
+impl Limits {
+    /// `wanted`, except where it keeps less than these.
+    fn raised_to(self, wanted: Self, defaults: Self) -> Self {
+        let longer = |old: Option<u64>, new: Option<u64>, default: Option<u64>| {
+            let keeps =
+                |limit: Option<u64>| limit.or(default).filter(|n| *n > 0).unwrap_or(u64::MAX);
+            if keeps(new) < keeps(old) {
+                old
+            } else {
+                new
+            }
+        };
+        Self {
+            bytes: longer(self.bytes, wanted.bytes, defaults.bytes),
+            age_s: longer(self.age_s, wanted.age_s, defaults.age_s),
+        }
+    }
+
+    fn or(self, defaults: Self) -> Self {
+        Self {
+            bytes: self.bytes.or(defaults.bytes),
+            age_s: self.age_s.or(defaults.age_s),
+        }
+    }
+}
+
+/// What these limits delete.
+impl fmt::Display for Limits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.bytes.unwrap_or(0), self.age_s.unwrap_or(0)) {
+            (0, 0) => f.write_str("nothing"),
+            (bytes, 0) => write!(f, "all but the newest {bytes} bytes of each shard"),
+            (0, age) => write!(f, "records older than {age} s"),
+            (bytes, age) => write!(
+                f,
+                "all but the newest {bytes} bytes of each shard, and records older than {age} s"
+            ),
+        }
+    }
+}
+
+/// A grace period has begun.
+#[derive(Debug)]
+pub struct Lowered {
+    pub title: String,
+    pub from: Limits,
+    pub to: Limits,
+}
+
+/// The limits that wait. They are in memory only: a restart begins their grace period again.
+#[derive(Debug, Default)]
+pub struct Grace {
+    period: Duration,
+    defaults: Limits,
+    pending: BTreeMap<String, (Limits, MonoTime)>,
+}
+
+impl Grace {
+    pub fn new(period: Duration, defaults: Limits) -> Self {
+        Self {
+            period,
+            defaults,
+            pending: BTreeMap::new(),
+        }
+    }
+
+    /// Raises `in_force` to what `catalog` says, and schedules what it lowers.
+    pub(super) fn on_catalog(
+        &mut self,
+        catalog: &Catalog,
+        in_force: &mut BTreeMap<String, Limits>,
+        now: MonoTime,
+    ) -> Vec<Lowered> {
+        let mut earlier = std::mem::take(&mut self.pending);
+        let mut lowered = Vec::new();
+        for spec in catalog.streams() {
+            let title = spec.title();
+            let wanted = Limits {
+                bytes: spec.retention.bytes,
+                age_s: spec.retention.age.map(|age| age.as_secs()),
+            };
+            let limits = in_force.entry(title.clone()).or_insert(wanted);
+            *limits = limits.raised_to(wanted, self.defaults);
+            if *limits == wanted {
+                continue;
+            }
+            let running = earlier.remove(&title).filter(|(to, _)| *to == wanted);
+            if running.is_none() {
+                lowered.push(Lowered {
+                    title: title.clone(),
+                    from: limits.or(self.defaults),
+                    to: wanted.or(self.defaults),
+                });
+            }
+            self.pending
+                .insert(title, running.unwrap_or((wanted, now + self.period)));
+        }
+        lowered
+    }
+
+    /// Takes out the limits whose grace period is over.
+    pub(super) fn take_due(&mut self, now: MonoTime) -> Vec<(String, Limits)> {
+        let mut due = Vec::new();
+        self.pending.retain(|title, (limits, at)| {
+            if *at <= now {
+                due.push((title.clone(), *limits));
+            }
+            *at > now
+        });
+        due
+    }
+}

@@ -1,0 +1,43 @@
+//! The catalog in a file and in etcd, and the routes built from it. `felix_uring::catalog` states its invariants.
+
+mod assignments;
+mod declared;
+mod document;
+mod draft;
+pub mod engine;
+mod fault;
+mod floor;
+pub mod guard;
+mod jwks;
+pub mod layout;
+mod model;
+mod names;
+mod parse;
+pub mod pin;
+mod placement;
+mod routes;
+mod section;
+pub mod transition;
+mod watch;
+
+pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
+pub use fault::{nearest, CatalogError, CatalogErrors, Faults};
+pub use fault::{MAX_ERRORS, MORE_ERRORS};
+pub use floor::check_accepted;
+pub use jwks::{parse_jwks, JwksError};
+pub use model::{
+    Assignment, Catalog, Consistency, HostPort, HostPortError, NodeIdx, NodeInfo, ShardedSpec,
+    StreamRetention, Tenant, TenantKey,
+};
+pub use parse::parse_catalog;
+pub use placement::{core_of, rank_nodes};
+pub(crate) use routes::NameSet;
+pub use routes::{NameMap, RouteTable, ShardRoute, StreamRoute};
+pub use section::{Located, Section};
+pub use transition::check_transition;
+pub use watch::{CatalogFile, CatalogWatch};
+pub use {
+    declared::{MAX_REPLICAS, MAX_SHARDS},
+    names::{is_plain, padding_warning},
+    parse::MAX_KEYS_PER_TENANT,
+};

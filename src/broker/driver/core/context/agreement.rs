@@ -1,0 +1,111 @@
+//! Brings the [`Agreement`] from core 0, which makes it, to all cores.
+//!
+//! A turn reads one counter. The lock is taken only when that has changed, about once a second.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::Context;
+use crate::driver::core::host::{Host, Storage};
+use crate::proto::agreement::{Agreement, Time};
+use crate::proto::MonoTime;
+
+/// One for the cores of a broker.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct SharedAgreement {
+    /// The setting `retention-grace-s`.
+    pub grace: OnceLock<Duration>,
+    /// When the first core started, and its wall clock then.
+    start: OnceLock<(Instant, u64)>,
+    version: AtomicU64,
+    latest: Mutex<Agreement>,
+}
+
+impl SharedAgreement {
+    /// For the simulator's checkers.
+    pub fn is_confirmed(&self) -> bool {
+        self.lock().time.is_confirmed
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Agreement> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A core's copy.
+pub(crate) struct Agreed {
+    shared: Arc<SharedAgreement>,
+    started: Instant,
+    version: u64,
+    pub latest: Agreement,
+    /// The time of this turn, since the broker's start.
+    pub now: MonoTime,
+}
+
+impl Agreed {
+    pub(super) fn new(shared: Arc<SharedAgreement>, now: Instant, wall_us: u64) -> Self {
+        let (started, wall_us) = *shared.start.get_or_init(|| (now, wall_us));
+        Self {
+            shared,
+            started,
+            version: 0,
+            latest: Agreement {
+                time: Time::starting_at(wall_us),
+                ..Agreement::default()
+            },
+            now: MonoTime::ZERO,
+        }
+    }
+
+    pub fn grace(&self) -> Duration {
+        self.shared.grace.get().copied().unwrap_or_default()
+    }
+
+    /// The steady clock, in microseconds since 1970.
+    pub fn steady_us(&self) -> u64 {
+        self.latest.time.steady_us(self.now)
+    }
+}
+
+impl<H: Host> Context<H> {
+    pub(super) fn tick_agreement(&mut self) {
+        self.agreed.now = MonoTime::from_micros(self.elapsed_us(self.agreed.started));
+        let shared = &self.agreed.shared;
+        let version = shared.version.load(Ordering::Acquire);
+        if version != self.agreed.version {
+            let latest = shared.lock().clone();
+            self.agreed.version = version;
+            self.follow_agreement(latest);
+        }
+    }
+
+    pub fn publish_agreement(&mut self, agreement: Agreement) {
+        let shared = &self.agreed.shared;
+        *shared.lock() = agreement.clone();
+        self.agreed.version = shared.version.fetch_add(1, Ordering::Release) + 1;
+        self.follow_agreement(agreement);
+    }
+
+    /// The storage gets the time together with the limits that were worked out for it.
+    fn follow_agreement(&mut self, latest: Agreement) {
+        let before = std::mem::replace(&mut self.agreed.latest, latest);
+        let (latest, now) = (&self.agreed.latest, self.agreed.now);
+        let is_same = Arc::ptr_eq(&before.policy, &latest.policy);
+        let is_transient = latest.is_transient(now);
+        if std::mem::replace(&mut self.retention.is_transient, is_transient)
+            || is_transient
+            || !is_same
+        {
+            self.update_limits();
+        }
+        self.storage.set_retention_time(self.agreed.steady_us());
+    }
+
+    /// The time of a record that is appended in this turn.
+    pub fn stamp_us(&self) -> u64 {
+        let time = &self.agreed.latest.time;
+        time.stamp_us(self.agreed.now, self.wall_us)
+    }
+}

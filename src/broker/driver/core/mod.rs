@@ -1,0 +1,110 @@
+//! One core of the broker: its event loop and everything that lives on it.
+//!
+//! A turn: receive datagrams, handle what they brought, take messages of other cores and of the
+//! control threads, take storage completions, run timers, start a commit, send. Answers written
+//! in one turn leave together, so small ones share packets; appends of one turn share a commit.
+//!
+//! Nothing here blocks, and nothing here is shared: other cores are reached by messages only.
+//! `docs/architecture.md` lists the parts in their order.
+
+mod caches;
+mod catalog;
+mod clients;
+mod context;
+mod dispatch;
+mod events;
+mod forwarding;
+mod groups;
+pub(crate) mod host;
+mod inspect;
+mod links;
+mod logs;
+mod peers;
+mod replication;
+mod report;
+#[cfg(feature = "runtime")]
+mod runtime;
+mod settings;
+mod stop;
+mod turn;
+
+use std::time::Instant;
+
+use storage_uring::{Completion, LogRef};
+
+use crate::ids::ShardId;
+use crate::proto::replication::leader::ShardLeader;
+use context::Context;
+use host::Host;
+
+#[cfg(feature = "runtime")]
+#[doc(hidden)]
+pub use context::shard_of;
+pub(crate) use context::SharedAgreement;
+pub use context::{Control, CoreMessage as LaneMsg};
+#[cfg(feature = "runtime")]
+pub use runtime::{Core, CoreEnd, CoreParts};
+pub(crate) use settings::Setup;
+pub use settings::{RebuildBudget, Settings};
+#[cfg(feature = "runtime")]
+#[doc(hidden)]
+pub use {
+    logs::bulk_queued_bytes,
+    runtime::{read_clock, wall_us, Launch},
+};
+
+/// Everything that lives on one core.
+pub(crate) struct EventLoop<H: Host> {
+    cx: Context<H>,
+    leader: replication::Leader<H>,
+    follower: replication::Follower,
+    logs: logs::Logs,
+    caches: caches::Caches,
+    groups: groups::Groups,
+    links: links::Links,
+    forwards: forwarding::Forwards,
+    peers: peers::Peers,
+    clients: clients::Clients,
+    reused: catalog::ReusedNames,
+    must_cut: bool,
+    /// Buffers of `take_completions`.
+    completions: Vec<Completion>,
+    moved_logs: Vec<LogRef>,
+    report_at: Instant,
+    handshake_lines: events::HandshakeLines,
+}
+
+impl<H: Host> EventLoop<H> {
+    pub(crate) fn new(
+        parts: Setup,
+        host: H,
+        pump: H::Network,
+        storage: H::Storage,
+        port: H::Mesh,
+    ) -> Self {
+        let cx = Context::new(parts, host, pump, storage, port);
+        Self {
+            leader: replication::Leader::new(),
+            follower: replication::Follower::default(),
+            logs: logs::Logs::new(&cx),
+            caches: caches::Caches::default(),
+            groups: groups::Groups::default(),
+            links: links::Links::default(),
+            forwards: forwarding::Forwards::new(),
+            peers: peers::Peers::new(cx.settings.max_peer_connections_per_node),
+            clients: clients::Clients::default(),
+            reused: catalog::ReusedNames::default(),
+            must_cut: false,
+            completions: Vec::new(),
+            moved_logs: Vec::new(),
+            report_at: cx.now,
+            handshake_lines: events::HandshakeLines::default(),
+            cx,
+        }
+    }
+
+    /// The machine of a replicated shard this core leads.
+    pub(crate) fn leader(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
+        self.leader.machine_of(shard)
+    }
+}

@@ -1,0 +1,60 @@
+//! Starting the thread of a core.
+
+use std::sync::mpsc::Sender;
+use std::sync::Arc;
+
+use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
+use storage_uring::{RecoveredSet, Storage, StorageConfig};
+
+use super::{Core, CoreEnd, CoreParts};
+use crate::proto::group::GroupLimits;
+
+/// What the thread of a core needs besides its [`CoreParts`].
+pub struct Launch {
+    pub storage: StorageConfig,
+    pub recovered: Arc<RecoveredSet>,
+    pub groups: GroupLimits,
+    /// Told once whether the core has opened its storage and sockets.
+    pub ready: Sender<Result<(), String>>,
+    /// Told the core's index when it ends.
+    pub ended: Sender<usize>,
+}
+
+impl Launch {
+    /// Runs the core on an executor of its own.
+    // Neither generic, `async` nor inlined: any of these would compile the event loop in the caller's package, which a
+    // release build does not optimise.
+    #[inline(never)]
+    pub fn spawn(
+        self,
+        spec: CoreSpec,
+        parts: CoreParts,
+    ) -> Result<CoreHandle<Result<CoreEnd, String>>, StartError> {
+        let (index, ended) = (usize::from(parts.index), self.ended.clone());
+        spawn_core(spec, move || async move {
+            let result = self.run(parts).await;
+            let _ = ended.send(index);
+            result
+        })
+    }
+
+    async fn run(self, parts: CoreParts) -> Result<CoreEnd, String> {
+        let index = parts.index;
+        let opened = match Storage::open(self.storage, self.recovered).await {
+            Ok(storage) => {
+                let metrics = parts.state.metrics().clone();
+                storage.observe_commits(Box::new(move |us| {
+                    metrics.health(index.into()).storage_commit_us.record_us(us)
+                }));
+                Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
+            }
+            Err(error) => Err(format!("core {index}: {error}")),
+        };
+        let _ = self
+            .ready
+            .send(opened.as_ref().map(drop).map_err(String::clone));
+        let mut core = opened?;
+        core.inner.cx.limits.groups = self.groups;
+        Ok(core.run().await)
+    }
+}
