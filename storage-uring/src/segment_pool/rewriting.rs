@@ -68,14 +68,15 @@ impl Worker {
         self.pending > 0 && self.spares.is_empty() && self.can_make_spares()
     }
 
-    /// Whoever waits for a segment hears as often as ever that there is no space.
+    /// Repeats `NoSpace` every tick for a core that waits for a segment, but only if none can be made: the core answers
+    /// that event by refusing the writes that have waited long.
     fn tell_no_space(&mut self, told: &mut Option<Instant>) {
         if told.is_some_and(|told| told.elapsed() < TICK) {
             return;
         }
         *told = Some(Instant::now());
         self.look_at_space();
-        if self.pending > 0 && self.spares.is_empty() {
+        if self.pending > 0 && self.spares.is_empty() && !self.can_make_spares() {
             self.tell(PoolEvent::NoSpace);
         }
     }
@@ -368,6 +369,18 @@ mod tests {
             )
         };
         assert!(events.iter().any(not_now), "{events:?}");
+    }
+
+    #[test]
+    fn a_disk_with_space_is_not_reported_as_full_during_a_rewriting() {
+        let mut bench = bench();
+        bench.worker.pending = 1;
+        bench.worker.rewrite(&bench.plan);
+        let events: Vec<PoolEvent> = bench.events.try_iter().collect();
+        assert!(
+            matches!(events[..], [PoolEvent::NotRewritten { fault: None, .. }]),
+            "{events:?}"
+        );
     }
 
     #[test]
