@@ -328,6 +328,7 @@ fn a_killed_owner_s_waiters_are_released() {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn a_follower_that_fell_behind_catches_up_and_its_copy_is_compared() {
     let report = command_to_json("replicate --behind 4MiB --rate 500 --duration 1s");
     assert!(

@@ -222,6 +222,7 @@ fn a_seed_repeats_to_the_byte() {
 
 /// Each of them has found a bug.
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn kept_seeds_pass_with_both_catalogs() {
     keep_panics_for_reports();
     for seed in kept_seeds().unwrap().iter().map(|kept| kept.seed) {

@@ -25,7 +25,7 @@ fn one_of_two() -> Brokers {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_forwards_pass_large_ones_on_the_same_link() {
-    const LARGE: usize = 4;
+    const LARGE: usize = 8;
     let brokers = Brokers::start_with(2, |spec| {
         spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "67108864".into())];
     });

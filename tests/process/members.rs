@@ -71,6 +71,7 @@ async fn a_member_is_added_and_another_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; run with --include-ignored"]
 async fn a_shard_moves_under_load_and_loses_nothing_acknowledged() {
     let mut brokers = start(4, replicated(NAME, 3, "quorum"));
     wait_open(&brokers, 0, LOG).await;

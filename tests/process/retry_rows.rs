@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use felix_uring::wire::internal::ErrorCode;
+use tokio::task::block_in_place;
 
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::CacheClient;
@@ -271,7 +272,7 @@ async fn run(brokers: Arc<Brokers>, token: Arc<str>, case: Case, log: Log) {
 
 /// Until one more request was shed.
 async fn until_shed(brokers: &Brokers) {
-    let shed = || brokers.metric(0, "felix_forwards_shed_total");
+    let shed = || block_in_place(|| brokers.metric(0, "felix_forwards_shed_total"));
     let (before, deadline) = (shed(), Instant::now() + SOON);
     while shed() == before {
         assert!(Instant::now() < deadline, "nothing was shed");
@@ -284,7 +285,8 @@ async fn until_dialled_in_vain(brokers: &Brokers, node: usize) {
     let name = format!("node-{}", node + 1);
     let deadline = Instant::now() + SOON;
     loop {
-        let status = brokers.cluster.node(0).status();
+        // The request blocks, and the scripted owners on this thread have deadlines to meet.
+        let status = block_in_place(|| brokers.cluster.node(0).status());
         let status = status.unwrap_or_else(|e| panic!("{e}"));
         let peers = status["peers"].as_array().cloned().unwrap_or_default();
         let failed = peers.iter().any(|peer| {
@@ -345,7 +347,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     // Sheds are counted for the broker as a whole: those cases come one by one, when all others are over.
     let (shed, cases): (Vec<_>, Vec<_>) = cases.into_iter().partition(|c| c.row == Row::Shed);
     for case in cases {
-        if running.len() >= 24 {
+        if running.len() >= 12 {
             running
                 .join_next()
                 .await

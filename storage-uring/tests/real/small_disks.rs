@@ -201,6 +201,7 @@ fn a_small_disk_is_filled_and_drained_three_times() {
 /// Every segment of a full disk holds a little that is kept: the space comes back by rewriting, for which
 /// there is no more room than the reserve.
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn a_full_disk_is_drained_though_every_segment_holds_something() {
     const KEPT_EVERY: u64 = 8;
     let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {

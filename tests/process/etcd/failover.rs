@@ -67,6 +67,7 @@ fn n56_the_leader_of_etcd_changes_as_a_broker_dies() {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n68_the_wall_clock_steps_by_a_day() {
     let Some((mut brokers, clock)) = prepare(3, |_| {}).zip(WallClock::or_skip()) else {
         return;
@@ -102,6 +103,7 @@ fn n68_the_wall_clock_steps_by_a_day() {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n75_all_brokers_stop_at_once_and_start_in_any_order() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;

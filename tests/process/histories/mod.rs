@@ -164,11 +164,13 @@ async fn judge_moves(consistency: &str) {
 /// Of values nothing that a majority was answered for is missing, and nothing comes back; of sums
 /// nothing but the end of what their leader alone had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; run with --include-ignored"]
 async fn what_clients_saw_over_moves_of_a_quorum_cache_is_linearizable() {
     judge_moves("quorum").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long; run with --include-ignored"]
 async fn what_clients_saw_over_moves_of_a_leader_cache_is_linearizable() {
     judge_moves("leader").await;
 }

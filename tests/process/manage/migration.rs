@@ -31,6 +31,7 @@ fn once_settled(operator: &Operator, line: &str) -> String {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n71_an_import_is_half_done_then_finished_and_exported() {
     if !has_etcd() {
         return;

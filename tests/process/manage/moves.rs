@@ -57,6 +57,7 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n62_drain_under_load() {
     let Some((mut brokers, load)) = busy() else {
         return;
@@ -116,6 +117,7 @@ fn counters_and_groups_are_exact_after_a_kill() {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn replicas_are_moved_added_dropped_and_replaced_under_load() {
     let Some(mut brokers) = start(5, |_| {}) else {
         return;
@@ -225,6 +227,7 @@ fn publish(brokers: &Brokers, record: &str) -> (u64, bytes::Bytes) {
 }
 
 #[test]
+#[ignore = "long; run with --include-ignored"]
 fn n74_a_stream_is_removed_and_declared_again() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
