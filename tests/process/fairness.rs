@@ -2,8 +2,6 @@
 //!
 //! `FELIX_RECONNECTS` (120) sets how many connections the leak test makes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::PublishOutcome;
@@ -25,41 +23,32 @@ fn one_of_two() -> Brokers {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_forwards_pass_large_ones_on_the_same_link() {
+    // More than the link has streams, so that an idle stream is no reason to choose one.
     const LARGE: usize = 8;
-    let brokers = Brokers::start_with(2, |spec| {
-        spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "67108864".into())];
-    });
+    let brokers = one_of_two();
+    let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
+    let (mut clients, mut unanswered) = (Vec::new(), Vec::new());
+    for _ in 0..LARGE {
+        let client = Client::connect(&brokers, 0).await;
+        let mut large = client.stream(&token).await;
+        large.start_publish(SECOND, &[vec![7u8; MIB]]).await;
+        unanswered.push(owner.next().await);
+        clients.push((client, large));
+    }
     let client = Client::connect(&brokers, 0).await;
     let mut small = client.stream(&token).await;
-    small.must_publish(SECOND, b"warm").await;
-    let other = Client::connect(&brokers, 0).await;
-    let mut large = other.stream(&token).await;
-    let payloads = vec![vec![7u8; MIB]; 12];
-    for _ in 0..LARGE {
-        large.start_publish(SECOND, &payloads).await;
-    }
-    let is_over = Arc::new(AtomicBool::new(false));
-    let over = is_over.clone();
-    let passing = tokio::spawn(async move {
-        let mut passed = 0;
-        while !over.load(Ordering::Acquire) {
-            small.must_publish(SECOND, b"small").await;
-            passed += 1;
-        }
-        passed
-    });
-    for _ in 0..LARGE {
-        let ack = large.answers.ack().await;
-        assert!(
-            matches!(ack.outcome, PublishOutcome::Accepted { .. }),
-            "{ack:?}"
-        );
-    }
-    is_over.store(true, Ordering::Release);
-    let passed = passing.await.expect("the small ones end well");
-    // Behind them on one stream, none would have been answered before the last of them.
-    assert!(passed >= 3, "{passed} small ones were answered meanwhile");
+    small.start_publish(SECOND, &[b"small"]).await;
+    let passing = owner.next().await;
+    assert!(unanswered
+        .iter()
+        .all(|large| large.stream != passing.stream));
+    passing.stored_at(0).await;
+    let ack = small.answers.ack().await;
+    assert!(
+        matches!(ack.outcome, PublishOutcome::Accepted { .. }),
+        "{ack:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
