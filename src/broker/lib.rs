@@ -1,9 +1,11 @@
 //! The part of felix-uring that handles records and makes decisions: codec, state machines, catalog, the event loop of
 //! a core, and the simulator that runs them.
 //!
-//! Depend on `felix-uring`, which exports what is public of this crate under the same paths. Whatever it does not export
-//! may change in any release. This is a package of its own so that a release build need not optimise the commands,
-//! the configuration and the clients of etcd and HTTP, through which no record passes.
+//! Depend on `felix-uring`, which exports what is public of this crate under the same paths. What its documentation does not
+//! show may change in any release.
+//!
+//! This is a package of its own so that a release build need not optimise the commands, the configuration and the
+//! clients of etcd and HTTP, through which no record passes.
 
 // Hooks that only the simulator reads.
 #![cfg_attr(
