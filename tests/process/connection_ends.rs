@@ -172,7 +172,7 @@ async fn connections_this_broker_dialled_are_counted_once_by_the_reason_they_end
     let (mut owner, addr) = ScriptedOwner::start_anywhere(&brokers, &identity, "node-2");
     let relay = UdpRelay::start(addr, 2);
     brokers.set_internal_addr("node-2", relay.addr());
-    brokers.wait_metric(0, "felix_catalog_reloads_total", 1.0);
+    brokers.wait_reloads(0, 1.0);
 
     use_link(&mut owner, &mut stream).await;
     owner.close_connections();

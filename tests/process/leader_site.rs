@@ -88,8 +88,7 @@ impl Site {
         let reloads = "felix_catalog_reloads_total";
         let before = self.brokers.metric(0, reloads);
         self.write_catalog(generation, leader);
-        let long = Duration::from_secs(30);
-        self.brokers.wait_metric_for(0, reloads, before + 1.0, long);
+        self.brokers.wait_reloads(0, before + 1.0);
     }
 
     pub async fn leader(&self, index: usize) -> (PeerClient, PeerStream) {

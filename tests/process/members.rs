@@ -131,7 +131,7 @@ async fn i14_a_shard_without_followers_records_its_generation_before_its_records
     publish(&mut stream, "alone", 10).await;
     // The same leader, at a higher generation.
     assign(&brokers, "stream", NAME, 5, &[0]);
-    brokers.wait_metric_for(0, "felix_catalog_reloads_total", 1.0, LATER);
+    brokers.wait_reloads(0, 1.0);
     publish(&mut stream, "alone", 5).await;
     // And with followers, who are given what it wrote alone.
     assign(&brokers, "stream", NAME, 6, &[0, 1, 2]);
@@ -155,7 +155,7 @@ async fn a_shard_without_followers_is_fenced_by_what_it_has_accepted() {
     let (_client, mut stream) = client(&brokers, 0).await;
     publish(&mut stream, "one", 3).await;
     assign(&brokers, "stream", NAME, 7, &[0]);
-    brokers.wait_metric_for(0, "felix_catalog_reloads_total", 1.0, LATER);
+    brokers.wait_reloads(0, 1.0);
     publish(&mut stream, "seven", 3).await;
     let exit = brokers.cluster.node_mut(0).stop().expect("stopped");
     assert!(exit.is_clean(), "{exit:?}");

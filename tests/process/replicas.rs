@@ -200,15 +200,14 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     let path = site.brokers.cluster.catalog().to_path_buf();
     std::fs::write(path.with_extension("new"), &site.plain_catalog).expect("a file");
     std::fs::rename(path.with_extension("new"), &path).expect("a rename");
-    let long = Duration::from_secs(30);
-    site.brokers
-        .wait_metric_for(0, "felix_catalog_reloads_total", 1.0, long);
+    site.brokers.wait_reloads(0, 1.0);
     for (generation, code) in [(6, ErrorCode::FencedEpoch), (7, ErrorCode::StaleRoute)] {
         let request = records(log, generation, 1, &["b"]);
         assert_eq!(stream.refused(&request).await, code, "at {generation}");
     }
     site.write_catalog(6, "node-2");
     let refused = "felix_catalog_reload_errors_total";
+    let long = Duration::from_secs(30);
     site.brokers.wait_metric_for(0, refused, 1.0, long);
     let status = site.brokers.cluster.node(0).status().expect("a status");
     let error = status["catalog"]["error"].as_str().unwrap_or_default();

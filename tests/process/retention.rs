@@ -121,7 +121,7 @@ async fn space_comes_back_and_readers_of_what_is_gone_are_told() {
             table.insert("retention_bytes".into(), 0.into());
         }
     });
-    brokers.wait_metric(0, "felix_catalog_reloads_total", 1.0);
+    brokers.wait_reloads(0, 1.0);
     publish(&mut stream, MANY..2 * MANY).await;
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     let (base, records) = copy_of(&brokers, 0);

@@ -157,10 +157,17 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
     let (_client, mut s) = client(&brokers, 0).await;
     // More than a segment, so that the oldest one holds nothing but copies.
     let value = "v".repeat(MIB);
+    // Copies may take offsets between the commits.
+    let mut versions = Vec::new();
     for key in 0..16 {
-        ask(&mut s, commit(&key.to_string(), Some(&value))).await;
+        if key == 15 {
+            wait_trimmed(&brokers, 0, 0).await;
+        }
+        let committed = ask(&mut s, commit(&key.to_string(), Some(&value))).await;
+        versions.push(committed["offset"].as_u64().expect("an offset"));
     }
-    let mut first_event = 16;
+    assert!(versions[15] > 15, "{versions:?}");
+    let mut first_event = versions[15];
     for _ in 0..2 {
         let mut offsets = Vec::new();
         for _ in 0..28 {
@@ -177,7 +184,9 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
     brokers.kill(0);
     brokers.start_node(0);
     for key in [0, 15] {
-        assert!(get(&brokers, 0, &key.to_string()).await == (blob(&value), json!(key)));
+        let (found, version) = get(&brokers, 0, &key.to_string()).await;
+        assert_eq!(version, versions[key], "the version of key {key}");
+        assert!(found == blob(&value), "the value of key {key}");
     }
 }
 

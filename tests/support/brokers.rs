@@ -194,18 +194,33 @@ impl Brokers {
     /// Waits until a node's status, which is up to a second old, shows what has happened before this call.
     pub async fn wait_fresh_status(&self, index: usize) {
         let called = Instant::now();
-        loop {
-            let waited = called.elapsed();
-            let status = self.cluster.node(index).status().unwrap_or_default();
-            let is_fresh = |core: &serde_json::Value| {
-                (core["age_ms"].as_u64()).is_some_and(|ms| Duration::from_millis(ms + 1) < waited)
-            };
-            if (status["cores"].as_array()).is_some_and(|cores| cores.iter().all(is_fresh)) {
-                return;
-            }
-            assert!(waited < super::replica_set::LATER, "no report: {status}");
+        while !self.has_reported_since(index, called) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    /// Waits until a node has reloaded its catalog file `count` times. Its cores get the catalog after it is counted.
+    pub fn wait_reloads(&self, index: usize, count: f64) {
+        self.wait_metric_for(
+            index,
+            "felix_catalog_reloads_total",
+            count,
+            super::replica_set::LATER,
+        );
+        let counted = Instant::now();
+        while !self.has_reported_since(index, counted) {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn has_reported_since(&self, index: usize, since: Instant) -> bool {
+        let waited = since.elapsed();
+        let status = self.cluster.node(index).status().unwrap_or_default();
+        assert!(waited < super::replica_set::LATER, "no report: {status}");
+        let is_fresh = |core: &serde_json::Value| {
+            (core["age_ms"].as_u64()).is_some_and(|ms| Duration::from_millis(ms + 1) < waited)
+        };
+        (status["cores"].as_array()).is_some_and(|cores| cores.iter().all(is_fresh))
     }
 
     /// What a node has logged.
