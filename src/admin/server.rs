@@ -276,6 +276,11 @@ mod tests {
         let (server, _state) = start();
         let addr = server.local_addr();
         server.stop();
-        TcpListener::bind(addr).unwrap();
+        // A process that another test is starting holds a copy of the socket until it runs its program.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while let Err(error) = TcpListener::bind(addr) {
+            assert!(Instant::now() < deadline, "{error}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 }
