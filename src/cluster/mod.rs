@@ -11,6 +11,7 @@ mod etcd;
 mod launch;
 mod node;
 mod pki;
+mod ports;
 mod process;
 mod resume;
 mod spec;
@@ -21,8 +22,9 @@ pub(crate) use launch::data_permissions;
 pub use launch::Cluster;
 pub use node::{BrokerNode, NodeExit};
 pub use pki::{open_or_create_signing_key, Authority, NodeCertificates, PkiError};
+pub use ports::free_ports;
 pub use process::{describe_exit, tail, ChildProcess, ChildSpec};
 pub use spec::{
-    free_ports, BrokerProgram, ClusterPlan, ClusterSpec, NodePlan, NodeSite, ShardedSpec, CACHE,
-    KEY_ID, NAMESPACE, STREAM, TENANT,
+    BrokerProgram, ClusterPlan, ClusterSpec, NodePlan, NodeSite, ShardedSpec, CACHE, KEY_ID,
+    NAMESPACE, STREAM, TENANT,
 };

@@ -1,15 +1,13 @@
 //! What a local cluster should look like, and the files that make it so.
 
-use std::collections::HashSet;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::pki::{write_public, Authority, NodeCertificates};
-use super::{open_or_create_signing_key, resume, ClusterError, EtcdSpec};
+use super::{free_ports, open_or_create_signing_key, resume, ClusterError, EtcdSpec};
 use crate::auth::SigningKey;
 use crate::catalog::{CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant};
 use crate::ids::NodeId;
@@ -313,47 +311,6 @@ fn assign<'a>(
         })
 }
 
-/// Loopback ports that were free for UDP and TCP a moment ago, and were not handed out before by
-/// this process. Another process may still take one first; the broker then says so.
-///
-/// They lie below the ports the system gives to sockets that ask for none: a client must not get
-/// the port of a broker that is about to be started again.
-pub fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    static HANDED_OUT: Mutex<Option<HashSet<u16>>> = Mutex::new(None);
-    let mut guard = HANDED_OUT.lock().unwrap_or_else(PoisonError::into_inner);
-    let handed_out = guard.get_or_insert_with(HashSet::new);
-    let candidates = LOWEST_PORT..first_ephemeral_port().max(LOWEST_PORT + 1);
-    let mut ports = Vec::with_capacity(count);
-    for _ in 0..50 * (count + 1) {
-        if ports.len() == count {
-            break;
-        }
-        let port = rand::random_range(candidates.clone());
-        let is_free = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-            && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        if is_free && handed_out.insert(port) {
-            ports.push(port);
-        }
-    }
-    match ports.len() == count {
-        true => Ok(ports),
-        false => Err(std::io::Error::other("too few free loopback ports")),
-    }
-}
-
-/// Services with fixed ports mostly lie below.
-const LOWEST_PORT: u16 = 10_000;
-
-/// Where the system's choice of ports begins.
-fn first_ephemeral_port() -> u16 {
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
-    let first = range
-        .ok()
-        .and_then(|range| range.split_whitespace().next()?.parse().ok());
-    // The kernel's own default.
-    first.unwrap_or(32_768)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -366,7 +323,10 @@ mod tests {
     #[test]
     fn ports_are_distinct() {
         let ports = free_ports(40).unwrap();
-        assert_eq!(ports.iter().collect::<HashSet<_>>().len(), 40);
+        assert_eq!(
+            ports.iter().collect::<std::collections::HashSet<_>>().len(),
+            40
+        );
         let more = free_ports(40).unwrap();
         assert!(more.iter().all(|p| !ports.contains(p)));
     }
