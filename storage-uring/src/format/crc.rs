@@ -105,8 +105,7 @@ fn append_and_shift(crc: u32, bytes: &[u8], other: u32, len: usize) -> Option<u3
 /// The register after `len` zero bytes.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
-#[allow(unused_unsafe, reason = "as below")]
-unsafe fn shift(register: u32, len: usize) -> u32 {
+fn shift(register: u32, len: usize) -> u32 {
     use std::arch::x86_64::{
         _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi128_si64, _mm_cvtsi64_si128,
     };
@@ -122,19 +121,16 @@ unsafe fn shift(register: u32, len: usize) -> u32 {
         }
         table
     };
-    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
-    unsafe {
-        let mut crc = u64::from(more(register, &[0; 7][..len % 8]));
-        let mut words = len / 8;
-        while words > 0 {
-            let step = words.min(FACTORS.len());
-            let factor = _mm_cvtsi64_si128(i64::from(FACTORS[step - 1]));
-            let product = _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(crc as i64), factor);
-            crc = _mm_crc32_u64(0, _mm_cvtsi128_si64(product) as u64);
-            words -= step;
-        }
-        crc as u32
+    let mut crc = u64::from(more(register, &[0; 7][..len % 8]));
+    let mut words = len / 8;
+    while words > 0 {
+        let step = words.min(FACTORS.len());
+        let factor = _mm_cvtsi64_si128(i64::from(FACTORS[step - 1]));
+        let product = _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(crc as i64), factor);
+        crc = _mm_crc32_u64(0, _mm_cvtsi128_si64(product) as u64);
+        words -= step;
     }
+    crc as u32
 }
 
 fn general(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
@@ -147,69 +143,55 @@ fn general(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
-#[allow(
-    unused_unsafe,
-    reason = "the intrinsics are unsafe up to Rust 1.86, safe from 1.87 on"
-)]
-unsafe fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
+fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u32, _mm_crc32_u64};
-    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
-    unsafe {
-        let mut crc = u64::from(u32::MAX);
-        crc = _mm_crc32_u64(crc, log);
-        crc = _mm_crc32_u64(crc, offset);
-        let crc = _mm_crc32_u32(crc as u32, len);
-        match rest.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
-            true => !in_thirds(crc, rest),
-            false => !more(crc, rest),
-        }
+    let mut crc = u64::from(u32::MAX);
+    crc = _mm_crc32_u64(crc, log);
+    crc = _mm_crc32_u64(crc, offset);
+    let crc = _mm_crc32_u32(crc as u32, len);
+    match rest.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
+        // SAFETY: the CPU has both features.
+        true => !unsafe { in_thirds(crc, rest) },
+        false => !more(crc, rest),
     }
 }
 
 /// [`more`] on three thirds at once: the instruction takes three cycles, and one can start in each.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
-#[allow(unused_unsafe, reason = "as above")]
-unsafe fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
+fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::_mm_crc32_u64;
     let third = bytes.len() / 24 * 8;
     let words = |nth: usize| bytes[nth * third..][..third].chunks_exact(8);
     let word = |it: &[u8]| super::get_u64(it, 0);
     let (mut a, mut b, mut c) = (u64::from(register), 0, 0);
-    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
-    unsafe {
-        for ((first, second), last) in words(0).zip(words(1)).zip(words(2)) {
-            a = _mm_crc32_u64(a, word(first));
-            b = _mm_crc32_u64(b, word(second));
-            c = _mm_crc32_u64(c, word(last));
-        }
-        let joined = shift(a as u32, 2 * third) ^ shift(b as u32, third) ^ c as u32;
-        more(joined, &bytes[3 * third..])
+    for ((first, second), last) in words(0).zip(words(1)).zip(words(2)) {
+        a = _mm_crc32_u64(a, word(first));
+        b = _mm_crc32_u64(b, word(second));
+        c = _mm_crc32_u64(c, word(last));
     }
+    let joined = shift(a as u32, 2 * third) ^ shift(b as u32, third) ^ c as u32;
+    more(joined, &bytes[3 * third..])
 }
 
 /// The register after `bytes`.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 #[inline]
-#[allow(unused_unsafe, reason = "as above")]
-unsafe fn more(register: u32, bytes: &[u8]) -> u32 {
+fn more(register: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u64, _mm_crc32_u8};
     let mut crc = u64::from(register);
     let mut words = bytes.chunks_exact(8);
-    // SAFETY: pure register instructions; the caller made sure that the CPU has them.
-    unsafe {
-        for word in &mut words {
-            let mut raw = [0u8; 8];
-            raw.copy_from_slice(word);
-            crc = _mm_crc32_u64(crc, u64::from_le_bytes(raw));
-        }
-        let mut crc = crc as u32;
-        for byte in words.remainder() {
-            crc = _mm_crc32_u8(crc, *byte);
-        }
-        crc
+    for word in &mut words {
+        let mut raw = [0u8; 8];
+        raw.copy_from_slice(word);
+        crc = _mm_crc32_u64(crc, u64::from_le_bytes(raw));
     }
+    let mut crc = crc as u32;
+    for byte in words.remainder() {
+        crc = _mm_crc32_u8(crc, *byte);
+    }
+    crc
 }
 
 #[cfg(test)]
