@@ -1,14 +1,18 @@
-//! What `quorum` and consumer groups promise while an operator changes a shard on etcd.
+//! What `quorum`, conditional writes and consumer groups promise while an operator changes a shard on etcd.
 
-use super::script::{Setup, STREAM};
+use serde_json::json;
+
+use super::script::{Setup, CACHE, STREAM};
 use crate::proto::group::GroupOp;
 use crate::sim::consumers::GroupAt;
 use crate::sim::core::CoreInput;
-use crate::sim::disk::SimLog::Stream;
+use crate::sim::disk::SimLog::{Cache, Stream};
 use crate::sim::world::World;
+use crate::wire::client::{Answer, ToClient};
 
 scenarios! {
     quorum_waits_for_a_second_replica: Setup { replicas: 1, ..Setup::etcd(3) },
+    a_follower_returns_while_locks_are_granted: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(2) },
     acks_are_stored_before_a_hand_over: Setup::etcd(3),
     a_group_goes_on_while_replicas_change: Setup::etcd(4),
 }
@@ -46,6 +50,39 @@ fn quorum_waits_for_a_second_replica(w: &mut World) {
     w.until(|w| w.env.state(STREAM).replicas.len() == 3 && w.env.is_redundant(STREAM));
     w.pass(3_000);
     assert_eq!(w.publish(0, 1), 1);
+}
+
+/// The leader grants locks alone, and its follower comes back on a slow link, so it is always a little behind.
+fn a_follower_returns_while_locks_are_granted(w: &mut World) {
+    begin(w, 1);
+    let is_in_sync = |w: &World| !w.env.state(CACHE).in_sync.is_empty();
+    w.kill(1);
+    w.until(|w| !is_in_sync(w));
+    w.env.slow_factor[1] = 100;
+    w.boot(1);
+    let conn = w.new_connection();
+    w.nodes[0][0].authenticate(conn, 0, true);
+    let mut granted = None;
+    for key in 0..2_000 {
+        let lock = json!({"type": "cache_put_if", "key": key.to_string(), "value": "", "condition": "absent",
+            "request_id": key});
+        w.nodes[0][0].send_json(&mut w.env, conn, CACHE, lock);
+        w.pass(10);
+        for (_, frame) in w.take_unclaimed_frames() {
+            if let ToClient::Answer(Answer::CacheConditionResult(it)) = frame {
+                granted = granted.max(it.version);
+            }
+        }
+        if is_in_sync(w) {
+            break;
+        }
+    }
+    assert!(is_in_sync(w), "I40: the follower stays out of sync");
+    let (granted, held) = (granted.expect("a lock"), w.log(1, Cache).tail());
+    assert!(
+        granted < held,
+        "I53: a follower that holds {held} records is in sync, and lock {granted} is granted"
+    );
 }
 
 fn acks_are_stored_before_a_hand_over(w: &mut World) {
