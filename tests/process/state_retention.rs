@@ -199,18 +199,22 @@ async fn an_old_follower_holds_retention_back_until_it_is_gone() {
     let is_refused = |it: &Value| it.to_string().contains("upgrade every broker");
     ask_until(&brokers, 0, commit("probe", None), is_refused).await;
     let event = s.must_publish(KEPT, "event").await;
+    let deadline = Instant::now() + LATER;
+    let mut is_held = false;
+    while !is_held {
+        assert!(Instant::now() < deadline, "{}", brokers.log(0));
+        brokers.wait_fresh_status(0).await;
+        is_held = brokers
+            .log(0)
+            .contains("retention is held back: a follower");
+        let page = ask(&mut s, read(event)).await;
+        assert_eq!(page["records"][0]["offset"], event, "{page}");
+    }
     brokers.wait_metric_for(0, "felix_retention_held_shards", 1.0, LATER);
-    assert_eq!(
-        ask(&mut s, read(event)).await["records"][0]["offset"],
-        event
-    );
 
     old.close_connections();
     drop(old);
     assign(&brokers, "stream", KEPT, 5, &[0, 1]);
     wait_trimmed(&brokers, 0, event).await;
-    assert!(brokers
-        .log(0)
-        .contains("retention is held back: a follower"));
     assert_eq!(get(&brokers, 0, "key").await, (blob("1"), json!(0)));
 }

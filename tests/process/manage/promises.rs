@@ -52,8 +52,8 @@ async fn insist(brokers: &Brokers, request: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_replicas_are_quorum_and_one_disk_never_is() {
-    let Some(mut brokers) = start(3, |spec| {
+async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
+    let Some(brokers) = start(3, |spec| {
         spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
         spec.caches = vec![replicated("jobs", 3, "leader").led_by(&[0])];
     }) else {
@@ -96,21 +96,37 @@ async fn three_replicas_are_quorum_and_one_disk_never_is() {
     let before = brokers.shard_of("cache", "jobs").generation;
     operator.change("set cache/t1/default/jobs --consistency quorum");
     assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_disk_acknowledges_nothing_as_quorum() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
     insist(&brokers, publish()).await;
     (1..3).for_each(|node| brokers.kill(node));
     let set = operator.json(&format!(
         "set {JOBS} --replicas 3 --consistency quorum --yes"
     ));
     assert_eq!(set["outcome"], "started");
+    // Until the leader hears of the change, it acknowledges as before.
+    let (mut stored, deadline) = (1, Instant::now() + LATER);
+    while !is_error(&ask(&brokers, publish()).await) {
+        stored += 1;
+        assert!(Instant::now() < deadline, "one disk has taken {stored}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     operator.wait_attention("quorum_pending");
     eventually("the warning", || brokers.log(0).contains("second replica"));
     let refused = ask(&brokers, publish()).await;
     assert_eq!(refused["code"], "shard_unavailable", "{refused}");
     let read = json!({"type": "stream_read", "shard": 0, "from": 0});
-    assert_eq!(insist(&brokers, read).await["next_offset"], 1);
+    assert_eq!(insist(&brokers, read).await["next_offset"], stored);
     brokers.start_all();
-    assert_eq!(insist(&brokers, publish()).await["offset"], 1);
+    assert_eq!(insist(&brokers, publish()).await["offset"], stored);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

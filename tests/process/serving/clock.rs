@@ -87,13 +87,14 @@ async fn steps_of_the_clock_change_no_ttl_and_delete_no_young_record() {
     clock.set_offset(-WRONG_S);
     cache.put_for("after", b"v", Some(1_000)).await.unwrap();
     stream.must_publish(KEPT.name, "late").await;
-    brokers.wait_metric(0, "felix_wrong_clocks", 1.0);
     tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(base_later(&brokers, 0).await, 0);
     assert_eq!(cache.get("before").await, None);
     assert_eq!(cache.get("after").await, None);
     clock.set_offset(WRONG_S);
     assert_eq!(base_later(&brokers, 0).await, 0);
     assert!(cache.get("lock").await.is_some());
+    brokers.wait_metric(0, "felix_wrong_clocks", 1.0);
     assert_eq!(
         brokers.log(0).matches("a wall clock has stepped").count(),
         1
@@ -112,6 +113,7 @@ async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_o
     brokers.cluster.node_mut(1).kill().unwrap();
     clock.set_offset(WRONG_S);
     brokers.start_node(1);
+    assert_eq!(base_later(&brokers, 1).await, 0);
     (0..3).for_each(|node| brokers.wait_metric_for(node, "felix_wrong_clocks", 1.0, LATER));
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
@@ -124,10 +126,13 @@ async fn a_default_that_one_broker_alone_has_deletes_nothing_and_is_reported() {
     wait_open(&brokers, 0, KEPT).await;
     publish(&brokers, 0, 3).await;
     wait_level(&brokers, 0, KEPT, 3).await;
-    brokers.wait_metric_for(1, "felix_retention_defaults_differing", 2.0, LATER);
+    // Until the records are older than the second broker's default.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(base_later(&brokers, 1).await, 0);
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
     assert_eq!(base_later(&brokers, 1).await, 0);
+    brokers.wait_metric_for(1, "felix_retention_defaults_differing", 2.0, LATER);
     assert!(brokers.log(1).contains("other retention defaults"));
 }
 

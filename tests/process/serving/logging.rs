@@ -1,13 +1,15 @@
-//! Standard error that is full, closed or never read.
+//! Log filters, and standard error that is full, closed or never read.
 
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use super::{serve, Running};
+use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::felix;
+use crate::support::replica_set::replicated;
 
 fn full_disk() -> OwnedFd {
     std::fs::File::options()
@@ -53,4 +55,17 @@ async fn a_log_nobody_reads_blocks_neither_a_core_nor_the_stop() {
 fn an_error_that_cannot_be_printed_keeps_its_exit_status() {
     let status = felix(&["serve"]).stderr(full_disk()).status().unwrap();
     assert_eq!(status.code(), Some(2));
+}
+
+#[test]
+fn a_filter_selects_a_module_by_its_public_path() {
+    let brokers = Brokers::start_with(2, |spec| {
+        spec.streams = vec![replicated(FIRST, 2, "quorum")];
+        let filter = "--log=error,felix_uring::driver::core::links=info";
+        spec.extra_args.push(filter.into());
+    });
+    eventually("a line of the module", || {
+        brokers.log(0).contains("peer link up")
+    });
+    assert!(!brokers.log(0).contains("logs recovered"));
 }
