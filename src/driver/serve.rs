@@ -14,7 +14,7 @@ use shard_executor::topology::{
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 
-use super::core::{Control, CoreEnd, CoreParts, Launch};
+use super::core::{Control, CoreEnd, CoreParts, Launch, INBOX_CAPACITY};
 use super::data_dir::DataDirWatch;
 use super::disks::Disks;
 use super::identity::CatalogKeeper;
@@ -31,9 +31,6 @@ use crate::ids::NodeId;
 use crate::metrics::{CoreMetrics, MetricsHub};
 use crate::preflight::{self, Demand, PreflightInput};
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
-
-/// Control messages a core may have unread.
-pub(super) const INBOX_CAPACITY: usize = 256;
 
 /// Why a broker did not start or did not end in order.
 #[derive(Debug, thiserror::Error)]

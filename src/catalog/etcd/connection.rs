@@ -4,18 +4,18 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
+use bytes::{Buf, BufMut, Bytes};
 use tokio::sync::Mutex;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
 
-use super::messages::{AuthenticateRequest, AuthenticateResponse};
 use super::Settings;
+use crate::catalog::engine::etcd::{self, AnswerError, Call};
 use crate::catalog::engine::store::StoreError;
 use crate::catalog::HostPort;
 use crate::tls::EtcdTls;
@@ -66,12 +66,12 @@ impl Connection {
         })
     }
 
-    async fn send<Q: Message + 'static, A: Message + Default + 'static>(
+    async fn send(
         &self,
         method: &'static str,
         token: Option<AsciiMetadataValue>,
-        messages: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Streaming<A>, Status> {
+        messages: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<Streaming<Bytes>, Status> {
         let mut request = tonic::Request::new(messages);
         // A member that is cut off from its cluster then refuses calls and ends watches.
         request
@@ -86,20 +86,16 @@ impl Connection {
             .await
             .map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(method);
-        Ok(grpc
-            .streaming(request, path, ProstCodec::default())
-            .await?
-            .into_inner())
+        Ok(grpc.streaming(request, path, Encoded).await?.into_inner())
     }
 
-    async fn exchange<A: Message + Default + 'static>(
+    async fn exchange(
         &self,
-        method: &'static str,
+        call: Call,
         token: Option<AsciiMetadataValue>,
-        message: impl Message + 'static,
-    ) -> Result<A, Status> {
+    ) -> Result<Bytes, Status> {
         let mut responses = self
-            .send(method, token, tokio_stream::once(message))
+            .send(call.method, token, tokio_stream::once(call.message))
             .await?;
         let response = responses.message().await?;
         // A stream that is dropped before its end is reset.
@@ -108,27 +104,23 @@ impl Connection {
     }
 
     /// Authenticates when etcd asks for it, so that it can be switched on and off while brokers run.
-    pub async fn call<A: Message + Default + 'static>(
-        &self,
-        method: &'static str,
-        message: impl Message + Clone + 'static,
-    ) -> Result<A, StoreError> {
+    pub async fn call(&self, call: Call) -> Result<Bytes, StoreError> {
         let token = self.token.lock().await.clone();
-        let mut result = self.exchange(method, token.clone(), message.clone()).await;
+        let mut result = self.exchange(call.clone(), token.clone()).await;
         let has_user = self.settings.user_and_password_file.is_some();
         if has_user && result.as_ref().is_err_and(is_about_credentials) {
             let token = self.renew(token).await?;
-            result = self.exchange(method, token, message).await;
+            result = self.exchange(call, token).await;
         }
         result.map_err(|status| self.error(&status))
     }
 
     /// Uses the token of an earlier [`call`](Self::call).
-    pub async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
+    pub async fn stream(
         &self,
         method: &'static str,
-        messages: impl Stream<Item = Q> + Send + 'static,
-    ) -> Result<Streaming<A>, StoreError> {
+        messages: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Result<Streaming<Bytes>, StoreError> {
         let token = self.token.lock().await.clone();
         self.send(method, token, messages)
             .await
@@ -145,18 +137,66 @@ impl Connection {
             .user_and_password()
             .map_err(StoreError::Denied)?;
         if let Some((name, password)) = user.filter(|_| *token == refused) {
-            let request = AuthenticateRequest { name, password };
-            let response = self
-                .exchange("/etcdserverpb.Auth/Authenticate", None, request)
+            let answer = self
+                .exchange(Call::authenticate(name, password), None)
                 .await;
-            let response: AuthenticateResponse = response.map_err(|status| self.error(&status))?;
-            *token = response.token.parse().ok();
+            let text = etcd::token(answer.map_err(|status| self.error(&status))?);
+            *token = text.map_err(|error| self.answer_error(error))?.parse().ok();
         }
         Ok(token.clone())
     }
 
     pub fn error(&self, status: &Status) -> StoreError {
         classify(&self.endpoint, status)
+    }
+
+    pub fn unavailable(&self, why: &str) -> StoreError {
+        self.error(&Status::unavailable(why))
+    }
+
+    pub fn answer_error(&self, error: AnswerError) -> StoreError {
+        match error {
+            AnswerError::Compacted => StoreError::Compacted,
+            AnswerError::LeaseExpired => StoreError::LeaseExpired,
+            AnswerError::Unusable(why) => self.unavailable(&why),
+        }
+    }
+}
+
+/// Passes messages on as bytes, because [`etcd`] encodes and decodes them.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
     }
 }
 

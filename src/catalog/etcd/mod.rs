@@ -8,8 +8,6 @@ mod blocking;
 mod client;
 #[cfg(feature = "runtime")]
 mod connection;
-#[cfg(feature = "runtime")]
-mod messages;
 mod settings;
 
 pub(crate) use settings::{Settings, Url};

@@ -114,7 +114,7 @@ impl Admission {
     pub fn checkpoint(&self, member: &Member) -> Checkpoint {
         let listeners = [self.config.client_listen, self.config.internal_listen];
         Checkpoint {
-            view: Arc::new(member.view().clone()),
+            view: member.view().shared(),
             listeners: member
                 .has_registered()
                 .then_some(listeners)

@@ -4,7 +4,6 @@
 //! to the data directory for it, so that a slow disk delays no keep-alive.
 
 mod admission;
-mod outbox;
 mod thread;
 
 use std::path::PathBuf;

@@ -9,7 +9,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::admission::Admission;
-use super::outbox::Outbox;
 use super::{Report, Stage, SAVE_PERIOD};
 use crate::admin::{MemberSnapshot, SharedState};
 use crate::catalog::engine::member::{Member, MemberConfig, Output, Task};
@@ -20,7 +19,7 @@ use crate::catalog::engine::view::View;
 use crate::catalog::etcd::{Client, Settings};
 use crate::catalog::{core_of, Catalog};
 use crate::config::Config;
-use crate::driver::core::{wall_us, Control};
+use crate::driver::core::{wall_us, Control, Outbox};
 use crate::driver::serve::catalog_snapshot;
 use crate::proto::MonoTime;
 

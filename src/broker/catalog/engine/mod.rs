@@ -4,6 +4,8 @@
 //! it, registers the broker, stores what the broker's leaders propose and, when elected, plans.
 //! Every write compares the revision it was decided on, so one that lands late or twice does nothing.
 
+#[cfg(feature = "runtime")]
+pub mod etcd;
 pub mod export;
 pub mod import;
 pub mod key;

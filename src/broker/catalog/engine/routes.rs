@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
@@ -62,7 +61,7 @@ impl View {
                 .and_then(|cluster| cluster.name.clone()),
             by_hand: Default::default(),
             withheld: Default::default(),
-            view: Some(Arc::new(self.clone())),
+            view: Some(self.shared()),
         }
     }
 

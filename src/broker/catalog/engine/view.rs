@@ -107,6 +107,12 @@ impl View {
         view
     }
 
+    /// A copy. `clone` would be compiled into the caller, which may not be optimised.
+    #[inline(never)]
+    pub fn shared(&self) -> Arc<Self> {
+        Arc::new(self.clone())
+    }
+
     pub fn snapshot(&self) -> Snapshot {
         let cluster = self.cluster.iter().map(|value| entry(&Key::Cluster, value));
         let entries = cluster

@@ -19,6 +19,8 @@ pub(crate) mod host;
 mod inspect;
 mod links;
 mod logs;
+#[cfg(feature = "runtime")]
+mod outbox;
 mod peers;
 mod replication;
 mod report;
@@ -50,6 +52,7 @@ pub use settings::{RebuildBudget, Settings};
 #[doc(hidden)]
 pub use {
     logs::bulk_queued_bytes,
+    outbox::{Outbox, INBOX_CAPACITY},
     runtime::{read_clock, wall_us, Launch},
 };
 

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use shard_executor::InboxSender;
 
+use super::Control;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
-use crate::driver::core::Control;
-use crate::driver::serve::INBOX_CAPACITY;
 use crate::ids::ShardId;
 
-pub(super) struct Outbox {
+/// Control messages a core may have unread.
+pub const INBOX_CAPACITY: usize = 256;
+
+pub struct Outbox {
     core: InboxSender<Control>,
     pub catalog: Option<Arc<Catalog>>,
     stored: BTreeMap<Arc<ShardId>, ProposalId>,
