@@ -8,13 +8,14 @@ use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_broker::driver::catalog_outbox::INBOX_CAPACITY;
 use shard_executor::rt::{CoreHandle, CoreSpec};
 use shard_executor::topology::{
     place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
 };
 use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 
-use super::core::{Control, CoreEnd, CoreParts, Launch, INBOX_CAPACITY};
+use super::core::{Control, CoreEnd, CoreParts, Launch};
 use super::data_dir::DataDirWatch;
 use super::disks::Disks;
 use super::identity::CatalogKeeper;

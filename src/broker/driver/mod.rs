@@ -10,6 +10,8 @@ macro_rules! delegate {
     };
 }
 
+#[cfg(feature = "runtime")]
+pub mod catalog_outbox;
 pub mod core;
 #[cfg(feature = "runtime")]
 pub mod dial_sockets;

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_broker::driver::catalog_outbox::Outbox;
 use shard_executor::InboxSender;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,7 +20,7 @@ use crate::catalog::engine::view::View;
 use crate::catalog::etcd::{Client, Settings};
 use crate::catalog::{core_of, Catalog};
 use crate::config::Config;
-use crate::driver::core::{wall_us, Control, Outbox};
+use crate::driver::core::{wall_us, Control};
 use crate::driver::serve::catalog_snapshot;
 use crate::proto::MonoTime;
 

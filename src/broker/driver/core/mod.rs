@@ -19,8 +19,6 @@ pub(crate) mod host;
 mod inspect;
 mod links;
 mod logs;
-#[cfg(feature = "runtime")]
-mod outbox;
 mod peers;
 mod replication;
 mod report;
@@ -52,7 +50,6 @@ pub use settings::{RebuildBudget, Settings};
 #[doc(hidden)]
 pub use {
     logs::bulk_queued_bytes,
-    outbox::{Outbox, INBOX_CAPACITY},
     runtime::{read_clock, wall_us, Launch},
 };
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shard_executor::InboxSender;
 
-use super::Control;
+use super::core::Control;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::ids::ShardId;
