@@ -48,6 +48,12 @@ async fn publish(brokers: &Brokers, node: usize, count: usize) {
 
 /// Where a replica begins once retention has had several turns.
 async fn base_later(brokers: &Brokers, node: usize) -> u64 {
+    // A follower that has restarted lists a log only after its leader has sent it a request.
+    let deadline = Instant::now() + LATER;
+    while status_of(brokers, node, KEPT).is_null() {
+        assert!(Instant::now() < deadline, "node {node} lists no such log");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     brokers.wait_fresh_status(node).await;
     brokers.wait_fresh_status(node).await;
     status_of(brokers, node, KEPT)["base_offset"]
