@@ -150,7 +150,7 @@ impl BrokerNode {
         Ok(())
     }
 
-    /// Freezes the process.
+    /// Freezes the process, and waits until all its threads stand still.
     pub fn sigstop(&mut self) -> Result<(), ClusterError> {
         self.signal(libc::SIGSTOP)
     }

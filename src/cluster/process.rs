@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How often a child is looked at while we wait for it.
 const WAIT_STEP: Duration = Duration::from_millis(5);
+/// A thread that waits for the disk stops only afterwards.
+const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// What to start.
 #[derive(Debug, Clone, Default)]
@@ -89,7 +91,7 @@ impl ChildProcess {
         self.child.id()
     }
 
-    /// Sends a signal unless the child is known to have ended.
+    /// Sends a signal unless the child is known to have ended. After SIGSTOP it waits until the child stands still.
     pub fn signal(&mut self, signal: i32) -> std::io::Result<()> {
         if self.poll_exit()?.is_some() {
             return Ok(());
@@ -98,9 +100,32 @@ impl ChildProcess {
         // SAFETY: kill has no memory effects; the pid is our unreaped child's, so it cannot have
         // been given to another process.
         match unsafe { libc::kill(pid, signal) } {
+            0 if signal == libc::SIGSTOP => self.wait_stopped(),
             0 => Ok(()),
             _ => Err(std::io::Error::last_os_error()),
         }
+    }
+
+    /// One thread takes SIGSTOP when it next gets a CPU, and the others run on until then.
+    fn wait_stopped(&self) -> std::io::Result<()> {
+        let deadline = Instant::now() + STOP_PATIENCE;
+        let options = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT | libc::WNOHANG;
+        while Instant::now() < deadline {
+            // SAFETY: all zeros is a valid `siginfo_t`, and waitid writes nothing else. With WNOWAIT the child
+            // is not reaped.
+            let pid = unsafe {
+                let mut info: libc::siginfo_t = std::mem::zeroed();
+                if libc::waitid(libc::P_PID, self.child.id(), &mut info, options) != 0 {
+                    return Err(std::io::Error::last_os_error());
+                }
+                info.si_pid()
+            };
+            if pid != 0 {
+                return Ok(());
+            }
+            std::thread::sleep(WAIT_STEP);
+        }
+        Err(std::io::ErrorKind::TimedOut.into())
     }
 
     /// The exit status if the child has ended.
