@@ -28,6 +28,12 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     let brokers = one_of_two();
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
+    // Size chooses the stream only on a link that is up.
+    let first = Client::connect(&brokers, 0).await;
+    let mut first_stream = first.stream(&token).await;
+    first_stream.start_publish(SECOND, &[b"first"]).await;
+    owner.next().await.stored_at(0).await;
+    first_stream.answers.ack().await;
     let (mut clients, mut unanswered) = (Vec::new(), Vec::new());
     for _ in 0..LARGE {
         let client = Client::connect(&brokers, 0).await;
@@ -43,7 +49,7 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     assert!(unanswered
         .iter()
         .all(|large| large.stream != passing.stream));
-    passing.stored_at(0).await;
+    passing.stored_at(1).await;
     let ack = small.answers.ack().await;
     assert!(
         matches!(ack.outcome, PublishOutcome::Accepted { .. }),
