@@ -2,10 +2,11 @@
 //!
 //! `FELIX_RECONNECTS` (120) sets how many connections the leak test makes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::PublishOutcome;
-use felix_uring::wire::internal::Message;
+use felix_uring::wire::internal::{ErrorCode, Message};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
@@ -28,12 +29,6 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     let brokers = one_of_two();
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
-    // Size chooses the stream only on a link that is up.
-    let first = Client::connect(&brokers, 0).await;
-    let mut first_stream = first.stream(&token).await;
-    first_stream.start_publish(SECOND, &[b"first"]).await;
-    owner.next().await.stored_at(0).await;
-    first_stream.answers.ack().await;
     let (mut clients, mut unanswered) = (Vec::new(), Vec::new());
     for _ in 0..LARGE {
         let client = Client::connect(&brokers, 0).await;
@@ -49,12 +44,41 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     assert!(unanswered
         .iter()
         .all(|large| large.stream != passing.stream));
-    passing.stored_at(1).await;
+    passing.stored_at(0).await;
     let ack = small.answers.ack().await;
     assert!(
         matches!(ack.outcome, PublishOutcome::Accepted { .. }),
         "{ack:?}"
     );
+}
+
+/// A retry is given its stream before the link places it, as is a forward whose link is not up yet.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_and_small_forwards_that_are_retried_share_no_stream() {
+    let brokers = one_of_two();
+    let mut owner = ScriptedOwner::start(&brokers, 1);
+    let token = brokers.token();
+    let client = Client::connect(&brokers, 0).await;
+    let mut used = [BTreeSet::new(), BTreeSet::new()];
+    for (bytes, used) in [100 << 10, 5].into_iter().zip(&mut used) {
+        for _ in 0..12 {
+            let mut stream = client.stream(&token).await;
+            let retry = loop {
+                stream.start_publish(SECOND, &[vec![7u8; bytes]]).await;
+                owner.next().await.refuse(ErrorCode::Overload).await;
+                tokio::select! {
+                    retry = owner.next() => break retry,
+                    // On a busy host the time for retries can pass before the refusal arrives.
+                    _ = stream.answers.ack() => {}
+                }
+            };
+            used.insert(retry.stream);
+            retry.stored_at(0).await;
+            stream.answers.ack().await;
+        }
+    }
+    let [large, small] = used;
+    assert!(large.is_disjoint(&small), "{large:?} and {small:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

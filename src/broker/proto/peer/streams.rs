@@ -5,6 +5,8 @@
 //! bytes are. It does not know what a request is, and keeps no order between streams: requests
 //! that depend on each other are pinned to one stream by the caller.
 
+use std::ops::Range;
+
 /// Streams a connection can have at most.
 pub const MAX_STREAMS: usize = 8;
 
@@ -57,15 +59,27 @@ impl Streams {
         self.unanswered_bytes.iter().sum()
     }
 
+    /// A stream for a request that must be pinned before a connection can place it. Keys spread over the
+    /// streams of the request's size class.
+    pub(crate) fn by_key(&self, bytes: u32, key: u64) -> StreamSlot {
+        let class = self.size_class(bytes);
+        StreamSlot((class.start + key as usize % class.len()) as u8)
+    }
+
     fn least_loaded(&self, bytes: u32) -> StreamSlot {
+        let class = self.size_class(bytes);
+        let best = class.min_by_key(|&i| self.unanswered_bytes[i]).unwrap_or(0);
+        StreamSlot(best as u8)
+    }
+
+    /// The streams that take requests of this size; at least one.
+    fn size_class(&self, bytes: u32) -> Range<usize> {
         let small_streams = self.count.div_ceil(2);
-        let range = match (bytes > self.large_request_bytes, self.count) {
+        match (bytes > self.large_request_bytes, self.count) {
             (_, 1) => 0..1,
             (false, _) => 0..small_streams,
             (true, _) => small_streams..self.count,
-        };
-        let best = range.min_by_key(|&i| self.unanswered_bytes[i]).unwrap_or(0);
-        StreamSlot(best as u8)
+        }
     }
 }
 
@@ -77,8 +91,10 @@ mod tests {
     fn small_requests_never_queue_behind_large_ones() {
         for count in 2..=8 {
             let mut streams = Streams::new(count, 1000);
-            let large: Vec<_> = (0..20).map(|_| streams.place(1001, None)).collect();
-            let small: Vec<_> = (0..20).map(|_| streams.place(1000, None)).collect();
+            let [large, small] = [1001, 1000].map(|bytes| {
+                let both = |key| [streams.place(bytes, None), streams.by_key(bytes, key)];
+                (0..20).flat_map(both).collect::<Vec<_>>()
+            });
             assert!(large.iter().all(|l| !small.contains(l)), "{count} streams");
         }
     }

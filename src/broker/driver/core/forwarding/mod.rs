@@ -33,7 +33,7 @@ use crate::proto::outcome::{
     ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     SendResult, Target, UnknownCause,
 };
-use crate::proto::peer::{self, StreamSlot};
+use crate::proto::peer::{self, Streams};
 use order::{ChainId, ForwardOrders};
 
 pub(super) use body::{ForwardBody, ForwardWork};
@@ -386,8 +386,9 @@ impl Pending {
         // The next of the chain may come before this one is written, so the stream is chosen now.
         if pin.is_none() && (is_retry || !links.is_up(link)) {
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.body.origin);
-            let streams = u64::from(cx.settings.link_limits.streams);
-            pin = Some(StreamSlot((hash % streams) as u8));
+            let limits = &cx.settings.link_limits;
+            let streams = Streams::new(limits.streams, limits.large_request_bytes);
+            pin = Some(streams.by_key(bytes, hash));
         }
         if let (Some(chain), Some(slot)) = (self.chain, pin) {
             orders.note_slot(chain, slot);
