@@ -13,8 +13,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::socket::DatagramIo;
 
-/// More segments a send save little and overflow receive buffers.
-const MAX_GSO_SEGMENTS: usize = 10;
+/// A receiver whose buffer is full drops a whole batch, and only later packets reveal the loss before a
+/// timeout does. So a batch is at most this part of the congestion window.
+const BATCHES_PER_WINDOW: u64 = 4;
+/// A batch may always be as large as QUIC's initial window.
+const MIN_BATCH_PACKETS: usize = 10;
 /// What one UDP datagram can carry, which bounds a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;
 
@@ -112,16 +115,13 @@ impl Outbox {
         }
     }
 
-    /// Packets the next batch may have at packet size `mtu`.
-    pub(super) fn batch_packets(&self, mtu: u16) -> usize {
+    /// Packets the next batch may have at packet size `mtu` and a congestion window of `window_bytes`.
+    pub(super) fn batch_packets(&self, mtu: u16, window_bytes: u64) -> usize {
         if self.counters.batching_off {
             return 1;
         }
-        let fit = MAX_BATCH_BYTES / usize::from(mtu.max(1));
-        self.io
-            .max_gso_segments()
-            .min(MAX_GSO_SEGMENTS)
-            .min(fit)
+        packets_for_path(mtu, window_bytes)
+            .min(self.io.max_gso_segments())
             .max(1)
     }
 
@@ -270,6 +270,14 @@ impl Outbox {
     }
 }
 
+fn packets_for_path(mtu: u16, window_bytes: u64) -> usize {
+    let mtu = usize::from(mtu.max(1));
+    let share_bytes = usize::try_from(window_bytes / BATCHES_PER_WINDOW).unwrap_or(usize::MAX);
+    (share_bytes / mtu)
+        .max(MIN_BATCH_PACKETS)
+        .min(MAX_BATCH_BYTES / mtu)
+}
+
 #[derive(PartialEq, Eq)]
 enum Single {
     Sent,
@@ -284,4 +292,19 @@ fn is_offload_fault(error: &io::Error) -> bool {
         error.raw_os_error(),
         Some(libc::EIO | libc::EINVAL | libc::EOPNOTSUPP)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_grow_with_the_congestion_window_until_they_fill_a_datagram() {
+        let windows = [2_904, 116_160, 4 << 20, u64::MAX];
+        assert_eq!(
+            windows.map(|bytes| packets_for_path(1_452, bytes)),
+            [10, 20, 45, 45]
+        );
+        assert_eq!(windows.map(|bytes| packets_for_path(8_952, bytes)), [7; 4]);
+    }
 }

@@ -319,7 +319,8 @@ impl Pump {
                 break;
             }
             calls_left -= 1;
-            let packets = endpoint.outbox.batch_packets(conn.proto.current_mtu());
+            let (mtu, congestion) = (conn.proto.current_mtu(), conn.proto.congestion_state());
+            let packets = endpoint.outbox.batch_packets(mtu, congestion.window());
             self.send_buffer.clear();
             match conn
                 .proto

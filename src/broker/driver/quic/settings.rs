@@ -206,7 +206,7 @@ pub struct PumpConfig {
     pub handshake_timeout: Duration,
     /// Receive calls per socket and turn; each takes up to 16 batches of up to 64 KiB.
     pub receive_calls_per_turn: usize,
-    /// Send calls per connection and turn; each carries up to 10 packets.
+    /// Send calls per connection and turn; each carries up to 64 KiB.
     pub send_calls_per_turn: usize,
 }
 
