@@ -363,6 +363,11 @@ impl Storage {
         self.shared.core.borrow().machine.stats().undos
     }
 
+    /// [`StorageStats::machine`] alone, whose cost does not grow with the number of logs.
+    pub fn machine_stats(&self) -> crate::MachineStats {
+        self.shared.core.borrow().machine.stats().clone()
+    }
+
     /// Bytes queued and on their way to the disk.
     pub fn queued_bytes(&self) -> usize {
         self.shared.core.borrow().machine.queued_bytes()

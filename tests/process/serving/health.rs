@@ -10,7 +10,8 @@ use felix_uring::cluster::EtcdSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
 use super::{eventually, fetch};
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::client::Client;
 
 #[test]
 fn health_is_answered_beside_idle_connections() {
@@ -25,6 +26,19 @@ fn health_is_answered_beside_idle_connections() {
             started.elapsed() < REQUEST_DEADLINE * 3 / 4,
             "beside {count}"
         );
+    }
+}
+
+#[tokio::test]
+async fn the_totals_of_storage_include_every_acknowledged_record() {
+    let brokers = Brokers::start(1);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    for acknowledged in 1..=5 {
+        stream.must_publish(FIRST, [7; 100]).await;
+        let totals = ["records", "payload_bytes"]
+            .map(|name| brokers.metric(0, &format!("felix_storage_{name}_total")));
+        assert_eq!(totals, [acknowledged, acknowledged * 100].map(f64::from));
     }
 }
 

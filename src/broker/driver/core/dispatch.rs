@@ -175,6 +175,9 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn take_completions(&mut self) {
         let mut completions = std::mem::take(&mut self.completions);
         self.cx.storage.poll_completions(&mut completions);
+        if !completions.is_empty() {
+            self.copy_commit_totals();
+        }
         for done in completions.drain(..) {
             self.moved_logs.push(done.log);
             self.complete(&done);

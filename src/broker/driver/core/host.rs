@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, ScrubStatus, StorageStats, Trim,
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
+    ReadBatch, ReadError, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use super::context::{Control, CoreMessage};
@@ -283,6 +283,7 @@ pub(crate) trait Storage {
     fn queue_depth(&self) -> usize;
     fn queued_bytes(&self) -> usize;
     fn undos(&self) -> u64;
+    fn machine_stats(&self) -> MachineStats;
     fn stats(&self) -> StorageStats;
 
     fn damage(&self, log: LogRef) -> Option<String>;

@@ -127,6 +127,17 @@ impl<H: Host> EventLoop<H> {
         })
     }
 
+    /// Also called after every commit: people divide these totals by counters that are always current.
+    pub(super) fn copy_commit_totals(&self) {
+        let (m, commits) = (&self.cx.metrics, self.cx.storage.machine_stats());
+        m.storage_commits.set_total(commits.commits);
+        m.storage_records.set_total(commits.records);
+        m.storage_appended_bytes.set_total(commits.committed_bytes);
+        m.storage_payload_bytes.set_total(commits.payload_bytes);
+        m.storage_group_records_sum.set_total(commits.records);
+        m.storage_commit_us_sum.set_total(commits.commit_us_sum);
+    }
+
     fn copy_totals(&self) {
         let m = &self.cx.metrics;
         m.client_connections.set(self.clients.connections() as u64);
@@ -143,11 +154,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.pump.copy_totals(m);
         let stats = self.cx.storage.stats();
         let commits = &stats.machine;
-        m.storage_commits.set_total(commits.commits);
-        m.storage_records.set_total(commits.records);
-        m.storage_appended_bytes.set_total(commits.committed_bytes);
-        m.storage_payload_bytes.set_total(commits.payload_bytes);
-        m.storage_group_records_sum.set_total(commits.records);
+        self.copy_commit_totals();
         m.storage_flush_failures.set_total(commits.flush_failures);
         m.storage_refused_overload
             .set_total(commits.refused_overloaded);
@@ -173,7 +180,6 @@ impl<H: Host> EventLoop<H> {
         m.storage_segments.set(stats.segments);
         m.storage_segment_bytes.set(stats.segment_bytes);
         m.storage_held_bytes.set(stats.held_bytes);
-        m.storage_commit_us_sum.set_total(commits.commit_us_sum);
         m.storage_commit_us_max.set(commits.commit_us_max);
         m.storage_reads.set_total(stats.reads);
         m.storage_read_failures.set_total(stats.read_failures);

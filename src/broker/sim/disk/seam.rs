@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, StorageStats, Trim,
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView,
+    MachineStats, ReadBatch, ReadError, Retention, StorageStats, Trim,
 };
 
 use super::machine::{key_of, number, Disk, Observed, SimStorage};
@@ -238,6 +238,10 @@ impl Storage for SimStorage {
 
     fn queued_bytes(&self) -> usize {
         self.disk().sim.machine.queued_bytes()
+    }
+
+    fn machine_stats(&self) -> MachineStats {
+        self.disk().sim.machine.stats().clone()
     }
 
     fn undos(&self) -> u64 {

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, ReadBatch,
-    ReadError, Retention, ScrubStatus, StorageStats, Trim,
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
+    ReadBatch, ReadError, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use crate::driver::core::host::Storage;
@@ -77,6 +77,7 @@ impl Storage for Disk {
         fn queue_depth(&self) -> usize;
         fn queued_bytes(&self) -> usize;
         fn undos(&self) -> u64;
+        fn machine_stats(&self) -> MachineStats;
         fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;
