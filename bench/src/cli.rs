@@ -17,6 +17,7 @@ use crate::forward::{run_beside, run_launched, BesideArgs, ForwardArgs, Launch};
 use crate::idle::{run_idle, IdleArgs};
 use crate::invocation;
 use crate::limits::{run_limits, LimitsArgs};
+use crate::loopback::{self, ETHERNET_MTU};
 use crate::lose::{run_lose, LoseArgs};
 use crate::peers::{run_peers, PeersArgs};
 use crate::plot::{run_overlay, PlotArgs};
@@ -30,7 +31,7 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
 
 /// Load tool of felix-uring: publishes, measures, and checks every record it was told is written.
 ///
-/// Without a command it runs `forward`; without any argument, one short round of it.
+/// Without a command it runs `forward`; without any argument, one short round of it at an MTU of 1500.
 #[derive(Debug, Parser)]
 #[command(
     name = "felix-bench",
@@ -41,14 +42,18 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
         # The main job: two brokers, forwarded publishes, verified, beside the relay probe\n  \
         felix-bench\n\n  \
         # Long enough to quote\n  \
-        felix-bench forward --duration 3s --rounds 5\n\n  \
+        felix-bench forward --mtu 1500 --duration 3s --rounds 5\n\n  \
         # What did a change do?\n  \
         felix-bench compare before.json after.json",
-    after_long_help = EXIT_HELP
+    after_long_help = EXIT_HELP,
+    mut_subcommands = loopback::add_flag
 )]
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// The command's `--mtu`.
+    #[arg(skip)]
+    mtu: Option<u16>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -131,6 +136,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         let serve = ["felix-uring", "serve"].map(OsString::from);
         return felix_uring::cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
+    let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {
         Ok(cli) => cli,
         Err(error) => {
@@ -141,7 +147,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     };
     // Not locked: a command may print from threads of its own.
     let mut out = std::io::stdout();
-    let ended = dispatch(&cli.command, &mut out).and_then(|exit| {
+    let ran = set_mtu(cli.mtu, has_no_arguments).and_then(|()| dispatch(&cli.command, &mut out));
+    let ended = ran.and_then(|exit| {
         out.flush().map_err(CommandError::failed)?;
         Ok(exit)
     });
@@ -156,10 +163,26 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+/// A run without arguments must work on every host, so it goes on without the MTU that it prefers.
+fn set_mtu(mtu: Option<u16>, has_no_arguments: bool) -> Result<(), CommandError> {
+    let Some(Err(error)) = mtu.map(loopback::enter) else {
+        return Ok(());
+    };
+    let cause = format!("cannot make a network namespace to set the MTU: {error}");
+    if !has_no_arguments {
+        return Err(CommandError::failed(format!(
+            "{cause}; run as root, allow user namespaces, or leave out --mtu"
+        )));
+    }
+    eprintln!("felix-bench: warning: {cause}; packets will be larger than on Ethernet");
+    Ok(())
+}
+
 fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     let matches = Cli::command().try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     if let Some((name, matches)) = matches.subcommand() {
+        cli.mtu = loopback::mtu_of(matches);
         if let Some(command) = Cli::command().find_subcommand(name) {
             invocation::record(command, matches);
         }
@@ -180,6 +203,7 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
 fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
     if args.len() == 1 {
         args.extend(["--rounds=1", "--duration=1s", "--warmup=250ms"].map(OsString::from));
+        args.push(format!("--mtu={ETHERNET_MTU}").into());
     }
     let first = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
     let is_general = ["-h", "--help", "-V", "--version"].contains(&first);
@@ -332,5 +356,10 @@ mod tests {
             parse("felix-bench --addr 127.0.0.1:1").is_err(),
             "needs --ca and --token"
         );
+        for flag in ["--mtu 1500", "--baseline-program old"] {
+            let line = format!("felix-bench {flag}");
+            assert!(parse(&line).is_ok(), "{flag}");
+            assert!(parse(&(line + " --addr 127.0.0.1:1 --ca x --token y")).is_err());
+        }
     }
 }

@@ -23,6 +23,7 @@ pub mod forward;
 pub mod idle;
 mod invocation;
 pub mod limits;
+mod loopback;
 pub mod lose;
 pub mod meter;
 mod peers;

@@ -143,6 +143,8 @@ pub struct Meter {
     point: Latency,
     point_records: u64,
     point_index: u64,
+    /// The largest UDP payload that a connection had reached at the end.
+    pub(crate) packet_bytes: Option<u16>,
 }
 
 impl Meter {
@@ -158,6 +160,7 @@ impl Meter {
             point: Latency::new(),
             point_records: 0,
             point_index: 0,
+            packet_bytes: None,
         }
     }
 
@@ -189,6 +192,7 @@ impl Meter {
         self.latency.absorb(&other.latency);
         self.records += other.records;
         self.bytes += other.bytes;
+        self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
         self.close_point();
         self.series.extend(other.series());
         self.series.sort_by(|a, b| a.t_s.total_cmp(&b.t_s));

@@ -92,8 +92,7 @@ fn a_forwarded_run_is_verified_and_reported() {
     }
     assert_eq!(report["brokers"][0]["role"], "ingress");
     assert_eq!(report["brokers"][1]["role"], "owner");
-    // The forwarding broker stores nothing. Brokers bring their counters up to date once a second, so
-    // over a run this short only their presence says something.
+    // The forwarding broker stores nothing.
     assert_eq!(of("/brokers/0/appended_bytes"), 0.0);
     assert!(of("/brokers/1/appended_bytes") > 0.0);
     assert!(of("/brokers/1/fsyncs") > 0.0);
@@ -109,6 +108,70 @@ fn a_forwarded_run_is_verified_and_reported() {
     assert!(drawn.status.success(), "{}", text(&drawn));
     let svg = std::fs::read_to_string(dir.path().join("run.svg")).unwrap();
     assert!(svg.starts_with("<svg") && svg.contains("polyline"));
+}
+
+#[test]
+fn the_mtu_bounds_the_packets_and_a_run_without_arguments_has_that_of_ethernet() {
+    let output = bench(&[]);
+    let said = text(&output);
+    assert!(output.status.success(), "{said}");
+    if said.contains("cannot make a network namespace") {
+        assert_ne!(
+            std::env::var("FELIX_NETNS").as_deref(),
+            Ok("required"),
+            "{said}"
+        );
+        assert_eq!(bench(&["--mtu", "1500"]).status.code(), Some(1));
+        eprintln!("SKIPPED: this host allows no network namespace");
+        return;
+    }
+    let sizes: Vec<u16> = said
+        .split("packets of ")
+        .skip(1)
+        .map(|rest| rest.split(' ').next().unwrap().parse().unwrap())
+        .collect();
+    // 28 bytes of a packet are the headers of IP and UDP.
+    let fits = |bytes| (1200..=1500 - 28).contains(bytes);
+    assert!(!sizes.is_empty() && sizes.iter().all(fits), "{said}");
+}
+
+#[test]
+fn two_broker_programs_run_in_turns() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (script, program) = (dir.path().join("script"), dir.path().join("baseline"));
+    // The same broker, told apart by a setting.
+    let bench = env!("CARGO_BIN_EXE_felix-bench");
+    let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
+    std::fs::write(&script, lines).unwrap();
+    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+    // A file that this process wrote may still be open in another test's child, and could not be run then.
+    assert!(Command::new("cp")
+        .args([&script, &program])
+        .status()
+        .unwrap()
+        .success());
+    let report = command_to_json(&format!(
+        "forward --rounds 2 --duration 1s --warmup 100ms --batch 4 --baseline-program {}",
+        program.display()
+    ));
+    let pairs = report["pairs"].as_array().unwrap();
+    let mut ratios = Vec::new();
+    for pair in pairs {
+        let runs = [&pair["measured"], &pair["baseline"]];
+        let configs = runs.map(|run| run["cluster"][0]["config"].as_str().unwrap());
+        assert_eq!(configs.map(|it| it.contains("spin-us = 7 ")), [false, true]);
+        assert!(runs
+            .iter()
+            .all(|run| run["verify"]["checked"].as_u64() > Some(0)));
+        let [measured, baseline] = runs.map(|run| run["result"]["records_per_s"].as_f64().unwrap());
+        ratios.push(measured / baseline);
+    }
+    assert_eq!(ratios.len(), 2);
+    let median = report["ratios"]["records_per_s"]["median"]
+        .as_f64()
+        .unwrap();
+    assert!((median - (ratios[0] + ratios[1]) / 2.0).abs() < 1e-6);
 }
 
 #[test]

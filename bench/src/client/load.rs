@@ -188,6 +188,8 @@ impl Load {
             }
             self.park(self.wake_at(next_tick));
         }
+        let paths = self.by_id.keys().filter_map(|&id| self.pump.conn_stats(id));
+        self.meter.packet_bytes = paths.map(|path| path.mtu_bytes).max();
         self.give_up_outstanding();
         self.leave();
         Ok(self.into_report())

@@ -50,7 +50,9 @@ pub enum Verify {
     # Two brokers of its own; every batch is forwarded from one to the other\n  \
     felix-bench forward\n\n  \
     # The figure to quote: five rounds, each between two rounds of the relay probe\n  \
-    felix-bench forward --rounds 5 --json run.json\n\n  \
+    felix-bench forward --mtu 1500 --rounds 5 --json run.json\n\n  \
+    # This build to another one, in seven pairs of runs\n  \
+    felix-bench forward --mtu 1500 --rounds 7 --duration 2s --baseline-program old/felix-uring\n\n  \
     # 100-byte records, 16 connections with one outstanding each, sent to their owner\n  \
     felix-bench forward --direct --payload-bytes 100 --batch 1 --connections 16 --in-flight 1\n\n  \
     # One record at a time, beside what the hops and the write of its path take by themselves\n  \

@@ -124,7 +124,7 @@ impl Destination {
         if let Some(program) = &placed.program {
             anyhow::ensure!(
                 program.is_file(),
-                "--broker-program {}: no such file",
+                "the broker program {}: no such file",
                 program.display()
             );
             spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);

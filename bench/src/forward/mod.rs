@@ -11,6 +11,7 @@ mod placement;
 mod readback;
 mod rounds;
 mod stages;
+mod turns;
 
 pub use accounts::metric;
 pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
@@ -64,11 +65,18 @@ pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, Comm
 
 /// A verified run on brokers of our own, for commands that make many.
 pub(crate) fn measure(args: &ForwardArgs, launch: &Launch) -> Result<RunReport, CommandError> {
+    measure_described(args, launch).map(|run| run.report)
+}
+
+fn measure_described(
+    args: &ForwardArgs,
+    launch: &Launch,
+) -> Result<Described<RunReport>, CommandError> {
     args.check()?;
-    let report = on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?.report;
-    match verdict(args, &report) {
-        Exit::Done => Ok(report),
-        exit => Err(CommandError::new(exit, report::render(&report))),
+    let run = on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?;
+    match verdict(args, &run.report) {
+        Exit::Done => Ok(run),
+        exit => Err(CommandError::new(exit, report::render(&run.report))),
     }
 }
 
@@ -85,6 +93,9 @@ pub(crate) fn run_launched(
     }
     if args.addr.is_none() && args.ack == Ack::Quorum && args.replicas == 1 {
         eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
+    }
+    if let Some(baseline) = &launch.baseline_program {
+        return turns::run(args, launch, baseline, out);
     }
     let report = match args.addr {
         None => on_own_cluster(args, &placed)?,
@@ -162,7 +173,10 @@ fn on_own_cluster(
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
     }
     complete(args, placed, &mut report, dir.path().to_path_buf());
-    Ok(Described::new(report, cluster))
+    Ok(Described {
+        packet_bytes: rounds.packet_bytes(),
+        ..Described::new(report, cluster)
+    })
 }
 
 fn has_retention(args: &ForwardArgs) -> bool {
@@ -218,7 +232,10 @@ fn on_running_cluster(
         0 => &["workload.replicas", "workload.ack"],
         _ => &[],
     };
-    Ok(remote.describe(report, unknown))
+    Ok(Described {
+        packet_bytes: rounds.packet_bytes(),
+        ..remote.describe(report, unknown)
+    })
 }
 
 fn add_limits(

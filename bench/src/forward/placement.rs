@@ -15,6 +15,9 @@ pub(crate) struct Launch {
     /// Run the brokers from this felix-uring program, to measure another build
     #[arg(long, value_name = "FILE")]
     pub broker_program: Option<PathBuf>,
+    /// Run brokers of this felix-uring program in turns with the others, a pair for each of --rounds, and report the ratios
+    #[arg(long, value_name = "FILE", conflicts_with = "addr")]
+    pub baseline_program: Option<PathBuf>,
     /// Keeps the brokers' helper threads off spare CPUs too.
     #[arg(skip)]
     pub is_confined: bool,

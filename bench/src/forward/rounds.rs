@@ -242,6 +242,12 @@ impl<'a> Rounds<'a> {
         all
     }
 
+    /// The largest UDP payload that the load's connections to the brokers reached.
+    pub fn packet_bytes(&self) -> Option<u16> {
+        let rounds = self.broker_rounds.iter();
+        rounds.filter_map(|round| round.meter.packet_bytes).max()
+    }
+
     /// Bytes of a commit group of the busiest owner.
     pub fn group_bytes(&self) -> Option<u64> {
         self.accounts.iter().filter_map(Account::group_bytes).max()

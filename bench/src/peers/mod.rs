@@ -117,9 +117,9 @@ impl System {
 
 pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let launch = Launch {
-        load_cores: None,
         broker_program: args.broker_program.clone(),
         is_confined: true,
+        ..Launch::default()
     };
     let mut load = ForwardArgs {
         duration: args.duration,

@@ -15,6 +15,8 @@ pub(crate) struct BrokerFacts {
     pub node_id: String,
     pub cores: u64,
     queue_depth: Option<u64>,
+    /// The largest UDP payload on its links to other brokers; none without links.
+    packet_bytes: Option<u64>,
     version: Value,
     commit: Value,
     /// Every setting in force, without secrets.
@@ -28,8 +30,12 @@ impl BrokerFacts {
         let node_id = status["node_id"]
             .as_str()
             .with_context(|| format!("{addr} is not a broker's admin port"))?;
+        let links = status["peers"].as_array().into_iter().flatten();
         Ok(Self {
             node_id: node_id.into(),
+            packet_bytes: links
+                .filter_map(|it| it["path"]["mtu_bytes"].as_u64())
+                .max(),
             cores: status["cores"].as_array().map_or(0, Vec::len) as u64,
             queue_depth: status["cores"][0]["storage"]["queue_depth"].as_u64(),
             version: status["version"].clone(),
@@ -52,6 +58,9 @@ pub(crate) struct Described<R> {
     #[serde(flatten)]
     pub report: R,
     pub cluster: Vec<BrokerFacts>,
+    /// The largest UDP payload from the load to the brokers, where a command measures it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub packet_bytes: Option<u16>,
     /// Fields that could not be found out. Numbers among them are 0.
     pub unknown: Vec<&'static str>,
 }
@@ -61,6 +70,7 @@ impl<R> Described<R> {
         Self {
             report,
             cluster,
+            packet_bytes: None,
             unknown: Vec::new(),
         }
     }
@@ -68,13 +78,19 @@ impl<R> Described<R> {
     /// The report's own text, followed by the brokers and what is unknown.
     pub fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
+        if let Some(bytes) = self.packet_bytes {
+            let _ = writeln!(out, "load          packets of {bytes} bytes");
+        }
         for broker in &self.cluster {
+            let packets = broker.packet_bytes.map_or(String::new(), |bytes| {
+                format!(", packets of {bytes} bytes to other brokers")
+            });
             let depth = broker
                 .queue_depth
                 .map_or("unknown".into(), |depth| depth.to_string());
             let _ = writeln!(
                 out,
-                "{:<13} cores {}, queue depth {depth}",
+                "{:<13} cores {}, queue depth {depth}{packets}",
                 broker.node_id, broker.cores
             );
         }

@@ -3,7 +3,10 @@
 use std::fmt::Write;
 
 use super::model::RunReport;
-use crate::meter::LatencySummary;
+use crate::meter::{LatencySummary, Spread};
+
+/// With more shards than this, the text gives only the least and the most records of a shard.
+const LISTED_SHARDS: usize = 16;
 
 /// The whole report.
 pub fn render(report: &RunReport) -> String {
@@ -74,7 +77,10 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
     for (reason, times) in &r.reasons {
         writeln!(out, "              {times} x {reason}")?;
     }
-    if r.per_shard.len() > 1 {
+    if r.per_shard.len() > LISTED_SHARDS {
+        let Spread { min, max, .. } = Spread::of(r.per_shard.iter().map(|&n| n as f64));
+        writeln!(out, "per shard     {} to {}", count(min), count(max))?;
+    } else if r.per_shard.len() > 1 {
         let list: Vec<String> = r.per_shard.iter().map(u64::to_string).collect();
         writeln!(out, "per shard     {}", list.join(" "))?;
     }
