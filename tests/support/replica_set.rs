@@ -137,7 +137,11 @@ pub fn equal_copies(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
 /// How a node reports one log of a shard, as its leader or one of its followers.
 pub fn status_of(brokers: &Brokers, node: usize, log: Log) -> serde_json::Value {
     let status = brokers.cluster.node(node).status();
-    let status = status.unwrap_or_else(|e| panic!("{e}"));
+    log_in(&status.unwrap_or_else(|e| panic!("{e}")), log)
+}
+
+/// One log's part of a status. Conditions that must hold together are judged on one status.
+fn log_in(status: &serde_json::Value, log: Log) -> serde_json::Value {
     let (kind, word) = match log.kind {
         LogKind::Stream => ("stream", "stream"),
         LogKind::Cache => ("cache", "cache"),
@@ -176,10 +180,8 @@ pub async fn wait_reach(brokers: &Brokers, node: usize, log: Log, least: u64) {
 
 /// Waits until the leader knows that every copy is level with its own, at least `least` records.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
-    // Only `least` tells an old status from one that shows the caller's writes.
-    if least == 0 {
-        brokers.wait_fresh_status(leader).await;
-    }
+    // An old status can reach `least` too, if a publish that was retried is in the log twice.
+    brokers.wait_fresh_status(leader).await;
     let deadline = Instant::now() + LATER;
     loop {
         let status = brokers.cluster.node(leader).status();
@@ -189,7 +191,7 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
             let replication = &core["replication"];
             replication["lag_records"] != 0 || replication["halted"] != serde_json::json!([])
         };
-        let shard = status_of(brokers, leader, log);
+        let shard = log_in(&status, log);
         let is_level = !cores.iter().any(lags)
             && shard["durable_offset"].as_u64() >= Some(least)
             && shard["opening"] == "open";
