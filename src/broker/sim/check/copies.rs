@@ -51,8 +51,11 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
+                    // A copy that was trimmed to its tail and moves ahead takes back nothing up to there.
+                    let moves_ahead = image.base() == image.tail() && image.tail() < *base;
+                    let kept = moves_ahead.then_some(image.tail());
                     // An earlier leader may yet get what was true when it was answered.
-                    self.forget_answers_from(node, key, generation);
+                    self.forget_answers_from(node, key, generation, kept);
                 }
                 if self.legacy_nodes[node] || image.base() == image.tail() {
                     let end = image.tail().min(self.committed_tail(key));
@@ -147,13 +150,14 @@ impl Judge {
 
     /// What was known of a copy is gone with it.
     pub fn forget_copy(&mut self, node: usize, key: LogKey) {
-        self.forget_answers_from(node, key, 0);
+        self.forget_answers_from(node, key, 0, None);
     }
 
-    fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64) {
+    /// Forgets a copy's answers to the generations from `first` on, except those up to the offset `kept`.
+    fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64, kept: Option<u64>) {
         self.replication.verified.remove(&(node, key));
         for ((of, generation), answered) in &mut self.replication.answered {
-            if *of == key && *generation >= first {
+            if *of == key && *generation >= first && answered.get(&node).copied() > kept {
                 answered.remove(&node);
             }
         }
