@@ -110,7 +110,7 @@ macro_rules! message_enum {
                 let (text, envelope) = $crate::wire::client::messages::Envelope::read(body)?;
                 match envelope.type_name.as_str() {
                     $(<$variant as $crate::wire::client::messages::Message>::TYPE => {
-                        serde_json::from_str(text).map($enum::$variant).map_err(|error| {
+                        $crate::wire::client::messages::read_object(text).map($enum::$variant).map_err(|error| {
                             $crate::wire::client::messages::Malformed::typed(&envelope, &error)
                         })
                     })*
@@ -126,7 +126,7 @@ macro_rules! message_enum {
                 let (text, type_name) = $crate::wire::client::messages::plain_type(body)?;
                 match type_name {
                     $(<$variant as $crate::wire::client::messages::Message>::TYPE => {
-                        serde_json::from_str(text).ok().map($enum::$variant)
+                        $crate::wire::client::messages::read_object(text).ok().map($enum::$variant)
                     })*
                     _ => None,
                 }
@@ -241,6 +241,30 @@ pub(super) fn plain_type(body: &[u8]) -> Option<(&str, &str)> {
     let (type_name, rest) = rest.split_once('"')?;
     let is_plain = !text.contains('\\') && !rest.contains(NAME);
     is_plain.then_some((text, type_name))
+}
+
+/// Reads a message from `text`, which is known to begin as an object.
+///
+/// `serde_json::from_str` would also compile, for every message, the code that reads it from an array.
+pub(super) fn read_object<'a, T: Deserialize<'a>>(text: &'a str) -> serde_json::Result<T> {
+    struct Object<D>(D);
+
+    impl<'de, D: Deserializer<'de>> Deserializer<'de> for Object<D> {
+        type Error = D::Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+            self.0.deserialize_map(visitor)
+        }
+
+        serde::forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
+            newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+        }
+    }
+
+    let mut json = serde_json::Deserializer::from_str(text);
+    let message = T::deserialize(Object(&mut json))?;
+    json.end().map(|()| message)
 }
 
 /// What is read of any message.
