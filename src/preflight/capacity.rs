@@ -18,7 +18,7 @@ const BASE_BYTES: u64 = 40 << 20;
 const IDLE_BYTES_PER_CORE: u64 = 2 << 20;
 const IDLE_BYTES_PER_LANE: u64 = 1 << 10;
 /// Buffers for disk reads, received datagrams and the commit being filled.
-const BUFFER_BYTES_PER_CORE: u64 = 24 << 20;
+const BUFFER_BYTES_PER_CORE: u64 = 40 << 20;
 /// The executor, four helper threads and one io_uring worker of the kernel.
 const THREADS_PER_CORE: u64 = 6;
 const BASE_THREADS: u64 = 32;

@@ -121,6 +121,11 @@ impl ReadWalk {
         }
     }
 
+    #[cfg(feature = "runtime")]
+    pub(crate) fn log(&self) -> LogId {
+        self.log
+    }
+
     /// Goes on with the bytes of the read asked for last (none the first time).
     pub fn step(&mut self, input: Option<(WantedRead, Bytes)>) -> Result<WalkStep, ReadError> {
         if let Some(read) = self.at_once.take() {

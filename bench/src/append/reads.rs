@@ -2,7 +2,9 @@
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{bench_read, bench_replay, ReadBench, ReadReport, ReplayReport};
+use storage_uring::bench::{
+    bench_read, bench_replay, bench_sharded_replay, ReadBench, ReadReport, ReplayReport,
+};
 
 use super::cell::{Bench, FileState};
 use super::AppendBench;
@@ -116,5 +118,11 @@ pub(super) fn print_replay(bench: &Bench, out: &mut dyn std::io::Write) -> Resul
             mb(|it| it.stored), mb(|it| it.subscriber), mb(|it| it.group)
         )?;
     }
+    let sharded = bench_sharded_replay(&bench.dir, 64, 5000)?;
+    writeln!(
+        out,
+        "replay of 64 shards of single 200 B records: {:.1} bytes read for each of payload, {:.1} for one shard alone",
+        sharded.all_logs, sharded.one_log
+    )?;
     Ok(())
 }

@@ -24,7 +24,7 @@ pub use load::{bench_append, AppendBench, AppendReport};
 pub use probes::{per_shard_probe, RawFiles, RawReport};
 pub use reads::{bench_read, ReadBench, ReadReport};
 pub use recovery::{bench_recovery, RecoveryBench, RecoveryRun};
-pub use replay::{bench_replay, ReplayReport};
+pub use replay::{bench_replay, bench_sharded_replay, ReplayReport, ShardedReplayReport};
 
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]

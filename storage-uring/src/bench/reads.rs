@@ -125,12 +125,16 @@ where
     core.map_err(failed)?.join().map_err(failed)?
 }
 
+pub(super) fn payload(bench: &ReadBench) -> Vec<u8> {
+    vec![0x5a; bench.payload_bytes]
+}
+
 pub(super) async fn write(
     storage: &Storage,
     logs: &[LogRef],
     bench: &ReadBench,
 ) -> Result<(), StorageError> {
-    let payload = vec![0x5au8; bench.payload_bytes];
+    let payload = payload(bench);
     let batch = vec![payload.as_slice(); bench.batch.max(1) as usize];
     let appends = bench.total_bytes / (bench.payload_bytes * batch.len()).max(1) as u64;
     let signal = storage.signal();

@@ -1,11 +1,11 @@
-//! What a replay reads from the device when each record had a commit of its own.
+//! What a replay reads from the device when records are small: each in a commit of its own, or among those of other logs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::sleep;
+use shard_executor::rt::{sleep, spawn_local, yield_now};
 
-use super::reads::{on_core, write};
+use super::reads::{on_core, payload, write};
 use super::{failed, ReadBench};
 use crate::datadir::Layout;
 use crate::driver::Storage;
@@ -81,4 +81,75 @@ async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayRep
         subscriber: bytes_read(usize::MAX).await?,
         group: bytes_read(10).await?,
     })
+}
+
+/// Bytes that the device gave for each byte of payload.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct ShardedReplayReport {
+    /// With a reader on every log at once.
+    pub all_logs: f64,
+    /// With a reader on one log.
+    pub one_log: f64,
+}
+
+/// Writes `records` of 200 bytes to each of `logs` logs, one to each in every commit, and replays them; blocks the caller.
+///
+/// # Errors
+/// When the storage fails, or a record comes back other than it was written.
+pub fn bench_sharded_replay(
+    dir: &Path,
+    logs: u32,
+    records: u64,
+) -> Result<ShardedReplayReport, StorageError> {
+    let dir = dir.join(format!("bench-sharded-replay-{}", std::process::id()));
+    let round = ReadBench {
+        shards: logs,
+        payload_bytes: 200,
+        batch: 1,
+        total_bytes: 200 * u64::from(logs),
+        read_bytes: 1 << 20,
+        cpu: None,
+    };
+    let report = on_core(&dir, &round, async move |storage, logs, round| {
+        for _ in 0..records {
+            write(storage, logs, round).await?;
+        }
+        Ok(ShardedReplayReport {
+            one_log: replay_side_by_side(storage, &logs[..1], round).await?,
+            all_logs: replay_side_by_side(storage, logs, round).await?,
+        })
+    });
+    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
+    report
+}
+
+/// Device bytes for each byte of payload.
+async fn replay_side_by_side(
+    storage: &Storage,
+    logs: &[LogRef],
+    bench: &ReadBench,
+) -> Result<f64, StorageError> {
+    let before = storage.stats().read_bytes;
+    let start = |&log: &LogRef| {
+        let (storage, bench) = (storage.clone(), bench.clone());
+        spawn_local(async move {
+            let (mut from, written) = (0, payload(&bench));
+            while from < storage.durable_tail(log) {
+                let batch = storage.read(log, from, bench.read_bytes).await;
+                let batch = batch.map_err(failed)?;
+                if batch.records.is_empty() || batch.records.iter().any(|it| *it != written) {
+                    return Err(failed("a record is not as it was written"));
+                }
+                from = batch.next_offset;
+                yield_now().await;
+            }
+            Ok(from * bench.payload_bytes as u64)
+        })
+    };
+    let mut payload_bytes = 0;
+    for reader in logs.iter().map(start).collect::<Vec<_>>() {
+        payload_bytes += reader.await?;
+    }
+    Ok((storage.stats().read_bytes - before) as f64 / payload_bytes.max(1) as f64)
 }

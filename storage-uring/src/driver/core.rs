@@ -529,6 +529,15 @@ impl Core {
         self.submit();
     }
 
+    /// The position below which no block of a segment changes any more.
+    pub fn written_end(&self, core: u16, segment: u64) -> u64 {
+        match core == self.config.core_index {
+            true => self.machine.written_end(segment),
+            // A log's extents in another core's directory are from earlier starts.
+            false => u64::MAX,
+        }
+    }
+
     /// Memory for a read.
     pub fn read_buffer(&mut self, len: usize) -> Draft {
         self.reading.buffer(len)

@@ -7,7 +7,9 @@
 //! every public call that could need them makes.
 
 mod ahead;
+mod blocks;
 mod core;
+mod fetch;
 mod opener;
 mod read;
 mod reading;

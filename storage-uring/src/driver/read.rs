@@ -1,27 +1,21 @@
 //! Reads of older data: drives a `ReadWalk` with reads through the ring.
 
 use std::cell::RefCell;
-use std::fs::File;
 use std::future::{poll_fn, Future};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
 use super::core::ReadDamage;
-use super::reading::OpenSegment;
-use super::ring::{ReadOp, ReadSlot};
+use super::fetch::{fetch, suspect};
 use super::Shared;
 use crate::error::ReadError;
-use crate::format::ALIGN;
 use crate::index::INDEX_EVERY_BYTES;
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
-use crate::segment_index::scrub::Notice;
-use crate::slab::Draft;
-use crate::walk::{ReadWalk, WalkStep, WantedRead, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
+use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
 /// What a read of several extents may be longer than their distance: a block before and an extent behind.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
@@ -122,6 +116,10 @@ async fn from_disk(
         if cuts() != cuts_before || is_trimmed {
             continue;
         }
+        if matches!(result, Err(ReadError::Damaged { .. })) {
+            // A block may have gone bad on its way from the device.
+            shared.core.borrow_mut().reading.blocks.clear();
+        }
         match result {
             // Between its intervals a stretch leads through extents that were cut off, and its one read takes in
             // others' blocks: none of these has to be readable.
@@ -141,15 +139,6 @@ async fn from_disk(
             result => return result.map(Some),
         }
     }
-}
-
-/// Has the scrub read a segment now, and no start rely on its index until it has passed.
-fn suspect(shared: &Shared, core: u16, segment: u64) {
-    shared
-        .core
-        .borrow()
-        .scrubber
-        .tell(Notice::Suspect(core, segment));
 }
 
 /// What memory has of a log; no record when it has none or there is none.
@@ -210,6 +199,10 @@ async fn answer_of(
 fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
     if shared.core.borrow().machine.log_state(log).is_in_flux() {
         // It would be about the log as it will not be for long.
+        return;
+    }
+    if shared.core.borrow().reading.blocks.saves_most_reads() {
+        // The few readers that got to read ahead would leave the others behind, and each would read the blocks anew.
         return;
     }
     let version = version(shared, log);
@@ -317,7 +310,7 @@ async fn run(
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
-                let bytes = fetch(&permit.shared, wanted, &mut frames).await?;
+                let bytes = fetch(&permit.shared, walk.log(), wanted, &mut frames).await?;
                 input = Some((wanted, bytes));
             }
         }
@@ -368,114 +361,4 @@ fn start(
     }
     let interval = state.index.interval(from, tail);
     Ok(interval.map(|interval| ReadWalk::new(state.id, from, max_bytes, interval)))
-}
-
-/// The part of a rewritten file that a walk has read last. One frame holds hundreds of small extents.
-struct Frames {
-    segment: Rc<OpenSegment>,
-    start: u64,
-    bytes: Bytes,
-}
-
-/// Reads a stretch of a segment, wherever its bytes are.
-async fn fetch(
-    shared: &Rc<Shared>,
-    wanted: WantedRead,
-    frames: &mut Option<Frames>,
-) -> Result<Bytes, ReadError> {
-    let key = (wanted.core, wanted.segment);
-    let open = shared.core.borrow_mut().reading.segment(key);
-    let segment = match open {
-        Some(segment) => segment,
-        None => {
-            let opening = shared.core.borrow_mut().reading.start_opening(key)?;
-            poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
-        }
-    };
-    let on_error = |_: &ReadError| suspect(shared, wanted.core, wanted.segment);
-    let Some(map) = &segment.map else {
-        return transfer(shared, &segment.file, wanted.position, wanted.len)
-            .await
-            .inspect_err(on_error);
-    };
-    let range = map.file_range(wanted.position, wanted.len);
-    // A walk goes backwards: the end of the range may be at hand, or all of it.
-    let held = frames.take().filter(|it| {
-        Rc::ptr_eq(&it.segment, &segment)
-            && it.start < range.end
-            && range.end <= it.start + it.bytes.len() as u64
-    });
-    let mut bytes = held.map_or_else(Bytes::new, |it| {
-        it.bytes
-            .slice(range.start.saturating_sub(it.start) as usize..(range.end - it.start) as usize)
-    });
-    let missing = range.end - range.start - bytes.len() as u64;
-    if missing > 0 {
-        let read = transfer(shared, &segment.file, range.start, missing)
-            .await
-            .inspect_err(on_error)?;
-        bytes = match bytes.is_empty() || read.len() as u64 != missing {
-            true => read,
-            false => [read, bytes].concat().into(),
-        };
-    }
-    let gathered = map.gather(&bytes, wanted.position, wanted.len);
-    *frames = Some(Frames {
-        segment,
-        start: range.start,
-        bytes,
-    });
-    Ok(gathered.into())
-}
-
-/// Reads a stretch of a file, in transfers the device takes.
-async fn transfer(
-    shared: &Rc<Shared>,
-    file: &Rc<File>,
-    position: u64,
-    len: u64,
-) -> Result<Bytes, ReadError> {
-    let io = |error: std::io::Error| ReadError::Io(error.to_string());
-    let total = usize::try_from(len)
-        .map_err(|_| ReadError::Io("a read too large for memory".to_owned()))?;
-    let (step, mut draft) = {
-        let mut core = shared.core.borrow_mut();
-        (core.max_transfer_bytes(), core.read_buffer(total))
-    };
-    let mut done = 0;
-    while done < total {
-        let len = step.min(total - done);
-        let slot = Rc::new(RefCell::new(ReadSlot::default()));
-        shared.core.borrow_mut().start_read(ReadOp {
-            file: Rc::clone(file),
-            position: position + done as u64,
-            draft,
-            at: done,
-            len,
-            slot: Rc::clone(&slot),
-        });
-        let (back, result) = wait(&slot).await;
-        draft = back;
-        let read = result.map_err(io)?;
-        done += read;
-        if read == 0 || read % ALIGN != 0 {
-            // The end of the file.
-            break;
-        }
-    }
-    Ok(Bytes::from_owner(draft.freeze().part(0, done)))
-}
-
-async fn wait(slot: &Rc<RefCell<ReadSlot>>) -> (Draft, std::io::Result<usize>) {
-    poll_fn(|cx| {
-        let mut slot = slot.borrow_mut();
-        match slot.result.take() {
-            Some(result) => Poll::Ready(result),
-            None => {
-                slot.waker = Some(cx.waker().clone());
-                Poll::Pending
-            }
-        }
-    })
-    .await
 }

@@ -7,8 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use super::blocks::{FileId, SharedBlocks};
 use super::opener::{Opener, Request};
 use crate::error::ReadError;
+use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
 
@@ -23,13 +25,30 @@ const POOLED_BYTES_MIN: usize = 64 << 10;
 const FILES: usize = 64;
 /// Ticks after which an unused file is closed: another core may have removed it, and it keeps its space while open.
 const IDLE_TICKS: u32 = 10;
+/// Ticks after which a reader counts as alone in its segment again. Keeping blocks for it would only cost a copy.
+const SHARED_TICKS: u32 = 2;
 
 /// A segment open for reading.
 pub(super) struct OpenSegment {
     pub file: Rc<File>,
     /// How to read it, if it was rewritten.
     pub map: Option<Arc<RewrittenMap>>,
+    pub id: FileId,
     idle_ticks: Cell<u32>,
+    /// The log that was read from it last, and the ticks for which it counts as read for several.
+    readers: Cell<(Option<LogId>, u32)>,
+}
+
+impl OpenSegment {
+    /// Notes a read for `log`. True when another log was read from this segment a moment ago.
+    pub fn is_shared_with(&self, log: LogId) -> bool {
+        let ticks = match self.readers.get() {
+            (Some(last), _) if last != log => SHARED_TICKS,
+            (_, ticks) => ticks,
+        };
+        self.readers.set((Some(log), ticks));
+        ticks > 0
+    }
 }
 
 /// Where the readers of a segment wait while it is opened.
@@ -65,6 +84,8 @@ pub(super) struct Reading {
     buffers: SlabPool,
     /// The buffer that reads are given parts of.
     writer: SlabWriter,
+    pub blocks: SharedBlocks,
+    files_opened: FileId,
 }
 
 impl Reading {
@@ -77,6 +98,8 @@ impl Reading {
             buffers: SlabPool::new(BUFFER_BYTES, BUFFERS),
             // As good as full: a core that never reads has no buffer.
             writer: SlabWriter::new(0),
+            blocks: SharedBlocks::default(),
+            files_opened: 0,
         }
     }
 
@@ -118,10 +141,13 @@ impl Reading {
             self.close_oldest();
         }
         self.maps.extend(map.clone().map(|map| (key, map)));
+        self.files_opened += 1;
         let open = Rc::new(OpenSegment {
             file: Rc::new(file),
             map,
+            id: self.files_opened,
             idle_ticks: Cell::new(0),
+            readers: Cell::new((None, 0)),
         });
         self.files.push_back((key, Rc::clone(&open)));
         open
@@ -139,7 +165,10 @@ impl Reading {
 
     /// Closes the files that nobody has read for a while.
     pub fn on_tick(&mut self) {
+        self.blocks.on_tick();
         for (_, open) in &self.files {
+            let (last, ticks) = open.readers.get();
+            open.readers.set((last, ticks.saturating_sub(1)));
             open.idle_ticks.set(open.idle_ticks.get() + 1);
         }
         while self

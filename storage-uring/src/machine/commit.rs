@@ -348,6 +348,7 @@ impl CommitMachine {
             "INV-S1: groups become durable in order"
         );
         self.durable_group = flight.group;
+        self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
                 // Each flight can seal one; a driver that takes none must not make them pile up.
@@ -370,7 +371,7 @@ impl CommitMachine {
         let group = GroupUse {
             group: flight.group,
             link: flight.prev_end,
-            end: flight.position + flight.region.len() as u64,
+            end: self.durable_end,
             time_us,
             file_bytes: self.config.segment_bytes,
         };

@@ -221,6 +221,8 @@ pub struct CommitMachine {
     durable_group: u64,
     /// Segment of that group; 0 when there is none.
     durable_segment: u64,
+    /// Position one past that group.
+    durable_end: u64,
     queued_bytes: usize,
     /// Bytes of the open group that `queued_bytes` already counts.
     open_counted: usize,
@@ -282,6 +284,7 @@ impl CommitMachine {
             next_serial: 1,
             durable_group: config.next_group - 1,
             durable_segment: config.log_end.0,
+            durable_end: config.log_end.1,
             queued_bytes: 0,
             open_counted: 0,
             space_exhausted: false,
@@ -418,6 +421,16 @@ impl CommitMachine {
     /// Segment of the newest durable group.
     pub(crate) fn durable_segment(&self) -> u64 {
         self.durable_segment
+    }
+
+    /// The position below which no block of one of this core's segments changes any more.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn written_end(&self, segment: u64) -> u64 {
+        match segment.cmp(&self.durable_segment) {
+            std::cmp::Ordering::Less => u64::MAX,
+            std::cmp::Ordering::Equal => self.durable_end,
+            std::cmp::Ordering::Greater => 0,
+        }
     }
 
     /// Why the core log failed, if it did.

@@ -171,6 +171,50 @@ fn a_replay_of_lone_records_reads_little_more_than_their_blocks() {
 }
 
 #[test]
+fn logs_that_are_replayed_side_by_side_share_their_blocks() {
+    let replay =
+        storage_uring::bench::bench_sharded_replay(disk_dir().path(), 64, 600).expect("runs");
+    assert!(replay.all_logs < 3.0, "{replay:?}");
+}
+
+#[test]
+fn readers_that_share_blocks_see_what_is_written_behind_them() {
+    let dir = disk_dir();
+    on_core(cold(dir.path()), |storage| async move {
+        let logs = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
+        // Each read takes in blocks beyond the end of the log, which the next append fills.
+        for offset in 0..20 {
+            for (version, log) in (1..).zip(logs) {
+                append(&storage, log, version, 1).await;
+                let end = read_on(&storage, log, offset, 1, |_| version).await;
+                assert_eq!(end, offset + 1);
+            }
+        }
+        assert_eq!(storage.stats().reads, 40, "none was repeated");
+        storage.close().await.expect("closes");
+    });
+}
+
+#[test]
+fn a_reader_that_is_not_polled_holds_no_other_up_for_good() {
+    let dir = disk_dir();
+    on_core(cold(dir.path()), |storage| async move {
+        let logs = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
+        for _ in 0..50 {
+            append(&storage, logs[0], 1, 1).await;
+            append(&storage, logs[1], 2, 1).await;
+        }
+        read_on(&storage, logs[1], 49, 1, |_| 2).await;
+        let mut stalled = pin!(storage.read(logs[0], 0, READ_BYTES));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(stalled.as_mut().poll(&mut context).is_pending());
+        assert_eq!(read_on(&storage, logs[1], 0, 9, |_| 2).await, 50);
+        assert!(!stalled.await.expect("reads").records.is_empty());
+        storage.close().await.expect("closes");
+    });
+}
+
+#[test]
 fn the_rest_of_an_answer_does_not_outlive_a_cut() {
     let dir = disk_dir();
     on_core(cold(dir.path()), |storage| async move {

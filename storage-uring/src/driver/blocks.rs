@@ -1,0 +1,254 @@
+//! Blocks that the readers of different logs share.
+//!
+//! A block of a core log holds small records of many logs. When these logs are replayed side by side, the first reader
+//! that needs a block reads it, and the others wait for that read or find the block here.
+//!
+//! Invariants: at most `BLOCKS_MAX` blocks are held, and none of them can still be written; nobody waits for another's
+//! read beyond the next tick.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+
+use crate::format::ALIGN;
+
+/// 16 MiB. One index interval of each of 256 logs of small records spans about 11 MiB.
+const BLOCKS_MAX: usize = 4096;
+const BLOCK_BYTES: u64 = ALIGN as u64;
+
+/// Names an open file, and no other for as long as the core runs.
+pub(super) type FileId = u64;
+
+/// What is held of a range of a file, and what lies between.
+pub(super) struct Held {
+    before: Vec<Bytes>,
+    /// Positions in the file.
+    pub missing: Range<u64>,
+    after: Vec<Bytes>,
+}
+
+impl Held {
+    /// The whole range, given what was read of the missing part. It ends with `read` where the file does.
+    pub fn with(self, read: Bytes) -> Bytes {
+        let is_whole = read.len() as u64 == self.missing.end - self.missing.start;
+        let mut parts = self.before;
+        parts.extend((!read.is_empty()).then_some(read));
+        parts.extend(self.after.into_iter().filter(|_| is_whole));
+        match parts.len() {
+            1 => parts.swap_remove(0),
+            _ => parts.concat().into(),
+        }
+    }
+}
+
+/// A read in flight whose blocks will be kept.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Claim {
+    file: FileId,
+    range: Range<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct SharedBlocks {
+    /// By file and position.
+    blocks: HashMap<(FileId, u64), Bytes>,
+    oldest_first: VecDeque<(FileId, u64)>,
+    in_flight: Vec<(Claim, Vec<Waker>)>,
+    was_used: bool,
+    /// Bytes that readers asked for and bytes that the device gave, both halved at each tick.
+    asked_bytes: u64,
+    read_bytes: u64,
+}
+
+impl SharedBlocks {
+    /// The blocks at both ends of an aligned range that need no read.
+    pub fn look_up(&mut self, file: FileId, range: Range<u64>) -> Held {
+        self.was_used = true;
+        let block = |position| self.blocks.get(&(file, position)).cloned();
+        let (mut before, mut missing, mut after) = (Vec::new(), range, Vec::new());
+        while !missing.is_empty() {
+            if let Some(first) = block(missing.start) {
+                before.push(first);
+                missing.start += BLOCK_BYTES;
+            } else if let Some(last) = block(missing.end - BLOCK_BYTES) {
+                after.push(last);
+                missing.end -= BLOCK_BYTES;
+            } else {
+                break;
+            }
+        }
+        after.reverse();
+        Held {
+            before,
+            missing,
+            after,
+        }
+    }
+
+    /// Counts a reader's request, once however often it is looked up.
+    pub fn count(&mut self, asked: &Range<u64>, missing: &Range<u64>) {
+        self.asked_bytes += asked.end - asked.start;
+        self.read_bytes += missing.end - missing.start;
+    }
+
+    /// Whether most of what was asked for lately came from the reads of others.
+    pub fn saves_most_reads(&self) -> bool {
+        self.asked_bytes > 2 * self.read_bytes
+    }
+
+    /// A read in flight that brings a part of `range`.
+    pub fn in_flight(&self, file: FileId, range: &Range<u64>) -> Option<Claim> {
+        let overlaps = |it: &&Claim| {
+            it.file == file && it.range.start.max(range.start) < it.range.end.min(range.end)
+        };
+        let mut claims = self.in_flight.iter().map(|(claim, _)| claim);
+        claims.find(overlaps).cloned()
+    }
+
+    /// Ready once that read has ended, or a tick has passed.
+    pub fn poll_ended(&mut self, claim: &Claim, waker: &Waker) -> Poll<()> {
+        let Some((_, wakers)) = self.in_flight.iter_mut().find(|(it, _)| it == claim) else {
+            return Poll::Ready(());
+        };
+        if !wakers.iter().any(|it| it.will_wake(waker)) {
+            wakers.push(waker.clone());
+        }
+        Poll::Pending
+    }
+
+    /// Announces a read of `range`. What lies at or above `written_end` may change, and will not be kept.
+    pub fn claim(&mut self, file: FileId, range: Range<u64>, written_end: u64) -> Claim {
+        let range = range.start..range.end.min(written_end).max(range.start);
+        let claim = Claim { file, range };
+        self.in_flight.push((claim.clone(), Vec::new()));
+        claim
+    }
+
+    /// Keeps what a read brought, which is nothing after a failure, and wakes those who wait for it.
+    pub fn on_read(&mut self, claim: Claim, read: &[u8]) {
+        if let Some(at) = self.in_flight.iter().position(|(it, _)| *it == claim) {
+            let (_, wakers) = self.in_flight.swap_remove(at);
+            wakers.into_iter().for_each(Waker::wake);
+        }
+        for (position, block) in claim.range.step_by(ALIGN).zip(read.chunks_exact(ALIGN)) {
+            let key = (claim.file, position);
+            if self.blocks.contains_key(&key) {
+                continue;
+            }
+            if self.oldest_first.len() == BLOCKS_MAX {
+                if let Some(oldest) = self.oldest_first.pop_front() {
+                    self.blocks.remove(&oldest);
+                }
+            }
+            // A copy, because a slice would keep the whole buffer of the read.
+            self.blocks.insert(key, Bytes::copy_from_slice(block));
+            self.oldest_first.push_back(key);
+        }
+    }
+
+    /// Gives up every block, so that the device is asked again.
+    pub fn clear(&mut self) {
+        self.blocks = HashMap::new();
+        self.oldest_first = VecDeque::new();
+    }
+
+    /// Frees the memory once nobody reads. Ends all waiting too: the reader that is waited for may be gone.
+    pub fn on_tick(&mut self) {
+        let is_idle = !std::mem::take(&mut self.was_used) && self.in_flight.is_empty();
+        let wakers = self.in_flight.drain(..).flat_map(|(_, wakers)| wakers);
+        wakers.for_each(Waker::wake);
+        self.asked_bytes /= 2;
+        self.read_bytes /= 2;
+        if is_idle {
+            *self = Self::default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(blocks: Range<u64>) -> Range<u64> {
+        blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES
+    }
+
+    /// Each block is filled with its number.
+    fn bytes(blocks: Range<u64>) -> Bytes {
+        blocks.flat_map(|block| [block as u8; ALIGN]).collect()
+    }
+
+    fn read(shared: &mut SharedBlocks, blocks: Range<u64>) {
+        let claim = shared.claim(1, range(blocks.clone()), u64::MAX);
+        shared.on_read(claim, &bytes(blocks));
+    }
+
+    #[test]
+    fn only_what_lies_between_held_blocks_is_read() {
+        let mut shared = SharedBlocks::default();
+        read(&mut shared, 1..3);
+        read(&mut shared, 5..7);
+        let held = shared.look_up(1, range(1..7));
+        assert_eq!(held.missing, range(3..5));
+        assert_eq!(held.with(bytes(3..5)), bytes(1..7));
+        let cut_short = shared.look_up(1, range(1..7)).with(bytes(3..4));
+        assert_eq!(cut_short, bytes(1..4));
+        let whole = shared.look_up(1, range(5..7));
+        assert!(whole.missing.is_empty());
+        assert_eq!(whole.with(Bytes::new()), bytes(5..7));
+        assert_eq!(shared.look_up(2, range(1..3)).missing, range(1..3));
+    }
+
+    #[test]
+    fn blocks_that_may_still_be_written_are_neither_kept_nor_waited_for() {
+        let mut shared = SharedBlocks::default();
+        let claim = shared.claim(1, range(0..4), 2 * BLOCK_BYTES);
+        assert_eq!(shared.in_flight(1, &range(2..4)), None);
+        shared.on_read(claim, &bytes(0..4));
+        assert_eq!(shared.look_up(1, range(0..4)).missing, range(2..4));
+    }
+
+    #[test]
+    fn waiting_ends_with_the_read_or_at_the_next_tick() {
+        let mut shared = SharedBlocks::default();
+        let ends: [fn(&mut SharedBlocks, Claim); 2] = [
+            |shared, failed| shared.on_read(failed, &[]),
+            |shared, _abandoned| shared.on_tick(),
+        ];
+        for end in ends {
+            let claim = shared.claim(1, range(0..2), u64::MAX);
+            let other = shared.in_flight(1, &range(1..3)).expect("overlaps");
+            assert!(shared.poll_ended(&other, Waker::noop()).is_pending());
+            end(&mut shared, claim);
+            assert!(shared.poll_ended(&other, Waker::noop()).is_ready());
+            assert_eq!(shared.look_up(1, range(0..2)).missing, range(0..2));
+        }
+    }
+
+    #[test]
+    fn sharing_counts_as_saving_only_while_most_reads_are_others() {
+        let mut shared = SharedBlocks::default();
+        shared.count(&range(0..8), &range(0..8));
+        assert!(!shared.saves_most_reads());
+        for _ in 0..2 {
+            shared.count(&range(0..8), &range(8..8));
+        }
+        assert!(shared.saves_most_reads());
+        shared.on_tick();
+        assert!(!shared.saves_most_reads(), "nobody has read since");
+    }
+
+    #[test]
+    fn the_oldest_blocks_make_way_and_all_go_when_nobody_reads() {
+        let mut shared = SharedBlocks::default();
+        let end = BLOCKS_MAX as u64 + 2;
+        read(&mut shared, 0..end);
+        assert_eq!(shared.look_up(1, range(0..end)).missing, range(0..2));
+        shared.on_tick();
+        assert_eq!(shared.blocks.len(), BLOCKS_MAX);
+        shared.on_tick();
+        assert_eq!(shared.blocks.capacity(), 0);
+    }
+}

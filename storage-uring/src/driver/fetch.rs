@@ -1,0 +1,174 @@
+//! Gets the bytes that a walk asks for: from a segment as it was written or rewritten, or from another reader.
+
+use std::cell::{RefCell, RefMut};
+use std::fs::File;
+use std::future::poll_fn;
+use std::ops::Range;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bytes::Bytes;
+
+use super::reading::OpenSegment;
+use super::ring::{ReadOp, ReadSlot};
+use super::Shared;
+use crate::error::ReadError;
+use crate::format::ALIGN;
+use crate::name::LogId;
+use crate::segment_index::scrub::Notice;
+use crate::slab::Draft;
+use crate::walk::WantedRead;
+
+/// Reads of others that one read waits for before it goes to the device itself.
+const WAITS_MAX: usize = 4;
+
+/// Has the scrub read a segment now, and no start rely on its index until it has passed.
+pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
+    shared
+        .core
+        .borrow()
+        .scrubber
+        .tell(Notice::Suspect(core, segment));
+}
+
+/// The part of a rewritten file that a walk has read last. One frame holds hundreds of small extents.
+pub(super) struct Frames {
+    segment: Rc<OpenSegment>,
+    start: u64,
+    bytes: Bytes,
+}
+
+/// Reads a stretch of a segment, wherever its bytes are.
+pub(super) async fn fetch(
+    shared: &Rc<Shared>,
+    log: LogId,
+    wanted: WantedRead,
+    frames: &mut Option<Frames>,
+) -> Result<Bytes, ReadError> {
+    let key = (wanted.core, wanted.segment);
+    let open = shared.core.borrow_mut().reading.segment(key);
+    let segment = match open {
+        Some(segment) => segment,
+        None => {
+            let opening = shared.core.borrow_mut().reading.start_opening(key)?;
+            poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
+        }
+    };
+    let read = async |position: u64, len: u64| {
+        let result = if segment.is_shared_with(log) {
+            let written_end = shared.core.borrow().written_end(key.0, key.1);
+            read_shared(shared, &segment, position..position + len, written_end).await
+        } else {
+            transfer(shared, &segment.file, position, len).await
+        };
+        result.inspect_err(|_| suspect(shared, wanted.core, wanted.segment))
+    };
+    let Some(map) = &segment.map else {
+        return read(wanted.position, wanted.len).await;
+    };
+    let range = map.file_range(wanted.position, wanted.len);
+    // A walk goes backwards: the end of the range may be at hand, or all of it.
+    let held = frames.take().filter(|it| {
+        Rc::ptr_eq(&it.segment, &segment)
+            && it.start < range.end
+            && range.end <= it.start + it.bytes.len() as u64
+    });
+    let mut bytes = held.map_or_else(Bytes::new, |it| {
+        it.bytes
+            .slice(range.start.saturating_sub(it.start) as usize..(range.end - it.start) as usize)
+    });
+    let missing = range.end - range.start - bytes.len() as u64;
+    if missing > 0 {
+        let read = read(range.start, missing).await?;
+        bytes = match bytes.is_empty() || read.len() as u64 != missing {
+            true => read,
+            false => [read, bytes].concat().into(),
+        };
+    }
+    let gathered = map.gather(&bytes, wanted.position, wanted.len);
+    *frames = Some(Frames {
+        segment,
+        start: range.start,
+        bytes,
+    });
+    Ok(gathered.into())
+}
+
+/// Reads what no other reader has brought or is bringing of `range`. `written_end` is from before the read.
+async fn read_shared(
+    shared: &Rc<Shared>,
+    segment: &OpenSegment,
+    range: Range<u64>,
+    written_end: u64,
+) -> Result<Bytes, ReadError> {
+    let blocks = || RefMut::map(shared.core.borrow_mut(), |core| &mut core.reading.blocks);
+    let mut held = blocks().look_up(segment.id, range.clone());
+    for _ in 0..WAITS_MAX {
+        let Some(other) = blocks().in_flight(segment.id, &held.missing) else {
+            break;
+        };
+        poll_fn(|cx| blocks().poll_ended(&other, cx.waker())).await;
+        held = blocks().look_up(segment.id, range.clone());
+    }
+    blocks().count(&range, &held.missing);
+    let Range { start, end } = held.missing;
+    if start == end {
+        return Ok(held.with(Bytes::new()));
+    }
+    let claim = blocks().claim(segment.id, start..end, written_end);
+    let read = transfer(shared, &segment.file, start, end - start).await;
+    blocks().on_read(claim, read.as_deref().unwrap_or_default());
+    Ok(held.with(read?))
+}
+
+/// Reads a stretch of a file, in transfers the device takes.
+async fn transfer(
+    shared: &Rc<Shared>,
+    file: &Rc<File>,
+    position: u64,
+    len: u64,
+) -> Result<Bytes, ReadError> {
+    let io = |error: std::io::Error| ReadError::Io(error.to_string());
+    let total = usize::try_from(len)
+        .map_err(|_| ReadError::Io("a read too large for memory".to_owned()))?;
+    let (step, mut draft) = {
+        let mut core = shared.core.borrow_mut();
+        (core.max_transfer_bytes(), core.read_buffer(total))
+    };
+    let mut done = 0;
+    while done < total {
+        let len = step.min(total - done);
+        let slot = Rc::new(RefCell::new(ReadSlot::default()));
+        shared.core.borrow_mut().start_read(ReadOp {
+            file: Rc::clone(file),
+            position: position + done as u64,
+            draft,
+            at: done,
+            len,
+            slot: Rc::clone(&slot),
+        });
+        let (back, result) = wait(&slot).await;
+        draft = back;
+        let read = result.map_err(io)?;
+        done += read;
+        if read == 0 || read % ALIGN != 0 {
+            // The end of the file.
+            break;
+        }
+    }
+    Ok(Bytes::from_owner(draft.freeze().part(0, done)))
+}
+
+async fn wait(slot: &Rc<RefCell<ReadSlot>>) -> (Draft, std::io::Result<usize>) {
+    poll_fn(|cx| {
+        let mut slot = slot.borrow_mut();
+        match slot.result.take() {
+            Some(result) => Poll::Ready(result),
+            None => {
+                slot.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    })
+    .await
+}
