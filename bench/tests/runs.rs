@@ -111,6 +111,24 @@ fn a_forwarded_run_is_verified_and_reported() {
 }
 
 #[test]
+fn limits_sets_a_quic_hop_beside_bare_udp_and_the_cipher() {
+    let dir = tempfile::tempdir().unwrap();
+    let json = dir.path().join("limits.json");
+    let output = bench(&[
+        "limits",
+        "--duration=100ms",
+        "--json",
+        json.to_str().unwrap(),
+    ]);
+    assert!(output.status.success(), "{}", text(&output));
+    let report: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    let cost = |of| report[format!("{of}_cpu_s_per_gb")].as_f64().unwrap_or(0.0);
+    for part in ["udp", "cipher"] {
+        assert!(0.0 < cost(part) && cost(part) < cost("quic"), "{report}");
+    }
+}
+
+#[test]
 fn the_mtu_bounds_the_packets_and_a_run_without_arguments_has_that_of_ethernet() {
     let output = bench(&[]);
     let said = text(&output);

@@ -78,25 +78,29 @@ impl Connection {
     }
 }
 
-/// The records in the stream, which exists afterwards.
-pub fn stored(peer: Peer, addr: SocketAddr, patience: Duration) -> Result<u64> {
+/// The records in the first `streams` streams, which exist afterwards.
+pub fn stored(peer: Peer, addr: SocketAddr, streams: u32, patience: Duration) -> Result<u64> {
     let mut conn = Connection::open(peer, addr, usize::MAX)?;
-    conn.output
-        .extend_from_slice(peer.length_request(usize::MAX).as_bytes());
-    let (give_up, mut length) = (Instant::now() + patience, None);
-    while Instant::now() < give_up {
-        poll::wait(&mut [conn.flush()?], give_up);
-        conn.receive(|reply| length = Some(peer.length(reply)))?;
-        if let Some(length) = length {
-            return length;
+    let mut length_of = |stream| {
+        conn.output
+            .extend_from_slice(peer.length_request(usize::MAX, stream).as_bytes());
+        let (give_up, mut length) = (Instant::now() + patience, None);
+        while Instant::now() < give_up {
+            poll::wait(&mut [conn.flush()?], give_up);
+            conn.receive(|reply| length = Some(peer.length(reply)))?;
+            if let Some(length) = length {
+                return length;
+            }
         }
-    }
-    bail!("no answer in time")
+        bail!("no answer in time")
+    };
+    (0..streams).map(&mut length_of).sum()
 }
 
 struct Writer {
     conn: Connection,
-    header: String,
+    /// What precedes a record, for each stream.
+    headers: Vec<String>,
     sent: u64,
     acked: u64,
     /// Of each batch in flight: `sent` after it, and when it was sent.
@@ -109,14 +113,21 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
         u64::from(args.batch),
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
     );
+    // Creates the streams.
+    stored(server.peer, server.addr, args.shards, args.request_timeout)?;
+    let mut streams = (0..args.shards as usize).cycle();
     let (mut writers, mut sockets) = (Vec::new(), Vec::new());
     for index in 0..args.connections.into() {
         let mut conn = Connection::open(server.peer, server.addr, index)?;
         sockets.push(conn.flush()?);
-        let header = server.peer.append_header(index, maker.payload_bytes());
+        let header = |stream| {
+            server
+                .peer
+                .append_header(index, stream, maker.payload_bytes())
+        };
         writers.push(Writer {
             conn,
-            header,
+            headers: (0..args.shards).map(header).collect(),
             sent: 0,
             acked: 0,
             batches: VecDeque::new(),
@@ -153,8 +164,9 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
             }
             while now_ns < edges[1] && writer.batches.len() < args.in_flight as usize {
                 let out = &mut writer.conn.output;
+                let header = &writer.headers[streams.next().unwrap_or(0)];
                 for sequence in writer.sent..writer.sent + batch {
-                    out.extend_from_slice(writer.header.as_bytes());
+                    out.extend_from_slice(header.as_bytes());
                     maker.put(out, index, 0, sequence);
                     out.extend_from_slice(b"\r\n");
                 }
@@ -178,7 +190,7 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
         cpu = vec![cpu_at_start, cpu_now()];
         latency.absorb(&warmup);
     }
-    let stored = stored(server.peer, server.addr, args.request_timeout)?;
+    let stored = stored(server.peer, server.addr, args.shards, args.request_timeout)?;
     ensure!(
         stored == acked,
         "{acked} records were acknowledged, but {stored} are stored"

@@ -38,7 +38,11 @@ use server::Server;
     If their latency exceeds a tenth of --duration, their whole turn counts, up to the last answer.")]
 pub(crate) struct PeersArgs {
     /// Workloads, as connections x requests in flight on each
-    #[arg(long, value_delimiter = ',', default_value = "1x1,16x1,8x64,batches")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "1x1,16x1,8x64,batches,keyed-8x64,keyed-batches"
+    )]
     shapes: Vec<Shape>,
     /// Servers
     #[arg(
@@ -81,6 +85,11 @@ enum Shape {
     Pipelined,
     /// Batches of 64 records of 1 KiB, 4x16
     Batches,
+    /// As 8x64, each record to the next of 256 shards or streams
+    #[value(name = "keyed-8x64")]
+    KeyedPipelined,
+    /// As batches, each batch to the next of 256 shards or streams
+    KeyedBatches,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -167,11 +176,16 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
         ) = match shape {
             Shape::Single => (100, 1, 1, 1),
             Shape::Concurrent => (100, 1, 16, 1),
-            Shape::Pipelined => (100, 1, 8, 64),
-            Shape::Batches => (1024, 64, 4, 16),
+            Shape::Pipelined | Shape::KeyedPipelined => (100, 1, 8, 64),
+            Shape::Batches | Shape::KeyedBatches => (1024, 64, 4, 16),
         };
+        let (shards, keyed) = match shape {
+            Shape::KeyedPipelined | Shape::KeyedBatches => (256, ", 256 shards"),
+            _ => (1, ""),
+        };
+        load.shards = shards;
         let name = format!(
-            "{} B x batch {}, {} x {} in flight",
+            "{} B x batch {}, {} x {} in flight{keyed}",
             load.payload_bytes, load.batch, load.connections, load.in_flight
         );
         let mut samples: Vec<_> = args

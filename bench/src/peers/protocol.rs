@@ -26,22 +26,24 @@ impl Peer {
     }
 
     /// What precedes a record; CRLF follows it.
-    pub fn append_header(self, conn: usize, bytes: usize) -> String {
+    pub fn append_header(self, conn: usize, stream: u32, bytes: usize) -> String {
+        let name = format!("s{stream}");
         match self {
-            Self::Redis => {
-                format!("*5\r\n$4\r\nXADD\r\n$1\r\ns\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n")
-            }
-            Self::Nats => format!("PUB s r{conn} {bytes}\r\n"),
+            Self::Redis => format!(
+                "*5\r\n$4\r\nXADD\r\n${}\r\n{name}\r\n$1\r\n*\r\n$1\r\nv\r\n${bytes}\r\n",
+                name.len()
+            ),
+            Self::Nats => format!("PUB {name} r{conn} {bytes}\r\n"),
         }
     }
 
-    /// Asks for the stream's length. Creating a JetStream stream is idempotent and replies with its state.
-    pub fn length_request(self, conn: usize) -> String {
-        let config = r#"{"name":"s","subjects":["s"],"storage":"file"}"#;
+    /// Asks for a stream's length. Creating a JetStream stream is idempotent and replies with its state.
+    pub fn length_request(self, conn: usize, stream: u32) -> String {
+        let config = format!(r#"{{"name":"s{stream}","subjects":["s{stream}"],"storage":"file"}}"#);
         match self {
-            Self::Redis => "XLEN s\r\n".into(),
+            Self::Redis => format!("XLEN s{stream}\r\n"),
             Self::Nats => format!(
-                "PUB $JS.API.STREAM.CREATE.s r{conn} {}\r\n{config}\r\n",
+                "PUB $JS.API.STREAM.CREATE.s{stream} r{conn} {}\r\n{config}\r\n",
                 config.len()
             ),
         }

@@ -89,7 +89,7 @@ impl PeersReport {
         for shape in &self.shapes {
             writeln!(
                 out,
-                "{:<36} records/s        p50        p99  CPU us/record  load CPU  to Redis",
+                "{:<48} records/s        p50        p99  CPU us/record  load CPU  to Redis",
                 shape.shape
             )?;
             for row in &shape.systems {
@@ -99,7 +99,7 @@ impl PeersReport {
                 });
                 writeln!(
                     out,
-                    "  {:<33} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
+                    "  {:<45} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
                     row.system.name(),
                     count(row.records_per_s.median),
                     micros(median(|s| s.latency_us.p50)),

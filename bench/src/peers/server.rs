@@ -80,7 +80,7 @@ impl Server {
         };
         let mut child = ChildProcess::start(&spec).context("taskset cannot be started")?;
         let give_up = Instant::now() + START_PATIENCE;
-        while let Err(error) = stored(peer, addr, START_PATIENCE / 10) {
+        while let Err(error) = stored(peer, addr, 1, START_PATIENCE / 10) {
             if child.poll_exit()?.is_some() || Instant::now() > give_up {
                 bail!("it did not start: {error}\n{}", child.log_tail());
             }

@@ -1,4 +1,6 @@
-//! What the machine allows: the disk's durable writes, and the CPU cost of a bare QUIC hop.
+//! What the machine allows: the disk's durable writes, and the CPU cost of a hop with QUIC and without it.
+
+mod bare;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -25,7 +27,7 @@ const FILE_BYTES: u64 = 256 << 20;
 /// Flags of `limits`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
-    # The disk at one commit group of 256 KiB, and one QUIC hop\n  \
+    # The disk at one commit group of 256 KiB, one QUIC hop, bare UDP and the cipher\n  \
     felix-bench limits\n\n  \
     # The disk the brokers will use, at the group size a run reported\n  \
     felix-bench limits --data-dir /var/lib/felix --write-bytes 64K --json limits.json\n\n\
@@ -73,6 +75,16 @@ pub struct LimitsReport {
     pub forward_bound_mb_per_s: f64,
 }
 
+/// What `limits` saves. The costs are CPU seconds of both ends on 10^9 bytes.
+#[derive(Serialize)]
+struct FullReport {
+    #[serde(flatten)]
+    limits: LimitsReport,
+    /// None where the host has no UDP offload.
+    udp_cpu_s_per_gb: Option<f64>,
+    cipher_cpu_s_per_gb: f64,
+}
+
 /// CPU of one bare hop.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct HopCost {
@@ -118,7 +130,12 @@ pub fn bound_mb_per_s(disk_mb_per_s: f64, hop_cpu_s_per_gb: f64, hops: u32, cpus
 pub fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let plan = plan_cpus(&crate::cpu::usable_cpus(), 2, 1);
-    let report = measure_limits(&dir, &plan, args).map_err(failed)?;
+    let unmeasured = |error: &_| eprintln!("bare UDP with offload is not measured: {error}");
+    let report = FullReport {
+        limits: measure_limits(&dir, &plan, args).map_err(failed)?,
+        udp_cpu_s_per_gb: bare::udp(args.duration).inspect_err(unmeasured).ok(),
+        cipher_cpu_s_per_gb: bare::cipher(args.duration).map_err(failed)?,
+    };
     print(&report, out).map_err(CommandError::failed)?;
     if let Some(path) = &args.json {
         write_json(path, &report).map_err(failed)?;
@@ -147,7 +164,8 @@ fn measure_limits(dir: &WorkDir, plan: &CpuPlan, args: &LimitsArgs) -> Result<Li
     })
 }
 
-fn print(r: &LimitsReport, out: &mut dyn Write) -> std::io::Result<()> {
+fn print(report: &FullReport, out: &mut dyn Write) -> std::io::Result<()> {
+    let r = &report.limits;
     writeln!(
         out,
         "disk     {:.0} MB/s in durable writes of {} KiB, {DEPTH} at once ({:.0}/s, {} each)",
@@ -165,6 +183,18 @@ fn print(r: &LimitsReport, out: &mut dyn Write) -> std::io::Result<()> {
         out,
         "QUIC     {:.2} CPU s/GB for both ends of one hop, at {:.0} MB/s",
         r.quic_cpu_s_per_gb, r.quic_mb_per_s
+    )?;
+    if let Some(udp) = report.udp_cpu_s_per_gb {
+        writeln!(
+            out,
+            "UDP      {udp:.2} CPU s/GB to send and receive packets of {} bytes with offload",
+            bare::PACKET_BYTES
+        )?;
+    }
+    writeln!(
+        out,
+        "cipher   {:.2} CPU s/GB to seal and open such packets",
+        report.cipher_cpu_s_per_gb
     )?;
     writeln!(
         out,

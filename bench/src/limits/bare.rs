@@ -1,0 +1,75 @@
+//! What a hop costs without QUIC and without any code of the broker: the kernel's UDP, and the cipher.
+
+use std::io;
+use std::net::UdpSocket;
+use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, Result};
+use ring::aead::{Aad, LessSafeKey, Nonce, UnboundKey, AES_128_GCM};
+
+use crate::cpu::thread_cpu_seconds;
+
+/// The UDP payload of an Ethernet frame.
+pub(super) const PACKET_BYTES: usize = 1472;
+/// As many packets as one system call can send.
+const BATCH_BYTES: usize = 44 * PACKET_BYTES;
+
+/// CPU seconds of the calling thread for 10^9 bytes, where `step` handles one batch.
+fn cpu_s_per_gb(duration: Duration, mut step: impl FnMut() -> Result<()>) -> Result<f64> {
+    let (end, cpu_before, mut bytes) = (Instant::now() + duration, thread_cpu_seconds(), 0);
+    while bytes == 0 || Instant::now() < end {
+        step()?;
+        bytes += BATCH_BYTES;
+    }
+    Ok((thread_cpu_seconds() - cpu_before) / (bytes as f64 / 1e9))
+}
+
+fn set_udp_option(socket: &UdpSocket, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+    let (fd, len) = (socket.as_raw_fd(), size_of_val(&value) as libc::socklen_t);
+    // SAFETY: `value` is an int of `len` bytes that outlives the call.
+    match unsafe { libc::setsockopt(fd, libc::SOL_UDP, option, (&raw const value).cast(), len) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Sending and receiving over loopback, with segmentation and receive offload.
+pub(super) fn udp(duration: Duration) -> Result<f64> {
+    let (sender, receiver) = (
+        UdpSocket::bind("127.0.0.1:0")?,
+        UdpSocket::bind("127.0.0.1:0")?,
+    );
+    sender.connect(receiver.local_addr()?)?;
+    receiver.connect(sender.local_addr()?)?;
+    receiver.set_read_timeout(Some(Duration::from_secs(5)))?;
+    set_udp_option(&sender, libc::UDP_SEGMENT, PACKET_BYTES as libc::c_int)?;
+    set_udp_option(&receiver, libc::UDP_GRO, 1)?;
+    let (batch, mut input) = (vec![0x5a; BATCH_BYTES], vec![0; BATCH_BYTES]);
+    cpu_s_per_gb(duration, || {
+        let mut left = sender.send(&batch)?;
+        while left > 0 {
+            left = left.saturating_sub(receiver.recv(&mut input)?);
+        }
+        Ok(())
+    })
+}
+
+/// Sealing and opening each packet with AES-128-GCM.
+pub(super) fn cipher(duration: Duration) -> Result<f64> {
+    let failed = |_| anyhow!("the cipher refused its own packet");
+    let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[7; 16]).map_err(failed)?);
+    // Nothing leaves this function, so one nonce will do.
+    let nonce = || Nonce::assume_unique_for_key([0; 12]);
+    let mut batch = vec![0x5a; BATCH_BYTES];
+    cpu_s_per_gb(duration, || {
+        for packet in batch.chunks_exact_mut(PACKET_BYTES) {
+            let (body, end) = packet.split_at_mut(PACKET_BYTES - AES_128_GCM.tag_len());
+            let tag = key.seal_in_place_separate_tag(nonce(), Aad::empty(), body);
+            end.copy_from_slice(tag.map_err(failed)?.as_ref());
+            key.open_in_place(nonce(), Aad::empty(), packet)
+                .map_err(failed)?;
+        }
+        Ok(())
+    })
+}
