@@ -117,7 +117,7 @@ async fn from_disk(
             continue;
         }
         if matches!(result, Err(ReadError::Damaged { .. })) {
-            // A block may have gone bad on its way from the device.
+            // A cached block may have been corrupted in transfer, so the retry must read the device.
             shared.core.borrow_mut().reading.blocks.clear();
         }
         match result {
@@ -202,7 +202,7 @@ fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
         return;
     }
     if shared.core.borrow().reading.blocks.saves_most_reads() {
-        // The few readers that got to read ahead would leave the others behind, and each would read the blocks anew.
+        // Read-ahead has room for only a few readers. They would outrun the others, who would then miss the cache.
         return;
     }
     let version = version(shared, log);
