@@ -190,6 +190,9 @@ pub struct Config {
     pub(crate) member: super::etcd::MemberSettings,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) groups: crate::proto::group::GroupLimits,
+    /// `None`: segments are never regrouped.
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) regroup_after: Option<Duration>,
     /// There may be more data cores than CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) oversubscribe: bool,

@@ -288,6 +288,8 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         },
         client: read_client(reader),
         retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
+        regroup_after: Some(Duration::from_secs(reader.whole("regroup-after-s")))
+            .filter(|it| !it.is_zero()),
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         member: etcd::read_member(reader),

@@ -235,6 +235,8 @@ pub const SETTINGS: &[Setting] = &[
         "Bytes of recent records a core keeps in memory for readers"),
     setting(STORAGE, "reserve-bytes", Whole(0, 1 << 40), Default("268435456"),
         "Free space kept on the data file system; below it writes are refused until there is more. At least segment-bytes, better as much for every core"),
+    setting(STORAGE, "regroup-after-s", Whole(0, 30 * 86_400), Default("60"),
+        "Age in s at which a segment with small records of many shards is written once more, grouped by shard, so that one shard is cheap to read; 0: never"),
     setting(STORAGE, "retention-bytes", Whole(0, limits::MAX_RETENTION_BYTES), Default("0"),
         "Bytes every shard of a stream keeps at least; older whole stretches go; 0: no bound. A stream may say otherwise in the catalog"),
     setting(STORAGE, "retention-age-s", Whole(0, limits::MAX_RETENTION_AGE_S), Default("0"),

@@ -290,6 +290,7 @@ impl Broker {
                 storage: settings::storage_config(&config, index as u16),
                 recovered: Arc::clone(&recovered),
                 groups: config.groups,
+                regroup_after: config.regroup_after,
                 ready: ready_tx.clone(),
                 ended: ended_tx.clone(),
             };

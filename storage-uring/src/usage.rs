@@ -7,7 +7,7 @@
 //! truncation lowers that end to the cut and no further: extents that were cut are not data, but the back
 //! pointers of what was appended afterwards lead through them until the base passes the cut.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::FreedRun;
@@ -133,6 +133,8 @@ pub struct SegmentTable {
     slots: HashMap<LogId, usize>,
     /// Sum of the bytes of all entries.
     held_bytes: u64,
+    /// Segments whose files are grouped by log.
+    regrouped: BTreeSet<u64>,
 }
 
 impl SegmentTable {
@@ -148,6 +150,26 @@ impl SegmentTable {
             table.held_bytes += bytes;
         }
         table
+    }
+
+    /// The same table with its newest segment finished too.
+    pub(crate) fn into_finished(self) -> Self {
+        Self {
+            regrouped: self.regrouped,
+            ..Self::new(self.segments)
+        }
+    }
+
+    pub(crate) fn mark_regrouped(&mut self, seq: u64) {
+        self.regrouped.insert(seq);
+    }
+
+    pub(crate) fn is_regrouped(&self, seq: u64) -> bool {
+        self.regrouped.contains(&seq)
+    }
+
+    pub(crate) fn get(&self, seq: u64) -> Option<&SegmentUse> {
+        self.segments.get(&seq)
     }
 
     /// Takes the segments out.
@@ -172,6 +194,7 @@ impl SegmentTable {
 
     /// Forgets a segment.
     pub fn remove(&mut self, seq: u64) {
+        self.regrouped.remove(&seq);
         if let Some(gone) = self.segments.remove(&seq) {
             let bytes: u64 = gone.logs.iter().map(|entry| entry.bytes).sum();
             self.held_bytes -= bytes;

@@ -121,7 +121,6 @@ impl ReadWalk {
         }
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn log(&self) -> LogId {
         self.log
     }

@@ -124,5 +124,10 @@ pub(super) fn print_replay(bench: &Bench, out: &mut dyn std::io::Write) -> Resul
         "replay of 64 shards of single 200 B records: {:.1} bytes read for each of payload, {:.1} for one shard alone",
         sharded.all_logs, sharded.one_log
     )?;
+    writeln!(
+        out,
+        "the same once regrouped: {:.1}, and {:.1} for one shard alone; regrouping wrote {:.2} of the log again",
+        sharded.all_logs_regrouped, sharded.one_log_regrouped, sharded.regrouping_writes
+    )?;
     Ok(())
 }

@@ -55,13 +55,7 @@ fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
     let rewritten = on_core(dir, &one, async move |storage, logs, one| {
         // Seals the first segment, which is mostly padding.
         write(storage, &logs[1..], one).await?;
-        let started = Instant::now();
-        while storage.stats().machine.segments_rewritten == 0 {
-            if started.elapsed() > REWRITE_TIMEOUT {
-                return Err(failed("the segment was not rewritten"));
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
+        until_rewritten(storage, 1).await?;
         replay(storage, logs[0], segment.metadata().map_err(failed)?.len()).await
     })?;
     Ok([written, rewritten])
@@ -91,9 +85,16 @@ pub struct ShardedReplayReport {
     pub all_logs: f64,
     /// With a reader on one log.
     pub one_log: f64,
+    /// With a reader on every log, once the segments are regrouped.
+    pub all_logs_regrouped: f64,
+    /// With a reader on one log, once the segments are regrouped.
+    pub one_log_regrouped: f64,
+    /// Bytes that regrouping wrote, for each byte that the commits wrote.
+    pub regrouping_writes: f64,
 }
 
-/// Writes `records` of 200 bytes to each of `logs` logs, one to each in every commit, and replays them; blocks the caller.
+/// Writes `records` of 200 bytes to each of `logs` logs, one to each in every commit, and replays them before and after
+/// regrouping; blocks the caller.
 ///
 /// # Errors
 /// When the storage fails, or a record comes back other than it was written.
@@ -111,17 +112,49 @@ pub fn bench_sharded_replay(
         read_bytes: 1 << 20,
         cpu: None,
     };
-    let report = on_core(&dir, &round, async move |storage, logs, round| {
+    let report = run_sharded(&dir, &round, records);
+    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
+    report
+}
+
+fn run_sharded(
+    dir: &Path,
+    round: &ReadBench,
+    records: u64,
+) -> Result<ShardedReplayReport, StorageError> {
+    let (one_log, all_logs, written) = on_core(dir, round, async move |storage, logs, round| {
         for _ in 0..records {
             write(storage, logs, round).await?;
         }
+        let one_log = replay_side_by_side(storage, &logs[..1], round).await?;
+        let all_logs = replay_side_by_side(storage, logs, round).await?;
+        Ok((one_log, all_logs, storage.committed().1))
+    })?;
+    on_core(dir, round, async move |storage, logs, round| {
+        let sealed = storage.stats().segments;
+        storage.regroup_after(Some(Duration::ZERO));
+        // Seals the newest of them.
+        write(storage, logs, round).await?;
+        until_rewritten(storage, sealed).await?;
         Ok(ShardedReplayReport {
-            one_log: replay_side_by_side(storage, &logs[..1], round).await?,
-            all_logs: replay_side_by_side(storage, logs, round).await?,
+            one_log,
+            all_logs,
+            one_log_regrouped: replay_side_by_side(storage, &logs[..1], round).await?,
+            all_logs_regrouped: replay_side_by_side(storage, logs, round).await?,
+            regrouping_writes: storage.machine_stats().rewrite_copied_bytes as f64 / written as f64,
         })
-    });
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    report
+    })
+}
+
+async fn until_rewritten(storage: &Storage, segments: u64) -> Result<(), StorageError> {
+    let started = Instant::now();
+    while storage.machine_stats().segments_rewritten < segments {
+        if started.elapsed() > REWRITE_TIMEOUT {
+            return Err(failed("a segment was not rewritten"));
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    Ok(())
 }
 
 /// Device bytes for each byte of payload.

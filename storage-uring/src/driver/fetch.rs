@@ -66,31 +66,34 @@ pub(super) async fn fetch(
     let Some(map) = &segment.map else {
         return read(wanted.position, wanted.len).await;
     };
-    let range = map.file_range(wanted.position, wanted.len);
-    // A walk goes backwards: the end of the range may be at hand, or all of it.
-    let held = frames.take().filter(|it| {
-        Rc::ptr_eq(&it.segment, &segment)
-            && it.start < range.end
-            && range.end <= it.start + it.bytes.len() as u64
-    });
-    let mut bytes = held.map_or_else(Bytes::new, |it| {
-        it.bytes
-            .slice(range.start.saturating_sub(it.start) as usize..(range.end - it.start) as usize)
-    });
-    let missing = range.end - range.start - bytes.len() as u64;
-    if missing > 0 {
-        let read = read(range.start, missing).await?;
-        bytes = match bytes.is_empty() || read.len() as u64 != missing {
-            true => read,
-            false => [read, bytes].concat().into(),
-        };
+    let mut gathered = map.zeros(wanted.position, wanted.len);
+    for range in map.file_ranges(log, wanted.position, wanted.len).rev() {
+        // A walk goes backwards: the end of the range may be at hand, or all of it.
+        let held = frames.take().filter(|it| {
+            Rc::ptr_eq(&it.segment, &segment)
+                && it.start < range.end
+                && range.end <= it.start + it.bytes.len() as u64
+        });
+        let mut bytes = held.map_or_else(Bytes::new, |it| {
+            let start = range.start.saturating_sub(it.start);
+            it.bytes
+                .slice(start as usize..(range.end - it.start) as usize)
+        });
+        let missing = range.end - range.start - bytes.len() as u64;
+        if missing > 0 {
+            let read = read(range.start, missing).await?;
+            bytes = match bytes.is_empty() || read.len() as u64 != missing {
+                true => read,
+                false => [read, bytes].concat().into(),
+            };
+        }
+        map.gather_into(&bytes, wanted.position, &mut gathered);
+        *frames = Some(Frames {
+            segment: Rc::clone(&segment),
+            start: range.start,
+            bytes,
+        });
     }
-    let gathered = map.gather(&bytes, wanted.position, wanted.len);
-    *frames = Some(Frames {
-        segment,
-        start: range.start,
-        bytes,
-    });
     Ok(gathered.into())
 }
 

@@ -270,6 +270,17 @@ impl Storage {
         matches!(core.machine.find_log(name), Ok(Some(_)))
     }
 
+    /// Has each sealed segment in which small records of several logs alternate rewritten once, grouped by log, when
+    /// its newest record is `delay` old. That makes one log cheap to read alone. `None`, as at first, regroups nothing.
+    pub fn regroup_after(&self, delay: Option<Duration>) {
+        let delay_us = delay.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
+        self.shared
+            .core
+            .borrow_mut()
+            .machine
+            .regroup_after(delay_us);
+    }
+
     /// Sets how long records of a log are kept; for ever until then.
     pub fn set_retention(&self, log: LogRef, retention: Retention) {
         let mut core = self.shared.core.borrow_mut();

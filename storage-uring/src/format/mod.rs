@@ -11,6 +11,7 @@ pub(crate) mod crc;
 pub mod extent;
 pub mod freed;
 pub mod group;
+pub(crate) mod piece_order;
 pub mod record;
 pub mod rewritten;
 pub mod segment;

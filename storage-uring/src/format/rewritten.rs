@@ -5,13 +5,16 @@
 //! 4096-aligned, each with a header that tells everything about the segment, so that a damaged first block
 //! does no harm.
 //!
-//! Invariants: positions ascend over the pieces of a file and lie in the segment as it was written; every
-//! byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
+//! Invariants: the pieces of a file are in the order that its version names, and their positions lie in the
+//! segment as it was written; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
 
+use super::crc;
+use super::piece_order::PieceOrder;
 use super::segment::{MAX_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use super::{
     align_up, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, DataUuid, HeaderFault, ALIGN,
 };
+use crate::name::LogId;
 
 /// Version in the header of a rewritten segment and its frames: builds that do not know it refuse the file.
 pub const REWRITTEN_VERSION: u32 = 3;
@@ -24,6 +27,8 @@ pub const PIECE_HEADER_BYTES: usize = 12;
 /// Used bytes at which a frame takes no further piece: what one entry of a reader's table stands for.
 pub const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
+/// In a file that is grouped by log: the log of the frame's first extent.
+const FIRST_LOG_AT: usize = 116;
 /// The frame is the last of its file.
 const FLAG_LAST: u32 = 1;
 
@@ -129,13 +134,23 @@ impl FrameHeader {
     }
 
     /// Fills in length and checksum of the body from `frame`, pads it to whole blocks, and writes the header.
-    pub fn seal(mut self, uuid: &DataUuid, frame: &mut Vec<u8>) -> Self {
+    pub fn seal(self, uuid: &DataUuid, frame: &mut Vec<u8>) -> Self {
+        self.seal_in_order(uuid, frame, PieceOrder::ByPosition, LogId(0))
+    }
+
+    pub(crate) fn seal_in_order(
+        mut self,
+        uuid: &DataUuid,
+        frame: &mut Vec<u8>,
+        order: PieceOrder,
+        first_log: LogId,
+    ) -> Self {
         self.used_len = frame.len() as u32;
         self.body_crc = crc32c::crc32c(&frame[FRAME_HEADER_BYTES..]);
         frame.resize(frame.len().next_multiple_of(ALIGN), 0);
         frame[..FRAME_HEADER_BYTES].fill(0);
         put_u64(frame, 0, FRAME_MAGIC);
-        put_u32(frame, 8, REWRITTEN_VERSION);
+        put_u32(frame, 8, order.version());
         put_u16(frame, 12, self.core);
         put_u16(frame, 14, self.core_count);
         put_u64(frame, 16, self.seq);
@@ -148,6 +163,9 @@ impl FrameHeader {
         put_u32(frame, 104, self.records);
         put_u32(frame, 108, self.first_position);
         put_u32(frame, 112, self.body_crc);
+        if order == PieceOrder::ByLog {
+            put_u64(frame, FIRST_LOG_AT, first_log.0);
+        }
         let crc = header_crc(uuid, frame);
         put_u32(frame, CRC_AT, crc);
         self
@@ -165,7 +183,7 @@ impl FrameHeader {
             return Err(HeaderFault::Checksum);
         }
         let version = get_u32(bytes, 8);
-        if version != REWRITTEN_VERSION {
+        if PieceOrder::of_version(version).is_none() {
             return Err(HeaderFault::Version(version));
         }
         let seq = get_u64(bytes, 16);
@@ -196,8 +214,16 @@ impl FrameHeader {
     }
 }
 
+/// The log of the first extent, from the bytes of a valid frame header.
+pub(crate) fn first_log(header: &[u8]) -> LogId {
+    LogId(get_u64(header, FIRST_LOG_AT))
+}
+
 fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(uuid), &bytes[..CRC_AT])
+    let mut covered = [0; 16 + CRC_AT];
+    covered[..16].copy_from_slice(uuid);
+    covered[16..].copy_from_slice(&bytes[..CRC_AT]);
+    crc::of_few(&covered)
 }
 
 /// What lies in a piece.
@@ -229,10 +255,13 @@ pub fn piece_at<'a>(
     used: &'a [u8],
     at: usize,
 ) -> Option<(Piece<'a>, usize)> {
+    let found = unverified_piece_at(used, at)?;
+    (piece_crc(uuid, seq, &used[at..at + 8]) == get_u32(used, at + 8)).then_some(found)
+}
+
+/// [`piece_at`] without the checksum of the piece's header.
+pub(crate) fn unverified_piece_at(used: &[u8], at: usize) -> Option<(Piece<'_>, usize)> {
     let header = used.get(at..at.checked_add(PIECE_HEADER_BYTES)?)?;
-    if piece_crc(uuid, seq, &header[..8]) != get_u32(header, 8) {
-        return None;
-    }
     let start = at + PIECE_HEADER_BYTES;
     let end = start.checked_add(get_u32(header, 4) as usize)?;
     let piece = Piece {
@@ -243,8 +272,11 @@ pub fn piece_at<'a>(
 }
 
 fn piece_crc(uuid: &DataUuid, seq: u64, fields: &[u8]) -> u32 {
-    let seed = crc32c::crc32c_append(crc32c::crc32c(uuid), &seq.to_le_bytes());
-    crc32c::crc32c_append(seed, fields)
+    let mut covered = [0; 32];
+    covered[..16].copy_from_slice(uuid);
+    put_u64(&mut covered, 16, seq);
+    covered[24..].copy_from_slice(fields);
+    crc::of_few(&covered)
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 
 use super::extent::EXTENT_HEADER_BYTES;
 use super::group::GROUP_HEADER_BYTES;
+use super::piece_order::PieceOrder;
 use super::record::RECORD_HEADER_BYTES;
-use super::rewritten::{Rewritten, REWRITTEN_VERSION};
+use super::rewritten::Rewritten;
 use super::{
     align_up, get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, DataUuid,
     HeaderFault, ALIGN, FORMAT_VERSION,
@@ -51,9 +52,14 @@ pub struct SegmentHeader {
 impl SegmentHeader {
     /// The header as one block.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_in_order(PieceOrder::ByPosition)
+    }
+
+    /// `order` is that of a rewritten file.
+    pub(crate) fn encode_in_order(&self, order: PieceOrder) -> Vec<u8> {
         let mut out = vec![0u8; ALIGN];
         put_u64(&mut out, 0, MAGIC);
-        let version = self.rewritten.map_or(FORMAT_VERSION, |_| REWRITTEN_VERSION);
+        let version = self.rewritten.map_or(FORMAT_VERSION, |_| order.version());
         put_u32(&mut out, 8, version);
         put_u16(&mut out, 12, self.core);
         put_u16(&mut out, 14, self.core_count);
@@ -81,7 +87,7 @@ impl SegmentHeader {
             return Err(HeaderFault::Checksum);
         }
         let version = get_u32(block, 8);
-        let is_rewritten = version == REWRITTEN_VERSION;
+        let is_rewritten = PieceOrder::of_version(version).is_some();
         if !is_known_version(version) && !is_rewritten {
             return Err(HeaderFault::Version(version));
         }

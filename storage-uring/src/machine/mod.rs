@@ -23,6 +23,7 @@ pub(crate) mod moved;
 mod recent;
 mod reclaim;
 mod reduce;
+mod regrouping;
 mod rewriting;
 mod writes;
 

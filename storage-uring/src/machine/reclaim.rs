@@ -5,7 +5,8 @@
 //! needed any more, the state of logs whose newest copy is there is restated at the end of the log; once that
 //! is durable, the segment goes.
 //!
-//! A segment of which little is needed is rewritten (`rewriting`).
+//! A segment of which little is needed is rewritten (`rewriting`), and so is one whose logs are
+//! costly to read alone (`regrouping`).
 //!
 //! Invariants:
 //! - INV-S5: a segment is given back only when every record in it is below its log's durable base, every
@@ -18,6 +19,7 @@
 use super::append::state_name_bytes;
 use super::control::Restated;
 use super::logs::LogRef;
+use super::regrouping::ReadCost;
 use super::rewriting::Rewriting;
 use super::{Action, CommitMachine, Health};
 use crate::format::body::CRC_BYTES;
@@ -39,6 +41,7 @@ pub(super) struct Reclaim {
     /// Segment on its way to being given back.
     pub(super) leaving: Option<u64>,
     pub(super) rewriting: Rewriting,
+    pub(super) regroup_after_us: Option<u64>,
     cursor: Cursor,
     /// Number of the sweep under way.
     sweep: u64,
@@ -97,6 +100,7 @@ struct Cursor {
     is_unsure: bool,
     /// Bytes of a new file for what is needed of it, about.
     kept_bytes: u64,
+    read_cost: ReadCost,
 }
 
 /// What one entry means for its segment.
@@ -212,7 +216,7 @@ impl CommitMachine {
 
     /// Whether a segment is on its way to being given back, or the sweep may yet find one that can go.
     pub fn may_give_back(&self) -> bool {
-        let is_rewriting = self.reclaim.rewriting.is_under_way();
+        let is_rewriting = self.reclaim.rewriting.frees_space();
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
     }
 
@@ -231,6 +235,7 @@ impl CommitMachine {
             return 0;
         };
         let (newest_us, from) = (found.newest_time_us, self.reclaim.cursor.entry);
+        let end = found.end;
         self.reclaim.cursor.is_needed |= found.is_damaged;
         self.reclaim.cursor.is_unsure |= found.is_damaged;
         let until = found.logs.len().min(from + self.step_entries);
@@ -243,7 +248,10 @@ impl CommitMachine {
             self.segments.set_bytes(segment, at, bytes);
             self.reclaim.cursor.kept_bytes += self.kept_bytes(segment, entry);
             match need {
-                Need::Needed => self.reclaim.cursor.is_needed = true,
+                Need::Needed => {
+                    self.reclaim.cursor.is_needed = true;
+                    self.reclaim.cursor.read_cost.add(entry, end);
+                }
                 Need::Unsure => {
                     self.reclaim.cursor.is_needed = true;
                     self.reclaim.cursor.is_unsure = true;
@@ -263,7 +271,7 @@ impl CommitMachine {
         }
         self.reclaim.cursor.entry = until;
         if self.entry(segment, until).is_none() {
-            self.finish_segment(segment);
+            self.finish_segment(segment, self.is_regrouping_due(newest_us, wall_us));
         }
         until.saturating_sub(from)
     }
@@ -390,12 +398,13 @@ impl CommitMachine {
         true
     }
 
-    fn finish_segment(&mut self, segment: u64) {
+    fn finish_segment(&mut self, segment: u64, is_regrouping_due: bool) {
         let Cursor {
             is_needed,
             missing,
             is_unsure,
             kept_bytes,
+            read_cost,
             ..
         } = self.reclaim.cursor;
         let can_go = !is_needed && missing == 0;
@@ -408,7 +417,8 @@ impl CommitMachine {
             }
         }
         if is_needed && !is_unsure {
-            self.consider_rewriting(segment, kept_bytes);
+            let regroups = self.gains_by_regrouping(segment, read_cost);
+            self.consider_rewriting(segment, kept_bytes, regroups, is_regrouping_due);
         }
         self.go_to(segment + 1);
     }

@@ -9,7 +9,7 @@
 //!   anew since, or is an event that a durable restatement in a later segment covers;
 //! - INV-S9: one segment at a time is being rewritten; it is not given back meanwhile, and one on its way to
 //!   being given back is not rewritten;
-//! - INV-S10: a rewriting gives back at least as many bytes as it writes.
+//! - INV-S10: a rewriting that does not regroup gives back at least as many bytes as it writes.
 
 use super::{Action, CommitMachine, Health};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
@@ -33,9 +33,14 @@ struct Noted {
     segment: u64,
     kept_bytes: u64,
     file_bytes: u64,
+    regroups: bool,
 }
 
 impl Noted {
+    fn frees_space(&self) -> bool {
+        file_bytes_for(self.kept_bytes) <= self.file_bytes / KEPT_SHARE
+    }
+
     /// Needed share of the file, in parts of 2^32.
     fn share(&self) -> u64 {
         let scaled = u128::from(self.kept_bytes) << 32;
@@ -56,8 +61,10 @@ pub(super) struct Rewriting {
 }
 
 impl Rewriting {
-    pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some() || !self.waiting.is_empty()
+    /// Whether a rewriting that gives space back is in progress or waits.
+    pub fn frees_space(&self) -> bool {
+        let mut all = self.under_way.iter().chain(&self.waiting);
+        all.any(Noted::frees_space)
     }
 
     pub fn on_sweep_done(&mut self) {
@@ -104,6 +111,9 @@ impl CommitMachine {
                 state.held_bytes = state.held_bytes.saturating_sub(bytes);
             }
         });
+        if noted.regroups {
+            self.segments.mark_regrouped(segment);
+        }
         self.reclaim.look_again_at(segment);
         self.stats.segments_rewritten += 1;
         self.stats.rewrite_copied_bytes += totals.file_bytes;
@@ -124,6 +134,10 @@ impl CommitMachine {
                 if let Some(found) = self.segments.get_mut(segment) {
                     found.tried_at = noted.kept_bytes;
                 }
+            }
+            // Those that wait are only to be regrouped too, and need as much.
+            Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
+                self.reclaim.rewriting.waiting.clear();
             }
             // Another may need less.
             Some(RewriteFault::NoRoom) => {}
@@ -166,22 +180,28 @@ impl CommitMachine {
     }
 
     /// Notes a segment a sweep went through, when rewriting it is worth it.
-    pub(super) fn consider_rewriting(&mut self, segment: u64, kept_bytes: u64) {
+    pub(super) fn consider_rewriting(
+        &mut self,
+        segment: u64,
+        kept_bytes: u64,
+        regroups: bool,
+        is_regrouping_due: bool,
+    ) {
         if self.is_being_rewritten(segment) {
             return;
         }
         let Some(found) = self.segments.get_mut(segment) else {
             return;
         };
-        let file_bytes = found.file_bytes;
-        let is_small = file_bytes_for(kept_bytes) <= file_bytes / KEPT_SHARE;
+        let noted = Noted {
+            segment,
+            kept_bytes,
+            file_bytes: found.file_bytes,
+            regroups,
+        };
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
-        if is_small && is_new {
-            self.reclaim.rewriting.note(Noted {
-                segment,
-                kept_bytes,
-                file_bytes,
-            });
+        if is_new && (noted.frees_space() || regroups && is_regrouping_due) {
+            self.reclaim.rewriting.note(noted);
         }
     }
 
@@ -205,9 +225,10 @@ impl CommitMachine {
     /// What stays of a segment; none when it is not known well enough. A look at a log for each of its logs.
     fn plan_rewriting(&mut self, noted: Noted) -> Option<RewritePlan> {
         let segment = noted.segment;
-        let found = self.segments.get_mut(segment)?;
+        let found = self.segments.get(segment)?;
         // It may have been noted by two sweeps, and rewritten after the first.
-        let is_as_noted = found.file_bytes == noted.file_bytes;
+        let is_as_noted = found.file_bytes == noted.file_bytes
+            && !(noted.regroups && self.segments.is_regrouped(segment));
         let is_written = segment >= self.durable_segment || self.writes_out.reach(segment);
         if found.is_damaged || is_written || !is_as_noted {
             return None;
@@ -236,7 +257,11 @@ impl CommitMachine {
             logs,
             file_bytes: found.file_bytes,
             expected_bytes: file_bytes_for(noted.kept_bytes),
-            max_bytes: found.file_bytes / KEPT_SHARE,
+            max_bytes: match noted.regroups {
+                // Each extent gains the header of a piece, so the file may grow.
+                true => file_bytes_for(found.file_bytes + found.file_bytes / 4),
+                false => found.file_bytes / KEPT_SHARE,
+            },
         })
     }
 }
@@ -252,15 +277,17 @@ mod tests {
             rewriting.note(Noted {
                 segment,
                 kept_bytes: 1000 - segment,
-                file_bytes: 4096,
+                file_bytes: 1 << 20,
+                regroups: false,
             });
         }
         rewriting.note(Noted {
             segment: 500,
             kept_bytes: 999,
-            file_bytes: 4096,
+            file_bytes: 1 << 20,
+            regroups: false,
         });
-        assert!(!rewriting.is_under_way());
+        assert!(!rewriting.frees_space());
         rewriting.on_sweep_done();
         let order: Vec<u64> = std::iter::from_fn(|| rewriting.waiting.pop())
             .map(|noted| noted.segment)

@@ -16,6 +16,7 @@ mod log_state;
 mod lost_ends;
 mod power_cut;
 mod reclaim;
+mod regrouping;
 mod rewriting;
 mod rewritten_damage;
 mod scattered;

@@ -19,7 +19,7 @@ pub(super) fn rewritten(
 }
 
 /// What a power cut leaves while the next segment is rewritten: the old file or the new one.
-fn check_rewriting(world: &World) {
+pub(super) fn check_rewriting(world: &World) {
     let Some(plan) = world.sim.rewriting.front() else {
         return;
     };

@@ -13,7 +13,7 @@ use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource
 use crate::rewrite::RewriteFault;
 
 /// No log is served wrongly: it is refused, or it is the version it was.
-fn check_damaged(world: &World, recovered: &Recovered) -> u64 {
+pub(super) fn check_damaged(world: &World, recovered: &Recovered) -> u64 {
     let mut refused = 0;
     for (shard, versions) in &world.logs {
         let Some((seed, records)) = recovered.logs.get(shard) else {

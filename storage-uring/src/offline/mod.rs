@@ -245,7 +245,7 @@ impl Reader {
             };
             match step {
                 WalkStep::Done(batch) => return Ok(batch),
-                WalkStep::Read(wanted) => match self.fetch(wanted) {
+                WalkStep::Read(wanted) => match self.fetch(walk.log(), wanted) {
                     Ok(bytes) => input = Some((wanted, bytes)),
                     Err(error) if error.kind() == ErrorKind::NotFound => {
                         return Err(self.why_gone(wanted).unwrap_or(given_back));
@@ -365,7 +365,7 @@ impl Reader {
         Ok(())
     }
 
-    fn fetch(&mut self, wanted: WantedRead) -> std::io::Result<Bytes> {
+    fn fetch(&mut self, log: LogId, wanted: WantedRead) -> std::io::Result<Bytes> {
         let key = (wanted.core, wanted.segment);
         if !self.files.contains_key(&key) {
             if self.files.len() >= OPEN_FILES_MAX {
@@ -375,7 +375,7 @@ impl Reader {
             let file = SegmentFile::open(&path, &self.uuid, wanted.segment, self.maps.get(&key))?;
             self.files.insert(key, file);
         }
-        self.files[&key].read(wanted)
+        self.files[&key].read(log, wanted)
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
+use crate::name::LogId;
 use crate::recovery::{FileSource, SegmentSource};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
@@ -66,7 +67,7 @@ impl SegmentFile {
         self.is_newer
     }
 
-    pub fn read(&self, wanted: WantedRead) -> std::io::Result<Bytes> {
+    pub fn read(&self, log: LogId, wanted: WantedRead) -> std::io::Result<Bytes> {
         let Some(map) = &self.map else {
             return Ok(Bytes::from_owner(read(
                 &self.source,
@@ -74,9 +75,9 @@ impl SegmentFile {
                 wanted.len,
             )?));
         };
-        let range = map.file_range(wanted.position, wanted.len);
-        let bytes = read(&self.source, range.start, range.end - range.start)?;
-        let bytes = map.gather(bytes.as_ref(), wanted.position, wanted.len);
+        let bytes = map.read(log, wanted.position, wanted.len, |range| {
+            read(&self.source, range.start, range.end - range.start)
+        })?;
         Ok(Bytes::from(bytes))
     }
 }
@@ -115,7 +116,7 @@ fn map_of(
         let frame = FrameHeader::decode(uuid, &bytes[..bytes.len().min(FRAME_HEADER_BYTES)]);
         match frame.ok().filter(|frame| frame.seq == seq) {
             Some(frame) => {
-                table.add(&frame, position);
+                table.add(&frame, bytes, position);
                 position += frame.total_len();
             }
             None => position += ALIGN as u64,

@@ -139,7 +139,7 @@ impl ImageRecovery {
                     let image = images.get(&(wanted.core, wanted.segment));
                     let image = image.map_or(&[][..], Vec::as_slice);
                     let map = self.maps.get(&(wanted.core, wanted.segment));
-                    let bytes = read_image(image, map.map(AsRef::as_ref), wanted);
+                    let bytes = read_image(image, map.map(AsRef::as_ref), LogId(id), wanted);
                     input = Some((wanted, bytes));
                 }
             }
@@ -161,10 +161,8 @@ pub fn rewrite_image(
     let mut source = window(image);
     let mut rewriter = Rewriter::new(*uuid, core, plan.clone(), &mut source)?;
     let mut file = rewriter.first_block();
-    while rewriter.step(&mut source)? > 0 {
-        for frame in rewriter.take_frames() {
-            file.extend(frame);
-        }
+    while let Some(frames) = rewriter.step(&mut source)? {
+        file.extend(frames);
     }
     let totals = rewriter.into_totals();
     let found = read_back(*uuid, plan, &mut window(&file));
@@ -175,16 +173,22 @@ pub fn rewrite_image(
 }
 
 /// What a read of a segment gives whose file is `image`.
-pub(crate) fn read_image(image: &[u8], map: Option<&RewrittenMap>, wanted: WantedRead) -> Bytes {
+pub(crate) fn read_image(
+    image: &[u8],
+    map: Option<&RewrittenMap>,
+    log: LogId,
+    wanted: WantedRead,
+) -> Bytes {
     let clamp = |at: u64| usize::try_from(at).unwrap_or(usize::MAX).min(image.len());
     let Some(map) = map else {
         let start = clamp(wanted.position);
         let end = clamp(wanted.position.saturating_add(wanted.len));
         return Bytes::copy_from_slice(&image[start..end]);
     };
-    let range = map.file_range(wanted.position, wanted.len);
-    let bytes = &image[clamp(range.start)..clamp(range.end)];
-    Bytes::from(map.gather(bytes, wanted.position, wanted.len))
+    let Ok(bytes) = map.read(log, wanted.position, wanted.len, |range| {
+        Ok::<_, std::convert::Infallible>(&image[clamp(range.start)..clamp(range.end)])
+    });
+    Bytes::from(bytes)
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //! segments around it. Otherwise the segment is read.
 
 use std::collections::hash_map::Entry;
-use std::sync::Arc;
 
 use super::scan::{note_use, Scanner};
 use crate::format::extent::ExtentHeader;
@@ -10,7 +9,6 @@ use crate::format::group::GROUP_FLAG_CLOSE;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::Place;
 use crate::name::{LogId, LogName};
-use crate::rewrite::RewrittenMap;
 use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;
 
@@ -65,8 +63,7 @@ impl Scanner<'_> {
         let index = self.index_of(at)?;
         let (seq, len) = (self.segments[at].seq, self.segments[at].len);
         self.replay(seq, epoch, &index);
-        let map = RewrittenMap::new(self.uuid, seq, index.end, index.frames, len);
-        self.out.maps.insert(seq, Arc::new(map));
+        self.note_map(seq, index.end, index.frames, len);
         Some(())
     }
 

@@ -538,7 +538,7 @@ fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
         });
         let of_core = CoreSegments {
             sealed: sealed.collect(),
-            table: SegmentTable::new(scan.uses.into_segments()),
+            table: scan.uses.into_finished(),
             freed: scan.freed,
             restated: scan.restated,
         };

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::repair::records_are_good;
 use super::scan::{note_log, note_name, note_use, Scanner};
 use crate::format::extent::ExtentHeader;
+use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{Place, ALIGN};
@@ -23,8 +24,9 @@ struct Pass {
     seq: u64,
     epoch: u64,
     end: u64,
-    /// Position of the extent taken last.
-    last_position: u32,
+    order: PieceOrder,
+    /// Of the extent taken last.
+    last: PieceKey,
 }
 
 /// What is wrong with a frame.
@@ -59,7 +61,8 @@ impl Scanner<'_> {
             seq,
             epoch,
             end: whole.end,
-            last_position: 0,
+            order: PieceOrder::ByPosition,
+            last: PieceKey::default(),
         };
         let is_own = self
             .frame_of(&pass, whole, &self.segments[at].first_header)
@@ -81,7 +84,9 @@ impl Scanner<'_> {
                     header
                 }
             };
-            table.add(&header, position);
+            let bytes = self.segments[at].window.get(position, FRAME_HEADER_BYTES);
+            table.add(&header, bytes, position);
+            pass.order = table.order;
             self.take_frame(&mut pass, &header, position);
             position += header.total_len();
             index = header.index.saturating_add(1);
@@ -89,9 +94,16 @@ impl Scanner<'_> {
                 break;
             }
         }
-        let map = RewrittenMap::new(self.uuid, seq, whole.end, table, len);
-        self.out.maps.insert(seq, Arc::new(map));
+        self.note_map(seq, whole.end, table, len);
         true
+    }
+
+    pub(super) fn note_map(&mut self, seq: u64, end: u64, table: FrameTable, file_bytes: u64) {
+        if table.order == PieceOrder::ByLog {
+            self.out.uses.mark_regrouped(seq);
+        }
+        let map = RewrittenMap::new(self.uuid, seq, end, table, file_bytes);
+        self.out.maps.insert(seq, Arc::new(map));
     }
 
     fn note_groups(&mut self, seq: u64, whole: &Rewritten, file_bytes: u64) {
@@ -197,11 +209,12 @@ impl Scanner<'_> {
             faults.has_unknown = true;
             return;
         };
-        let follows = piece.position > pass.last_position && u64::from(piece.position) < pass.end;
+        let key = pass.order.key(extent.log, piece.position);
+        let follows = key > pass.last && u64::from(piece.position) < pass.end;
         let is_good = follows
             && extent.total_len() == piece.bytes.len()
             && (is_whole || records_are_good(piece.bytes, &extent));
-        pass.last_position = pass.last_position.max(piece.position);
+        pass.last = pass.last.max(key);
         note_name(&mut self.out.chapters, &extent, piece.bytes);
         let is_taken = is_good && {
             note_use(

@@ -1,37 +1,62 @@
 //! From positions in a segment as it was written to bytes of the rewritten file.
 //!
-//! Sparse: one entry a frame, 8 bytes for some 64 KiB of the file. What lies between is found by scanning the
-//! pieces of the frames that were read.
+//! Sparse: one entry for each frame. An extent is found by scanning the pieces of the frames that were read.
 
 use std::ops::Range;
 
-use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
+use crate::format::piece_order::{PieceKey, PieceOrder, WINDOW_BYTES};
+use crate::format::rewritten::{
+    first_log, piece_at, unverified_piece_at, FrameHeader, FRAME_HEADER_BYTES,
+};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{DataUuid, ALIGN};
+use crate::name::LogId;
+
+/// A frame's first extent, and the block of the file at which the frame begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FrameStart {
+    /// Zero in a file that is ordered by position.
+    pub log: LogId,
+    pub position: u32,
+    pub block: u32,
+}
 
 /// Where the frames of a rewritten segment are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FrameTable {
-    /// Position of a frame's first extent, and the block of the file the frame begins at; ascending.
-    pub frames: Vec<(u32, u32)>,
+    pub order: PieceOrder,
+    /// Ascending by key.
+    pub frames: Vec<FrameStart>,
 }
 
 impl FrameTable {
-    /// Notes a frame; frames come in the order of the file. One that does not ascend is left out: what it
-    /// holds cannot be read by position.
-    pub fn add(&mut self, header: &FrameHeader, file_position: u64) {
-        let first = header.first_position;
-        let ascends = self.frames.last().is_none_or(|(last, _)| *last < first);
-        if let Ok(block) = u32::try_from(file_position / ALIGN as u64) {
-            if first > 0 && ascends {
-                self.frames.push((first, block));
-            }
+    /// Notes the frame that `bytes` begin with; frames come in the order of the file. One that does not ascend is
+    /// left out, so its extents cannot be found.
+    pub fn add(&mut self, header: &FrameHeader, bytes: &[u8], file_position: u64) {
+        if self.frames.is_empty() {
+            self.order = PieceOrder::of_header(bytes);
+        }
+        let Ok(block) = u32::try_from(file_position / ALIGN as u64) else {
+            return;
+        };
+        let start = FrameStart {
+            log: first_log(bytes),
+            position: header.first_position,
+            block,
+        };
+        let ascends = (self.frames.last()).is_none_or(|last| self.key(last) < self.key(&start));
+        if start.position > 0 && ascends {
+            self.frames.push(start);
         }
     }
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
+    }
+
+    fn key(&self, frame: &FrameStart) -> PieceKey {
+        self.order.key(frame.log, frame.position)
     }
 }
 
@@ -70,25 +95,81 @@ impl RewrittenMap {
         self.file_bytes
     }
 
-    /// Bytes of the file that hold what was at `position` and the `len` bytes from there; 4096-aligned. Longer
-    /// than `len` by two frames at most, beside the headers of frames and pieces.
+    /// Bytes of the file that hold what was at `position` and the `len` bytes from there, of all logs;
+    /// 4096-aligned. Longer than `len` by two frames at most, beside the headers of frames and pieces; in a file
+    /// that is grouped by log, by up to 32 MiB.
     pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
+        let (order, last) = (self.table.order, self.last_position(position, len));
+        self.frames_between(
+            order.key(LogId(0), narrow(position)),
+            order.key(LogId(u64::MAX), narrow(last)),
+        )
+    }
+
+    /// The parts of the file that hold one log's extents from those positions, in the order of the file.
+    pub(crate) fn file_ranges(
+        &self,
+        log: LogId,
+        position: u64,
+        len: u64,
+    ) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
+        let (order, last) = (self.table.order, self.last_position(position, len));
+        let step = match order {
+            PieceOrder::ByPosition => u64::MAX,
+            PieceOrder::ByLog => WINDOW_BYTES,
+        };
+        (position / step..=last / step).map(move |window| {
+            let from = position.max(window * step);
+            let to = last.min(window * step + (step - 1));
+            self.frames_between(order.key(log, narrow(from)), order.key(log, narrow(to)))
+        })
+    }
+
+    fn last_position(&self, position: u64, len: u64) -> u64 {
+        let end = position.saturating_add(len).min(self.end);
+        end.saturating_sub(1).max(position)
+    }
+
+    fn frames_between(&self, first: PieceKey, last: PieceKey) -> Range<u64> {
         let frames = &self.table.frames;
-        let end = position.saturating_add(len);
-        let first = frames.partition_point(|(first, _)| u64::from(*first) <= position);
-        let behind = frames.partition_point(|(first, _)| u64::from(*first) < end);
-        let at = |frame: usize| frames.get(frame).map(|(_, block)| u64::from(*block));
-        let aligned = |at: u64| at * ALIGN as u64;
-        let start = at(first.saturating_sub(1)).map_or(SEGMENT_HEADER_BYTES, aligned);
-        let end = at(behind).map_or(self.file_bytes, aligned);
+        let up_to = |key| frames.partition_point(|it| self.table.key(it) <= key);
+        let at = |frame: usize| Some(u64::from(frames.get(frame)?.block) * ALIGN as u64);
+        let start = at(up_to(first).saturating_sub(1)).unwrap_or(SEGMENT_HEADER_BYTES);
+        let end = at(up_to(last)).unwrap_or(self.file_bytes);
         start.min(end)..end
     }
 
     /// What was at `position` and the `len` bytes from there, as far as the segment went: `bytes` are those of
     /// `file_range`. What was not kept reads as zeros.
     pub fn gather(&self, bytes: &[u8], position: u64, len: u64) -> Vec<u8> {
+        let mut out = self.zeros(position, len);
+        self.gather_into(bytes, position, &mut out);
+        out
+    }
+
+    /// [`Self::gather`] for the extents of one log; `read` reads a part of the file.
+    pub(crate) fn read<B: AsRef<[u8]>, E>(
+        &self,
+        log: LogId,
+        position: u64,
+        len: u64,
+        mut read: impl FnMut(Range<u64>) -> Result<B, E>,
+    ) -> Result<Vec<u8>, E> {
+        let mut out = self.zeros(position, len);
+        for range in self.file_ranges(log, position, len) {
+            self.gather_into(read(range)?.as_ref(), position, &mut out);
+        }
+        Ok(out)
+    }
+
+    /// The buffer for [`Self::gather_into`].
+    pub(crate) fn zeros(&self, position: u64, len: u64) -> Vec<u8> {
         let len = len.min(self.end.saturating_sub(position));
-        let mut out = vec![0; usize::try_from(len).unwrap_or(0)];
+        vec![0; usize::try_from(len).unwrap_or(0)]
+    }
+
+    /// Copies the extents in the frames of `bytes` to their places in `out`, which begins at `position`.
+    pub(crate) fn gather_into(&self, bytes: &[u8], position: u64, out: &mut [u8]) {
         let mut at = 0;
         while at < bytes.len() {
             let Ok(header) = FrameHeader::decode(&self.uuid, &bytes[at..]) else {
@@ -97,30 +178,37 @@ impl RewrittenMap {
             };
             let used = (at + header.used_len as usize).min(bytes.len());
             if header.seq == self.seq {
-                self.gather_frame(&bytes[at..used], header.pieces, position, &mut out);
+                self.gather_frame(&bytes[at..used], header.pieces, position, out);
             }
             at += header.total_len() as usize;
         }
-        out
     }
 
     fn gather_frame(&self, used: &[u8], pieces: u32, position: u64, out: &mut [u8]) {
-        let mut at = FRAME_HEADER_BYTES;
+        let mut next = FRAME_HEADER_BYTES;
         let end = position.saturating_add(out.len() as u64);
         for _ in 0..pieces {
-            let Some((piece, next)) = piece_at(&self.uuid, self.seq, used, at) else {
+            let at = next;
+            let Some((piece, after)) = unverified_piece_at(used, at) else {
                 return;
             };
-            debug_assert!(next >= at + PIECE_HEADER_BYTES);
-            at = next;
+            next = after;
             let start = u64::from(piece.position);
             let stop = start + piece.bytes.len() as u64;
             if piece.position == 0 || stop <= position || start >= end {
                 continue;
+            }
+            // Only wanted pieces are verified: a reader passes dozens of others for each.
+            if piece_at(&self.uuid, self.seq, used, at).is_none() {
+                return;
             }
             let (from, to) = (start.max(position), stop.min(end));
             let source = &piece.bytes[(from - start) as usize..(to - start) as usize];
             out[(from - position) as usize..(to - position) as usize].copy_from_slice(source);
         }
     }
+}
+
+fn narrow(position: u64) -> u32 {
+    u32::try_from(position).unwrap_or(u32::MAX)
 }

@@ -33,11 +33,21 @@ pub struct RewritePlan {
     pub file_bytes: u64,
     /// Length of the new file, about.
     pub expected_bytes: u64,
-    /// A new file longer than this is not worth its writing.
+    /// A new file longer than this is not worth its writing. More than half of `file_bytes` means that the rewriting
+    /// is not for space alone, and groups the extents by log.
     pub max_bytes: u64,
 }
 
 impl RewritePlan {
+    pub(crate) fn regroups(&self) -> bool {
+        self.max_bytes > self.file_bytes / 2
+    }
+
+    /// Whether the rewriting is expected to give back at least as much as it writes.
+    pub(crate) fn frees_space(&self) -> bool {
+        self.expected_bytes <= self.file_bytes / 2
+    }
+
     /// Whether an extent stays; none when its log is not one the segment is known to hold.
     pub fn keeps(&self, extent: &ExtentHeader) -> Option<bool> {
         let at = self.logs.binary_search_by_key(&extent.log, |need| need.log);

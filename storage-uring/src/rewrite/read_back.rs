@@ -4,6 +4,7 @@ use super::map::{FrameTable, RewrittenMap};
 use super::plan::RewritePlan;
 use super::rewriter::RewriteTotals;
 use crate::format::extent::ExtentHeader;
+use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
@@ -21,7 +22,7 @@ pub(crate) fn read_back(
     let mut position = SEGMENT_HEADER_BYTES;
     let mut table = FrameTable::default();
     let mut totals = RewriteTotals::default();
-    let mut index = 0;
+    let (mut index, mut last) = (0, PieceKey::default());
     loop {
         let bytes = file.get(position, FRAME_HEADER_BYTES);
         let frame = FrameHeader::decode(&uuid, bytes).ok()?;
@@ -39,13 +40,16 @@ pub(crate) fn read_back(
             at = next;
             if piece.position > 0 {
                 let extent = ExtentHeader::decode(piece.bytes).ok()?;
-                if extent.total_len() != piece.bytes.len() || plan.keeps(&extent) != Some(true) {
+                let key = PieceOrder::of_header(bytes).key(extent.log, piece.position);
+                let follows = std::mem::replace(&mut last, key) < key;
+                let is_kept = plan.keeps(&extent) == Some(true);
+                if extent.total_len() != piece.bytes.len() || !is_kept || !follows {
                     return None;
                 }
                 totals.note(&extent);
             }
         }
-        table.add(&frame, position);
+        table.add(&frame, bytes, position);
         position += frame.total_len();
         index += 1;
         if frame.is_last {

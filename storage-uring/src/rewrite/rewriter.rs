@@ -2,17 +2,19 @@
 
 use std::collections::{HashMap, HashSet};
 
+use super::frames::FrameWriter;
 use super::plan::RewritePlan;
 use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::rewritten::{
-    piece_at, push_piece, FrameHeader, Piece, Rewritten, FRAME_BYTES, FRAME_HEADER_BYTES,
-    PIECE_HEADER_BYTES,
-};
+use crate::format::piece_order::PieceOrder;
+use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{align_up, DataUuid, ALIGN};
+use crate::format::{DataUuid, ALIGN};
 use crate::name::LogId;
 use crate::recovery::Window;
+
+/// Bytes that one step reads or writes, about.
+const STEP_BYTES: usize = 256 << 10;
 
 /// Why a segment stays as it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +60,8 @@ impl RewriteTotals {
     }
 }
 
-/// Rewrites one segment, a group of it at a time. Memory: that group, what is kept of it, one frame, and the
-/// names of logs whose first extent went.
+/// Rewrites one segment in steps. Memory: one group, the kept extents of one window of positions when they are
+/// grouped by log, and the names of logs whose first extent went.
 pub(crate) struct Rewriter {
     uuid: DataUuid,
     plan: RewritePlan,
@@ -70,12 +72,9 @@ pub(crate) struct Rewriter {
     expected: u64,
     names: HashMap<LogId, Box<[u8]>>,
     named: HashSet<LogId>,
-    frame: Vec<u8>,
-    pieces: u32,
-    records: u32,
-    first_position: u32,
-    frames: u32,
-    ready: Vec<Vec<u8>>,
+    order: PieceOrder,
+    frames: FrameWriter,
+    is_done: bool,
     totals: RewriteTotals,
 }
 
@@ -90,7 +89,12 @@ impl Rewriter {
         plan: RewritePlan,
         source: &mut Window,
     ) -> Result<Self, RewriteFault> {
-        let header = SegmentHeader::decode(source.get(0, ALIGN));
+        let block = source.get(0, ALIGN);
+        let order = match plan.regroups() {
+            true => PieceOrder::ByLog,
+            false => PieceOrder::of_header(block),
+        };
+        let header = SegmentHeader::decode(block);
         // That alone is no damage: it may still be given back.
         let header = header.map_err(|_| RewriteFault::NotWorth)?;
         let is_planned = header.uuid == uuid && header.core == core && header.seq == plan.segment;
@@ -102,6 +106,20 @@ impl Rewriter {
             Some(_) => 0,
             None => plan.whole.first_group,
         };
+        let first_frame = FrameHeader {
+            core,
+            core_count: header.core_count,
+            seq: header.seq,
+            boot_epoch: header.boot_epoch,
+            whole: plan.whole,
+            index: 0,
+            is_last: false,
+            used_len: 0,
+            pieces: 0,
+            records: 0,
+            first_position: 0,
+            body_crc: 0,
+        };
         Ok(Self {
             uuid,
             plan,
@@ -110,12 +128,9 @@ impl Rewriter {
             expected,
             names: HashMap::new(),
             named: HashSet::new(),
-            frame: empty_frame(),
-            pieces: 0,
-            records: 0,
-            first_position: 0,
-            frames: 0,
-            ready: Vec::new(),
+            order,
+            frames: FrameWriter::new(uuid, order, first_frame),
+            is_done: false,
             totals: RewriteTotals {
                 file_bytes: SEGMENT_HEADER_BYTES,
                 ..RewriteTotals::default()
@@ -129,37 +144,56 @@ impl Rewriter {
             rewritten: Some(self.plan.whole),
             ..self.header
         };
-        header.encode()
+        header.encode_in_order(self.order)
     }
 
-    /// Reads on; gives back how many bytes of the source it went through, 0 at the end. Frames that became
-    /// full are to be taken.
+    /// Does a bounded amount of work and returns the next bytes of the new file, whole blocks or none. `None` at
+    /// the end.
     ///
     /// # Errors
     /// When the source is not what it should be, or too much of it is kept.
-    pub fn step(&mut self, source: &mut Window) -> Result<u64, RewriteFault> {
-        let Some(position) = self.position else {
-            return Ok(0);
-        };
+    pub fn step(&mut self, source: &mut Window) -> Result<Option<Vec<u8>>, RewriteFault> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let mut work = 0;
+        while work < STEP_BYTES && !self.is_done {
+            work += match (self.frames.write_sorted(STEP_BYTES), self.position) {
+                (0, Some(position)) => self.read(position, source)? as usize,
+                (0, None) => {
+                    // Readers tell a file from the one it replaces by its length.
+                    if self.totals.file_bytes + self.frames.pending_bytes() == self.plan.file_bytes
+                    {
+                        self.frames.end_frame(false);
+                    }
+                    self.frames.end_frame(true);
+                    self.is_done = true;
+                    0
+                }
+                (written, _) => written,
+            };
+        }
+        let output = self.frames.take_output();
+        self.totals.file_bytes += output.len() as u64;
+        if self.totals.file_bytes > self.plan.max_bytes {
+            return Err(RewriteFault::NotWorth);
+        }
+        Ok(Some(output))
+    }
+
+    /// Takes the next group or frame of the source, and returns its length.
+    fn read(&mut self, position: u64, source: &mut Window) -> Result<u64, RewriteFault> {
         let len = match self.header.rewritten {
             Some(_) => self.take_frame(position, source)?,
             None => self.take_group(position, source)?,
         };
         if self.position.is_none() {
-            self.end_frame(true);
-        }
-        if self.totals.file_bytes > self.plan.max_bytes {
-            return Err(RewriteFault::NotWorth);
+            self.frames.sort();
         }
         Ok(len)
     }
 
-    /// The frames that are full, in order.
-    pub fn take_frames(&mut self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut self.ready)
-    }
-
-    /// What the new file holds; complete once `step` gave back 0.
+    /// What the new file holds; complete once `step` has returned `None`.
     pub fn into_totals(self) -> RewriteTotals {
         self.totals
     }
@@ -249,53 +283,10 @@ impl Rewriter {
             .names
             .remove(&extent.log)
             .filter(|_| first && !is_named);
-        let len = bytes.len()
-            + name
-                .as_ref()
-                .map_or(0, |name| name.len() + PIECE_HEADER_BYTES);
-        if self.pieces > 0 && self.frame.len() + PIECE_HEADER_BYTES + len > FRAME_BYTES {
-            self.end_frame(false);
-        }
-        if let Some(bytes) = name.as_deref() {
-            self.push(Piece { position: 0, bytes });
-        }
-        self.push(Piece { position, bytes });
-        if self.first_position == 0 {
-            self.first_position = position;
-        }
-        self.records = self.records.saturating_add(extent.record_count);
+        let (name, piece) = (name.unwrap_or_default(), Piece { position, bytes });
+        self.frames
+            .push(extent.log, extent.record_count, &name, piece);
         self.totals.note(extent);
         Ok(())
     }
-
-    fn push(&mut self, piece: Piece<'_>) {
-        push_piece(&self.uuid, self.header.seq, &mut self.frame, piece);
-        self.pieces += 1;
-    }
-
-    fn end_frame(&mut self, is_last: bool) {
-        let mut frame = std::mem::replace(&mut self.frame, empty_frame());
-        let header = FrameHeader {
-            core: self.header.core,
-            core_count: self.header.core_count,
-            seq: self.header.seq,
-            boot_epoch: self.header.boot_epoch,
-            whole: self.plan.whole,
-            index: self.frames,
-            is_last,
-            used_len: 0,
-            pieces: std::mem::take(&mut self.pieces),
-            records: std::mem::take(&mut self.records),
-            first_position: std::mem::take(&mut self.first_position),
-            body_crc: 0,
-        };
-        header.seal(&self.uuid, &mut frame);
-        self.frames += 1;
-        self.totals.file_bytes += align_up(frame.len() as u64);
-        self.ready.push(frame);
-    }
-}
-
-fn empty_frame() -> Vec<u8> {
-    vec![0; FRAME_HEADER_BYTES]
 }

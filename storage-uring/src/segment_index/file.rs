@@ -12,10 +12,11 @@ use super::{split, SegmentIndex, Span};
 use crate::datadir::{sync_dir, Layout};
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::group::GROUP_HEADER_BYTES;
+use crate::format::piece_order::PieceOrder;
 use crate::format::{get_u16, get_u32, get_u64, Place};
 use crate::name::LogId;
 use crate::recovery::records_are_good;
-use crate::rewrite::FrameTable;
+use crate::rewrite::{FrameStart, FrameTable};
 
 const MAGIC: &[u8; 8] = b"FXINDEX1";
 const SPAN_BYTES: usize = 62;
@@ -58,9 +59,12 @@ impl SegmentIndex {
         out.put_u16_le(self.flags);
         out.put_slice(&self.first_header);
         out.put_u32_le(self.frames.frames.len() as u32);
-        for (position, block) in &self.frames.frames {
-            out.put_u32_le(*position);
-            out.put_u32_le(*block);
+        for frame in &self.frames.frames {
+            out.put_u32_le(frame.position);
+            out.put_u32_le(frame.block);
+            if self.frames.order == PieceOrder::ByLog {
+                out.put_u64_le(frame.log.0);
+            }
         }
         out.put_u32_le(self.spans.len() as u32);
         for it in &self.spans {
@@ -91,7 +95,7 @@ impl SegmentIndex {
         {
             return None;
         }
-        let index = Self {
+        let mut index = Self {
             end: word()?,
             newest_time_us: word()?,
             groups: word()?,
@@ -99,12 +103,14 @@ impl SegmentIndex {
             bytes: word()?,
             flags: rest.try_get_u16_le().ok()?,
             first_header: split(&mut rest, GROUP_HEADER_BYTES)?.to_vec(),
-            frames: FrameTable {
-                frames: list(&mut rest, 8, |it| (get_u32(it, 0), get_u32(it, 4)))?,
-            },
-            spans: list(&mut rest, SPAN_BYTES, decode_span)?,
-            pieces: rest.to_vec(),
+            ..Self::default()
         };
+        let order = PieceOrder::of_header(&index.first_header);
+        let frame_bytes = if order == PieceOrder::ByLog { 16 } else { 8 };
+        let frames = list(&mut rest, frame_bytes, decode_frame)?;
+        index.frames = FrameTable { order, frames };
+        index.spans = list(&mut rest, SPAN_BYTES, decode_span)?;
+        index.pieces = rest.to_vec();
         index.is_consistent().then_some(index)
     }
 
@@ -140,6 +146,14 @@ fn list<T>(rest: &mut &[u8], size: usize, decode: fn(&[u8]) -> T) -> Option<Vec<
             .map(decode)
             .collect(),
     )
+}
+
+fn decode_frame(bytes: &[u8]) -> FrameStart {
+    FrameStart {
+        position: get_u32(bytes, 0),
+        block: get_u32(bytes, 4),
+        log: LogId(bytes.get(8..16).map_or(0, |it| get_u64(it, 0))),
+    }
 }
 
 fn decode_span(bytes: &[u8]) -> Span {

@@ -153,6 +153,18 @@ impl SegmentIndex {
         self.pieces.put_slice(bytes);
     }
 
+    /// Puts what was added in the order of a regrouped file into the order in which it was written.
+    fn sort_by_position(&mut self) {
+        self.spans.sort_unstable_by_key(|it| it.first_position);
+        let mut pieces: Vec<_> = self.pieces().collect();
+        pieces.sort_by_key(|(position, _)| *position);
+        let mut sorted = Self::default();
+        for (position, bytes) in pieces {
+            sorted.add_piece(position, bytes);
+        }
+        self.pieces = sorted.pieces;
+    }
+
     pub fn pieces(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let mut rest = &self.pieces[..];
         std::iter::from_fn(move || {

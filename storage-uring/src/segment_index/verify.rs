@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use super::{OpenSpan, SegmentIndex};
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{DataUuid, Place};
@@ -33,6 +34,7 @@ pub(crate) fn verify(
             segment: seq,
             position: 0,
         },
+        last_key: PieceKey::default(),
         index: SegmentIndex::default(),
         open: HashMap::new(),
     };
@@ -53,6 +55,9 @@ pub(crate) fn verify(
             return Err(Unverified::Interrupted);
         }
     }
+    if pass.index.frames.order == PieceOrder::ByLog {
+        pass.index.sort_by_position();
+    }
     Ok(pass.index)
 }
 
@@ -60,6 +65,7 @@ struct Pass<'a> {
     uuid: &'a DataUuid,
     /// Place of the extent taken last.
     last: Place,
+    last_key: PieceKey,
     index: SegmentIndex,
     open: HashMap<LogId, OpenSpan>,
 }
@@ -104,7 +110,7 @@ impl Pass<'_> {
             return None;
         }
         self.index.count(bytes, header.records, header.total_len());
-        self.index.frames.add(&header, position);
+        self.index.frames.add(&header, bytes, position);
         if header.is_last {
             self.index.end = header.whole.end;
         }
@@ -126,10 +132,11 @@ impl Pass<'_> {
         let extent = ExtentHeader::decode(bytes).ok()?;
         let bytes = bytes.get(..extent.total_len())?;
         let is_readable = extent.kind == ExtentKind::Records || records_are_good(bytes, &extent);
-        if !is_readable || position <= self.last.position {
+        let key = self.index.frames.order.key(extent.log, position);
+        if !is_readable || key <= self.last_key {
             return None;
         }
-        self.last.position = position;
+        (self.last.position, self.last_key) = (position, key);
         let open = self.open.entry(extent.log).or_default();
         self.index.add_extent(open, &extent, self.last, bytes);
         Some(bytes.len())

@@ -275,7 +275,7 @@ impl Worker {
     }
 
     /// Leaves the device alone, but not whoever asks for something.
-    fn pause(&mut self, pause: Duration) {
+    pub(super) fn pause(&mut self, pause: Duration) {
         if pause.is_zero() {
             return;
         }

@@ -1,6 +1,6 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and takes its name.
 //!
-//! A group is read at a time, and requests are served between them. Commits have half of the device, and a
+//! It goes in steps, and requests are served between them. Commits have half of the device or more, and a
 //! segment that somebody waits for comes first. What is left of an attempt that failed is removed, by the next
 //! start at the latest.
 
@@ -22,6 +22,9 @@ use crate::slab::SlabWriter;
 /// Free space a rewriting leaves: it may use what is kept from segments, because it gives back more than it
 /// takes, but not the last of the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
+
+/// Pauses for each step of a rewriting that frees no space, each as long as the step.
+const REGROUPING_PAUSES: u32 = 7;
 
 /// Why an attempt came to nothing.
 enum Fault {
@@ -144,7 +147,7 @@ impl Worker {
     ) -> Result<RewrittenSegment, Fault> {
         // What an earlier attempt left.
         drop(std::fs::remove_file(new));
-        self.check_room(plan.expected_bytes)?;
+        self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
         let file = self.open(new, true, false)?;
         let written = self.write_rewritten(plan, old, &file)?;
@@ -187,33 +190,50 @@ impl Worker {
         loop {
             let started = Instant::now();
             let commits = self.gauges.commits.load(Ordering::Relaxed);
-            let read = rewriter.step(&mut source);
+            let frames = rewriter.step(&mut source);
             opened(&mut source, old)?;
-            if read? == 0 {
+            let Some(frames) = frames? else {
                 return Ok(rewriter.into_totals());
+            };
+            if !frames.is_empty() {
+                self.check_room(plan, frames.len() as u64)?;
+                write_aligned(file, position, &frames)?;
+                position += frames.len() as u64;
             }
-            for frame in rewriter.take_frames() {
-                self.check_room(frame.len() as u64)?;
-                write_aligned(file, position, &frame)?;
-                position += frame.len() as u64;
-            }
+            let took = started.elapsed();
             self.serve();
+            // Starting over after every segment that is waited for would repeat the writes without bound.
+            while !plan.frees_space() && self.is_waited_for() && !self.stopped {
+                self.add_spare();
+                self.serve();
+            }
             self.tell_no_space(&mut told);
-            if self.stopped || self.is_waited_for() {
+            let is_urgent = self.gauges.no_space.load(Ordering::Relaxed);
+            if self.stopped || self.is_waited_for() || is_urgent && !plan.frees_space() {
                 return Err(Fault::Interrupted);
             }
             let is_idle = commits == self.gauges.commits.load(Ordering::Relaxed);
-            let is_urgent = self.gauges.no_space.load(Ordering::Relaxed);
             if !is_idle && !is_urgent {
-                // Leave the device to the commits half of the time.
-                std::thread::sleep(started.elapsed());
+                let pauses = if plan.frees_space() {
+                    1
+                } else {
+                    REGROUPING_PAUSES
+                };
+                self.pause(took * pauses);
             }
         }
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), Fault> {
-        let free = self.free_bytes()?;
-        match free < bytes.saturating_add(FREE_BYTES_LEFT) {
+    fn check_room(&self, plan: &RewritePlan, bytes: u64) -> Result<(), Fault> {
+        let config = &self.config;
+        let left = match plan.frees_space() {
+            true => FREE_BYTES_LEFT,
+            // Every core must still be able to make its next segment.
+            false => (config.segment_bytes * u64::from(config.core_count))
+                .saturating_add(config.reserve_bytes)
+                .max(config.low_space_bytes),
+        };
+        match self.free_bytes()? < bytes.saturating_add(left) {
             true => Err(Fault::Segment(RewriteFault::NoRoom)),
             false => Ok(()),
         }

@@ -209,7 +209,11 @@ impl Sim {
             match self.machine.poll_action(self.now_us) {
                 Some(Action::SegmentDone { .. }) => {}
                 Some(Action::Free { segment, record }) => self.leaving.push_back((segment, record)),
-                Some(Action::Rewrite { plan }) => self.rewriting.push_back(plan),
+                Some(Action::Rewrite { mut plan }) => {
+                    // Segments here are too small to gain by regrouping, so every other one is regrouped anyway.
+                    plan.max_bytes += plan.segment % 2;
+                    self.rewriting.push_back(plan);
+                }
                 Some(action) => self.pending.push(Pending {
                     action,
                     written: false,

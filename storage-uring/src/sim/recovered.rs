@@ -209,7 +209,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     }
     let core_counts: HashMap<u64, u16> = core_counts.into_iter().collect();
     let mut logs = BTreeMap::new();
-    let mut segments = SegmentTable::new(uses.into_segments());
+    let mut segments = uses.into_finished();
     let mut assembled = assemble(vec![(0, chapters)], &losses, &core_counts);
     count_held(&mut segments, &mut assembled);
     for (id, (found, mut seed)) in assembled {
@@ -247,7 +247,7 @@ fn map_of_image(seq: u64, image: &[u8]) -> Option<RewrittenMap> {
         let frame = FrameHeader::decode(&UUID, &image[at..]);
         match frame.ok().filter(|frame| frame.seq == seq) {
             Some(frame) => {
-                table.add(&frame, at as u64);
+                table.add(&frame, &image[at..], at as u64);
                 at += frame.total_len() as usize;
             }
             None => at += ALIGN,
@@ -275,7 +275,7 @@ pub fn read_images(
                 let image = images.get(&wanted.segment).map_or(&[][..], Vec::as_slice);
                 assert_eq!(wanted.position as usize % ALIGN, 0);
                 let map = map_of_image(wanted.segment, image);
-                input = Some((wanted, read_image(image, map.as_ref(), wanted)));
+                input = Some((wanted, read_image(image, map.as_ref(), log.id(), wanted)));
             }
         }
     }

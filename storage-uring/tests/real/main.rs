@@ -11,6 +11,7 @@ mod loop_fs;
 mod offline;
 mod reading_ahead;
 mod reclaim;
+mod regrouping;
 mod rewriting;
 mod ring;
 mod small_disks;

@@ -175,6 +175,9 @@ fn logs_that_are_replayed_side_by_side_share_their_blocks() {
     let replay =
         storage_uring::bench::bench_sharded_replay(disk_dir().path(), 64, 600).expect("runs");
     assert!(replay.all_logs < 3.0, "{replay:?}");
+    assert!(replay.one_log > 10.0, "{replay:?}");
+    assert!(replay.one_log_regrouped < 3.0, "{replay:?}");
+    assert!(replay.all_logs_regrouped < 3.0, "{replay:?}");
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn keep_little_of_the_busy_one(storage: &Storage) {
     storage.set_retention(busy, retention);
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     for _ in 0..1200 {
         if holds() {
             return;

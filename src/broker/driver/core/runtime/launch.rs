@@ -2,6 +2,7 @@
 
 use std::sync::mpsc::Sender;
 use std::sync::Arc;
+use std::time::Duration;
 
 use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
@@ -14,6 +15,8 @@ pub struct Launch {
     pub storage: StorageConfig,
     pub recovered: Arc<RecoveredSet>,
     pub groups: GroupLimits,
+    /// See [`Storage::regroup_after`].
+    pub regroup_after: Option<Duration>,
     /// Told once whether the core has opened its storage and sockets.
     pub ready: Sender<Result<(), String>>,
     /// Told the core's index when it ends.
@@ -42,6 +45,7 @@ impl Launch {
         let index = parts.index;
         let opened = match Storage::open(self.storage, self.recovered).await {
             Ok(storage) => {
+                storage.regroup_after(self.regroup_after);
                 let metrics = parts.state.metrics().clone();
                 storage.observe_commits(Box::new(move |us| {
                     metrics.health(index.into()).storage_commit_us.record_us(us)

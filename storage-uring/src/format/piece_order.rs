@@ -1,0 +1,71 @@
+//! The order of the extents in a rewritten file.
+//!
+//! In either order the extents of one log ascend by position, which is all that recovery relies on.
+
+use super::get_u32;
+use super::rewritten::REWRITTEN_VERSION;
+use crate::name::LogId;
+
+/// Version of a rewritten segment whose extents are grouped by log.
+const REGROUPED_VERSION: u32 = 5;
+/// Extents are grouped within each such stretch of positions, which bounds the memory that sorting takes.
+pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum PieceOrder {
+    /// As they were written.
+    #[default]
+    ByPosition,
+    /// By window, then by log, then by position.
+    ByLog,
+}
+
+/// Ascends over the extents of a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PieceKey {
+    window: u32,
+    log: u64,
+    position: u32,
+}
+
+impl PieceOrder {
+    /// None for a version that is not one of a rewritten file.
+    pub fn of_version(version: u32) -> Option<Self> {
+        match version {
+            REWRITTEN_VERSION => Some(Self::ByPosition),
+            REGROUPED_VERSION => Some(Self::ByLog),
+            _ => None,
+        }
+    }
+
+    /// The order that a valid header of a segment, frame or group names. All keep their version at byte 8.
+    pub fn of_header(header: &[u8]) -> Self {
+        let version = header.get(..12).map(|it| get_u32(it, 8));
+        version.and_then(Self::of_version).unwrap_or_default()
+    }
+
+    pub fn version(self) -> u32 {
+        match self {
+            Self::ByPosition => REWRITTEN_VERSION,
+            Self::ByLog => REGROUPED_VERSION,
+        }
+    }
+
+    pub fn key(self, log: LogId, position: u32) -> PieceKey {
+        PieceKey {
+            window: position / WINDOW_BYTES as u32,
+            log: if self == Self::ByLog { log.0 } else { 0 },
+            position,
+        }
+    }
+}
+
+impl PieceKey {
+    pub fn window(self) -> u32 {
+        self.window
+    }
+
+    pub fn position(self) -> u32 {
+        self.position
+    }
+}

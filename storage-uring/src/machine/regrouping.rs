@@ -1,0 +1,93 @@
+//! Which segments are rewritten with their extents grouped by log.
+//!
+//! A block holds the small extents of many logs, so reading one log alone costs a block for each of them.
+//!
+//! Invariants:
+//! - a segment is regrouped at most once;
+//! - regrouping never takes space that is short, and no append waits for it.
+
+use super::CommitMachine;
+use crate::format::piece_order::WINDOW_BYTES;
+use crate::format::ALIGN;
+use crate::rewrite::SHORT_FRAME_BYTES;
+use crate::usage::LogUse;
+
+/// Regrouping must divide the bytes that readers of single logs read by at least this.
+const LEAST_GAIN: u64 = 3;
+
+/// Device bytes that it takes to read each log of a segment by itself.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ReadCost {
+    logs: u32,
+    as_it_is: u64,
+    regrouped: u64,
+}
+
+impl ReadCost {
+    /// Adds a log whose records are needed, in a segment whose groups take `segment_bytes`.
+    pub fn add(&mut self, log: LogUse, segment_bytes: u64) {
+        let (bytes, extents) = (log.kept_bytes(true, false), u64::from(log.extents));
+        let windows = segment_bytes.div_ceil(WINDOW_BYTES).min(extents);
+        self.logs += 1;
+        self.as_it_is += segment_bytes.min(bytes + extents * ALIGN as u64);
+        self.regrouped += bytes + windows * SHORT_FRAME_BYTES as u64;
+    }
+
+    fn is_worth_regrouping(&self) -> bool {
+        self.logs > 1 && self.as_it_is >= LEAST_GAIN * self.regrouped
+    }
+}
+
+impl CommitMachine {
+    /// Has segments regrouped once their newest record is `delay_us` old; with `None`, as at first, never.
+    #[cfg(any(test, feature = "runtime"))]
+    pub(crate) fn regroup_after(&mut self, delay_us: Option<u64>) {
+        self.reclaim.regroup_after_us = delay_us;
+    }
+
+    /// Whether a segment should be grouped by log when it is rewritten.
+    pub(super) fn gains_by_regrouping(&self, segment: u64, cost: ReadCost) -> bool {
+        self.reclaim.regroup_after_us.is_some()
+            && cost.is_worth_regrouping()
+            && !self.segments.is_regrouped(segment)
+    }
+
+    /// The delay spares records that retention removes soon. A time far ahead is a wrong clock's, and is not waited for.
+    pub(super) fn is_regrouping_due(&self, newest_us: u64, wall_us: u64) -> bool {
+        let has_passed = |delay_us| wall_us.abs_diff(newest_us) >= delay_us;
+        !self.space_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::name::LogId;
+
+    /// A segment of 64 MiB that `logs` logs fill evenly with extents of `extent_bytes`.
+    fn is_regrouped(logs: u64, extent_bytes: u64) -> bool {
+        let extents = (64 << 20) / logs / (extent_bytes + 72);
+        let mut cost = ReadCost::default();
+        for log in 0..logs {
+            let entry = LogUse {
+                log: LogId(log),
+                end: 1,
+                bytes: extents * extent_bytes,
+                extents: extents as u32,
+                event_bytes: 0,
+            };
+            cost.add(entry, 64 << 20);
+        }
+        cost.is_worth_regrouping()
+    }
+
+    #[test]
+    fn only_small_extents_of_several_logs_are_worth_the_writes() {
+        for (logs, extent_bytes) in [(4, 216), (64, 216), (1000, 216), (256, 1040)] {
+            assert!(is_regrouped(logs, extent_bytes), "{logs} x {extent_bytes}");
+        }
+        for (logs, extent_bytes) in [(1, 216), (2, 216), (256, 4096), (20_000, 216)] {
+            assert!(!is_regrouped(logs, extent_bytes), "{logs} x {extent_bytes}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Packs the extents that a rewriting keeps into the frames of the new file.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::format::piece_order::{PieceKey, PieceOrder};
+use crate::format::rewritten::{
+    push_piece, FrameHeader, Piece, FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES,
+};
+use crate::format::{DataUuid, ALIGN};
+use crate::name::LogId;
+
+/// Length from which a frame of a file that is grouped by log may end. A reader of one log reads whole frames.
+pub(crate) const SHORT_FRAME_BYTES: usize = 16 << 10;
+/// Such a frame ends only where padding is at most this part of it.
+const PADDING_PARTS: usize = 16;
+
+/// An extent that waits for its turn. Its bytes, and before them those of its log's name, are in the buffer.
+struct Waiting {
+    key: PieceKey,
+    log: LogId,
+    records: u32,
+    name_len: u32,
+    bytes: Range<usize>,
+}
+
+/// Holds the extents of one window of positions at a time, and writes them out in the order of the file.
+pub(super) struct FrameWriter {
+    uuid: DataUuid,
+    order: PieceOrder,
+    buffer: Vec<u8>,
+    waiting: VecDeque<Waiting>,
+    /// So many at the front of `waiting` are sorted, and no later extent can come before them.
+    sorted: usize,
+    /// Of the frame that is being filled.
+    header: FrameHeader,
+    first_log: LogId,
+    frame: Vec<u8>,
+    output: Vec<u8>,
+}
+
+impl FrameWriter {
+    /// `first` is the header of the first frame while it is empty.
+    pub fn new(uuid: DataUuid, order: PieceOrder, first: FrameHeader) -> Self {
+        Self {
+            uuid,
+            order,
+            buffer: Vec::new(),
+            waiting: VecDeque::new(),
+            sorted: 0,
+            header: first,
+            first_log: LogId(0),
+            frame: vec![0; FRAME_HEADER_BYTES],
+            output: Vec::new(),
+        }
+    }
+
+    /// Takes an extent, with the name that must precede it; `name` is empty if the extent needs none.
+    pub fn push(&mut self, log: LogId, records: u32, name: &[u8], extent: Piece<'_>) {
+        let key = self.order.key(log, extent.position);
+        let starts_window = (self.waiting.back()).is_some_and(|it| it.key.window() != key.window());
+        if starts_window {
+            self.sort();
+        }
+        let start = self.buffer.len();
+        self.buffer.extend_from_slice(name);
+        self.buffer.extend_from_slice(extent.bytes);
+        self.waiting.push_back(Waiting {
+            key,
+            log,
+            records,
+            name_len: name.len() as u32,
+            bytes: start..self.buffer.len(),
+        });
+        if self.order == PieceOrder::ByPosition {
+            self.sorted = self.waiting.len();
+        }
+    }
+
+    /// Releases all extents for [`Self::write_sorted`]: no further one of their window will come.
+    pub fn sort(&mut self) {
+        self.waiting.make_contiguous()[self.sorted..].sort_unstable_by_key(|it| it.key);
+        self.sorted = self.waiting.len();
+    }
+
+    /// Packs released extents until it has packed `max_bytes` or none is left. Returns their bytes.
+    pub fn write_sorted(&mut self, max_bytes: usize) -> usize {
+        let mut written = 0;
+        while self.sorted > 0 && written < max_bytes {
+            let Some(next) = self.waiting.pop_front() else {
+                break;
+            };
+            self.sorted -= 1;
+            written += next.bytes.len();
+            self.write(&next);
+        }
+        if written > 0 && self.sorted == 0 {
+            self.discard_written();
+        }
+        written
+    }
+
+    fn discard_written(&mut self) {
+        let first = self.waiting.front();
+        let written = first.map_or(self.buffer.len(), |it| it.bytes.start);
+        self.buffer.drain(..written);
+        for it in &mut self.waiting {
+            it.bytes = it.bytes.start - written..it.bytes.end - written;
+        }
+    }
+
+    fn write(&mut self, extent: &Waiting) {
+        let pieces = 1 + u32::from(extent.name_len > 0);
+        if self.is_full_for(extent.bytes.len() + pieces as usize * PIECE_HEADER_BYTES) {
+            self.end_frame(false);
+        }
+        let (name, bytes) = self.buffer[extent.bytes.clone()].split_at(extent.name_len as usize);
+        let position = extent.key.position();
+        let mut push = |position, bytes| {
+            let piece = Piece { position, bytes };
+            push_piece(&self.uuid, self.header.seq, &mut self.frame, piece);
+        };
+        if !name.is_empty() {
+            push(0, name);
+        }
+        push(position, bytes);
+        if self.header.pieces == 0 {
+            (self.header.first_position, self.first_log) = (position, extent.log);
+        }
+        self.header.pieces += pieces;
+        self.header.records = self.header.records.saturating_add(extent.records);
+    }
+
+    fn is_full_for(&self, bytes: usize) -> bool {
+        let len = self.frame.len();
+        let padded = len.next_multiple_of(ALIGN);
+        let ends_well = self.order == PieceOrder::ByLog
+            && padded >= SHORT_FRAME_BYTES
+            && len + bytes > padded
+            && padded - len <= padded / PADDING_PARTS;
+        self.header.pieces > 0 && (ends_well || len + bytes > FRAME_BYTES)
+    }
+
+    pub fn end_frame(&mut self, is_last: bool) {
+        let header = FrameHeader {
+            is_last,
+            ..self.header
+        };
+        header.seal_in_order(&self.uuid, &mut self.frame, self.order, self.first_log);
+        self.output.extend_from_slice(&self.frame);
+        self.frame.truncate(FRAME_HEADER_BYTES);
+        self.header.index += 1;
+        self.header.pieces = 0;
+        self.header.records = 0;
+        self.header.first_position = 0;
+    }
+
+    /// Bytes that the file grows by if the current frame is its last.
+    pub fn pending_bytes(&self) -> u64 {
+        (self.output.len() + self.frame.len().next_multiple_of(ALIGN)) as u64
+    }
+
+    /// The frames that have ended since the last call.
+    pub fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
+    }
+}
