@@ -60,6 +60,7 @@ pub struct Interval {
 impl LogIndex {
     /// Notes a record extent that became durable. Where its pointer leads to another extent than the newest one
     /// held, that one was cut off and may be unreadable by now: nobody walks through it.
+    #[inline]
     pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
         let is_full = self.bytes_since_entry >= INDEX_EVERY_BYTES;

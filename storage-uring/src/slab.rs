@@ -20,6 +20,10 @@ use crate::format::ALIGN;
 /// kernel then pins one page instead of 256.
 const HUGE_PAGE: usize = 2 << 20;
 
+/// Slabs that a growing pool has faulted in ahead of need.
+#[cfg(feature = "runtime")]
+const PREPARED_SLABS: usize = 2;
+
 /// Slabs of huge pages made by this process so far.
 static MADE: AtomicU64 = AtomicU64::new(0);
 
@@ -246,11 +250,35 @@ impl Draft {
     }
 }
 
+/// A slab whose pages the kernel has not provided yet. The first write to a huge page waits while the kernel finds and
+/// zeroes it, which takes milliseconds on a virtual machine.
+#[cfg(feature = "runtime")]
+pub(crate) struct Unfaulted(Arc<Slab>);
+
+#[cfg(feature = "runtime")]
+impl Unfaulted {
+    /// Blocks. A kernel before 5.14 refuses, and then the first write waits as it would have.
+    pub fn fault_in(self) {
+        // SAFETY: the mapping lives as long as `self`, and the advice changes no contents, so a writer may use it meanwhile.
+        unsafe {
+            libc::madvise(
+                self.0.start.as_ptr().cast(),
+                self.0.len,
+                libc::MADV_POPULATE_WRITE,
+            )
+        };
+    }
+}
+
 /// Slabs of one size, reused once nobody reads them any more.
 pub struct SlabPool {
     slab_bytes: usize,
     keep: usize,
     retired: VecDeque<Arc<Slab>>,
+    /// New slabs for when no idle one is left.
+    prepared: VecDeque<Arc<Slab>>,
+    /// The last slab that was taken was a new one.
+    is_growing: bool,
 }
 
 impl SlabPool {
@@ -260,6 +288,8 @@ impl SlabPool {
             slab_bytes: slab_bytes.next_multiple_of(ALIGN),
             keep: keep.max(1),
             retired: VecDeque::new(),
+            prepared: VecDeque::new(),
+            is_growing: false,
         }
     }
 
@@ -276,11 +306,27 @@ impl SlabPool {
                 break;
             };
             if Arc::get_mut(&mut slab).is_some() {
+                self.is_growing = false;
                 return SlabWriter { slab, used: 0 };
             }
             self.retired.push_back(slab);
         }
-        SlabWriter::new(self.slab_bytes)
+        self.is_growing = !self.retired.is_empty();
+        match self.prepared.pop_front() {
+            Some(slab) => SlabWriter { slab, used: 0 },
+            None => SlabWriter::new(self.slab_bytes),
+        }
+    }
+
+    /// While the pool grows: a slab that it will hand out soon, for another thread to fault in.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn poll_unfaulted(&mut self) -> Option<Unfaulted> {
+        let is_wanted = self.is_growing && self.prepared.len() < PREPARED_SLABS;
+        (is_wanted && Slab::is_huge(self.slab_bytes)).then(|| {
+            let slab = Arc::new(Slab::new(self.slab_bytes));
+            self.prepared.push_back(Arc::clone(&slab));
+            Unfaulted(slab)
+        })
     }
 
     /// Gives a filled slab back; it is reused when its regions are gone.

@@ -324,6 +324,7 @@ impl SegmentTable {
 
     /// Records up to `end` of a log are in the current segment. `slot` remembers where the log is there: the
     /// caller keeps it for the log.
+    #[inline]
     pub fn on_records(&mut self, log: LogId, slot: &mut UseSlot, end: u64, bytes: u64) {
         self.held_bytes += bytes;
         let entry = self.entry(log, slot);
@@ -353,6 +354,7 @@ impl SegmentTable {
         entry.event_bytes = entry.event_bytes.saturating_add(bytes);
     }
 
+    #[inline]
     fn entry(&mut self, log: LogId, known: &mut UseSlot) -> &mut LogUse {
         let current = self.current;
         let segment = self.segments.entry(current).or_default();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::ahead::ReadsAhead;
-use super::opener::Opener;
+use super::opener::{Opener, Request};
 use super::reading::Reading;
 use super::retired::RetiredCores;
 use super::rewriting::Rewriting;
@@ -216,6 +216,9 @@ impl Core {
         self.ask_for_segments();
         self.tell_pool_of_commits();
         self.submit();
+        if let Some(slab) = self.machine.poll_unfaulted() {
+            self.reading.opener.request(Request::FaultIn(slab));
+        }
     }
 
     fn submit(&mut self) {

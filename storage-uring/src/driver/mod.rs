@@ -386,6 +386,11 @@ impl Storage {
         self.shared.core.borrow().machine.queued_bytes()
     }
 
+    /// See [`SegmentPool::hurry`](crate::segment_pool::SegmentPool::hurry).
+    pub(crate) fn hurry_zeroing(&self, is_hurried: bool) {
+        self.shared.core.borrow().pool.hurry(is_hurried);
+    }
+
     /// Groups committed and their bytes; cheaper than all the counters.
     pub(crate) fn committed(&self) -> (u64, u64) {
         let core = self.shared.core.borrow();

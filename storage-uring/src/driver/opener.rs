@@ -1,4 +1,5 @@
-//! The thread that opens and closes segment files for a core's readers: both calls can block.
+//! The thread that opens and closes segment files for a core's readers, and faults in its new buffers: all three
+//! can block.
 //!
 //! It looks at each file it opens, because any core may have rewritten the segment since it was last seen.
 
@@ -15,6 +16,7 @@ use crate::faults::{FaultOp, FaultPlan, FaultState};
 use crate::offline::segment_file::SegmentFile;
 use crate::recovery::RecoveredSet;
 use crate::rewrite::RewrittenMap;
+use crate::slab::Unfaulted;
 
 /// Requests that may wait; a read that finds no room is refused as overload.
 const QUEUE: usize = 1024;
@@ -25,6 +27,7 @@ pub(super) enum Request {
     /// With the map of the segment as it was last seen.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
+    FaultIn(Unfaulted),
 }
 
 pub(super) struct Opener {
@@ -50,6 +53,7 @@ impl Opener {
             for request in inbox {
                 match request {
                     Request::Close(file) => drop(file),
+                    Request::FaultIn(slab) => slab.fault_in(),
                     Request::Open(key, map) => {
                         let result = faults
                             .error_of_next(FaultOp::Open)

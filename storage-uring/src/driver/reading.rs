@@ -76,7 +76,7 @@ pub(super) type Key = (u16, u64);
 /// Files and buffers of one core's reads.
 pub(super) struct Reading {
     files: VecDeque<(Key, Rc<OpenSegment>)>,
-    opener: Opener,
+    pub opener: Opener,
     opening: HashMap<Key, Rc<RefCell<Opening>>>,
     /// How to read those that were rewritten since the start.
     maps: HashMap<Key, Arc<RewrittenMap>>,

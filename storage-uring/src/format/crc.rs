@@ -25,6 +25,17 @@ pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
     general(log, offset, len, rest)
 }
 
+/// Continues a checksum over more bytes of its record.
+#[inline]
+pub(super) fn append(crc: u32, bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if bytes.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the instructions are there, as was just asked.
+        return !unsafe { append_short(!crc, bytes) };
+    }
+    crc32c::crc32c_append(crc, bytes)
+}
+
 /// CRC-32C of a few bytes, such as a header.
 pub(super) fn of_few(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
@@ -148,11 +159,17 @@ fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
     let mut crc = u64::from(u32::MAX);
     crc = _mm_crc32_u64(crc, log);
     crc = _mm_crc32_u64(crc, offset);
-    let crc = _mm_crc32_u32(crc as u32, len);
-    match rest.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
+    !append_short(_mm_crc32_u32(crc as u32, len), rest)
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+#[inline]
+fn append_short(register: u32, bytes: &[u8]) -> u32 {
+    match bytes.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU has both features.
-        true => !unsafe { in_thirds(crc, rest) },
-        false => !more(crc, rest),
+        true => unsafe { in_thirds(register, bytes) },
+        false => more(register, bytes),
     }
 }
 

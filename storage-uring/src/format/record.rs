@@ -72,8 +72,10 @@ pub(crate) fn encode_labelled(
     // One store for the eight bytes that the checksum reads as one.
     let word = u64::from(kind) | u64::from(number) << 16 | u64::from(time_delta_us) << 32;
     put_u64(out, 8, word);
+    // Summed where it comes from: reading the copy back would wait until its stores have reached memory.
+    let len = (total - RECORD_HEADER_BYTES) as u32;
+    let crc = crc::append(crc::of_record(log.0, offset, len, &out[8..start]), payload);
     out[start..total].copy_from_slice(payload);
-    let crc = checksum(&out[..total], log, offset);
     put_u32(out, 4, crc);
     total
 }

@@ -510,6 +510,12 @@ impl CommitMachine {
         self.sealed.pop_front()
     }
 
+    /// The next slab that groups will be built in and that has no pages yet.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn poll_unfaulted(&mut self) -> Option<crate::slab::Unfaulted> {
+        self.pool.poll_unfaulted()
+    }
+
     /// Whether outcomes are waiting.
     pub fn has_completions(&self) -> bool {
         !self.completions.is_empty()

@@ -178,9 +178,13 @@ impl RecentRing {
         max_bytes: usize,
     ) -> Option<ReadBatch> {
         let extents = &log.recent.0;
-        let first = extents
-            .partition_point(|extent| extent.first_offset <= from)
-            .checked_sub(1)?;
+        let holds = |extent: &RecentExtent| extent.first_offset <= from;
+        // Most readers are at the end, and a search from the middle misses the CPU's cache at every step.
+        let near_end = extents.iter().rev().take(4).position(holds);
+        let first = match near_end {
+            Some(back) => extents.len() - 1 - back,
+            None => extents.partition_point(holds).checked_sub(1)?,
+        };
         let mut batch = ReadBatch::empty_at(from);
         let mut taken_bytes = 0;
         let mut held: Option<(u32, Bytes)> = None;

@@ -130,6 +130,7 @@ pub struct Reader {
     maps: RewrittenMaps,
     files: HashMap<(u16, u64), SegmentFile>,
     /// Segments that were there before the scan.
+    uses_page_cache: bool,
     listed: HashSet<(u16, u64)>,
 }
 
@@ -159,8 +160,18 @@ impl Reader {
             logs: found.logs,
             maps: found.maps,
             files: HashMap::new(),
+            uses_page_cache: false,
             listed,
         })
+    }
+
+    /// Reads records through the page cache, so that a block with records of many logs comes from the device once.
+    /// Only for a directory that no broker writes to: its direct writes could leave cached pages stale.
+    #[must_use]
+    pub fn through_page_cache(mut self) -> Self {
+        self.files.clear();
+        self.uses_page_cache = true;
+        self
     }
 
     /// What a broker's recovery would report.
@@ -373,6 +384,9 @@ impl Reader {
             }
             let path = self.layout.segment(wanted.core, wanted.segment);
             let file = SegmentFile::open(&path, &self.uuid, wanted.segment, self.maps.get(&key))?;
+            if self.uses_page_cache {
+                file.use_page_cache()?;
+            }
             self.files.insert(key, file);
         }
         self.files[&key].read(log, wanted)

@@ -62,6 +62,10 @@ impl SegmentFile {
         Ok((self.source.into_file()?, self.map))
     }
 
+    pub fn use_page_cache(&self) -> std::io::Result<()> {
+        self.source.use_page_cache()
+    }
+
     /// Whether the file took the place of the one that was scanned.
     pub fn is_newer_than_the_scan(&self) -> bool {
         self.is_newer

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -46,6 +47,19 @@ impl FileSource {
         self.file
             .into_inner()
             .map_or_else(|| open_for_reading(&self.path), Ok)
+    }
+
+    /// Makes the reads of the open file go through the page cache.
+    pub(crate) fn use_page_cache(&self) -> io::Result<()> {
+        let file = self.file.borrow();
+        let Some(fd) = file.as_ref().map(File::as_raw_fd) else {
+            return Ok(());
+        };
+        // SAFETY: a call on a descriptor of ours, whose only status flag is O_DIRECT.
+        match unsafe { libc::fcntl(fd, libc::F_SETFL, 0) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
     }
 
     /// A source for `path`. Notes the length; opens for O_DIRECT reading, or buffered where the file system refuses that, at the

@@ -266,7 +266,11 @@ impl Worker {
         Situation {
             load: self.meter.look(now, commits, bytes),
             is_waited_for: self.gauges.is_waited_for.load(Ordering::Relaxed),
-            asked_for: self.pending,
+            asked_for: if self.is_hurried {
+                AT_HAND as usize
+            } else {
+                self.pending
+            },
             device: self.device,
             made: self.gauges.segments_made.load(Ordering::Relaxed),
             zeros: self.config.zeros,

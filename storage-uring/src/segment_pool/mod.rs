@@ -168,6 +168,9 @@ enum Request {
     Rewrite(Box<RewritePlan>),
     /// Nobody reads the file any more that was replaced last.
     Replaced,
+    /// Whether spares are zeroed without pauses.
+    #[cfg(feature = "runtime")]
+    Hurry(bool),
     Stop,
 }
 
@@ -237,6 +240,12 @@ impl SegmentPool {
         drop(self.requests.try_send(Request::Replaced));
     }
 
+    /// Has spares zeroed as fast as the device can, or again with pauses that leave it to others.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn hurry(&self, is_hurried: bool) {
+        drop(self.requests.send(Request::Hurry(is_hurried)));
+    }
+
     /// Blocks until the next event.
     pub(crate) fn wait_event(&self) -> PoolEvent {
         self.events
@@ -285,6 +294,7 @@ struct Worker {
     replaced: (Option<File>, Option<Instant>),
     /// A spare was made since the last rewriting.
     has_made_spare: bool,
+    is_hurried: bool,
     pending: usize,
     refill: Refill,
     meter: Meter,
@@ -320,6 +330,7 @@ impl Worker {
             rewrite: None,
             replaced: (None, None),
             has_made_spare: false,
+            is_hurried: false,
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
             meter: Meter::new(Instant::now()),
@@ -375,6 +386,8 @@ impl Worker {
             Request::Free(request) => self.leaving.push_back(request),
             Request::Rewrite(plan) => self.rewrite = Some(plan),
             Request::Replaced => self.replaced.1 = Some(Instant::now() + CLOSE_AFTER),
+            #[cfg(feature = "runtime")]
+            Request::Hurry(is_hurried) => self.is_hurried = is_hurried,
             Request::Stop => self.stopped = true,
         }
     }
