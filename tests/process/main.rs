@@ -49,6 +49,7 @@ mod replicate_lead;
 mod retention;
 mod retry_rows;
 mod serving;
+mod shared_frames;
 mod soak;
 mod state_retention;
 mod stop;

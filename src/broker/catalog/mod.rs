@@ -31,7 +31,7 @@ pub use model::{
 };
 pub use parse::parse_catalog;
 pub use placement::{core_of, rank_nodes};
-pub(crate) use routes::NameSet;
+pub(crate) use routes::{NameHasher, NameSet};
 pub use routes::{NameMap, RouteTable, ShardRoute, StreamRoute};
 pub use section::{Located, Section};
 pub use transition::check_transition;

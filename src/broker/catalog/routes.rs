@@ -126,33 +126,40 @@ pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
 pub(crate) type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
 
 impl NameHasher {
+    #[inline]
     fn word(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 }
 
 impl Hasher for NameHasher {
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
-        let mut words = bytes.chunks_exact(8);
-        for chunk in &mut words {
-            let mut word = [0; 8];
-            word.copy_from_slice(chunk);
-            self.word(u64::from_le_bytes(word));
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.word(u64::from_le_bytes(*word));
         }
-        let mut word = [0; 8];
-        let rest = words.remainder();
-        word[..rest.len()].copy_from_slice(rest);
-        self.word(u64::from_le_bytes(word));
+        // Copying the rest into a word would be a call, and a load that waits for its stores.
+        let rest = rest.iter().rev();
+        self.word(rest.fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
 
+    #[inline]
     fn write_u8(&mut self, value: u8) {
         self.word(u64::from(value));
     }
 
+    #[inline]
+    fn write_u32(&mut self, value: u32) {
+        self.word(u64::from(value));
+    }
+
+    #[inline]
     fn write_usize(&mut self, value: usize) {
         self.word(value as u64);
     }
 
+    #[inline]
     fn finish(&self) -> u64 {
         self.0 ^ (self.0 >> 32)
     }

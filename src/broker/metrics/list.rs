@@ -123,6 +123,7 @@ metrics! {
         counter forwards_unreachable "forwards_unreachable_total" "Requests not forwarded because the owner had no connection: nothing was sent.";
         counter forwards_retried "forwards_retried_total" "Forwards tried again after an answer that proves nothing was written.";
         counter forwards_redirected "forwards_redirected_total" "Forwards sent on to the owner another broker named.";
+        counter forwards_shared "forwards_shared_total" "Forwards sent in a frame that publishes to several shards can share.";
         counter forwards_held "forwards_held_total" "Forwards held to keep a client stream's order.";
         counter forwards_fell_back "forwards_fell_back_total" "Forwards sent again with the kind an older peer understands.";
         gauge forwards_in_flight "forwards_in_flight" "Forwarded requests not answered yet.";
@@ -193,7 +194,7 @@ metrics! {
         counter storage_segments_freed "storage_segments_freed_total" "Segments in which nothing was needed any more, given back.";
         counter storage_segments_recycled "storage_segments_recycled_total" "Freed segments whose file was zeroed and used again.";
         counter storage_free_failures "storage_segment_free_failures_total" "Attempts to give a segment back that failed and are repeated.";
-        counter storage_segments_rewritten "storage_segments_rewritten_total" "Segments rewritten without what nobody needs.";
+        counter storage_segments_rewritten "storage_segments_rewritten_total" "Segments rewritten without what nobody needs, or grouped by shard.";
         counter storage_rewrite_copied_bytes "storage_rewrite_copied_bytes_total" "Bytes written to rewrite segments.";
         counter storage_rewrite_returned_bytes "storage_rewrite_returned_bytes_total" "Bytes by which rewritten segments became shorter.";
         counter storage_rewrite_failures "storage_segment_rewrite_failures_total" "Attempts to rewrite a segment that failed; the segment stays as it was.";
@@ -225,6 +226,7 @@ metrics! {
 
         gauge subscriptions "subscriptions" "Subscriptions open now.";
         gauge subscriptions_waiting "subscriptions_waiting" "Subscriptions that have something to read and no room for it.";
+        gauge replays_waiting "replays_waiting" "Subscriptions that replay old records and wait because requests saturate their core.";
         gauge client_queued_bytes "client_queued_bytes" "Bytes queued for clients and peers that their transport has not taken.";
         gauge client_buffered_bytes "client_buffered_bytes" "Bytes of clients' frames that have not come whole.";
         counter subscriptions_opened "subscriptions_opened_total" "Subscriptions accepted.";

@@ -1,6 +1,7 @@
 //! What operators do to a data directory, and what disks do to it.
 
 mod damage;
+mod regrouping;
 mod settings;
 mod upgrade;
 

@@ -151,6 +151,8 @@ pub(crate) struct Limits {
     pub bulk_piece_bytes: usize,
     /// Unanswered replication bytes of one leader's connection.
     pub peer_replication_bytes: usize,
+    /// With so many requests in flight, a link asks its peer whether publishes may share frames.
+    pub multi_publish_from: usize,
 }
 
 impl Limits {
@@ -180,6 +182,7 @@ impl Default for Limits {
             expire_quantum: 1024,
             bulk_piece_bytes: 1 << 20,
             peer_replication_bytes: crate::limits::PEER_REPLICATION_BYTES,
+            multi_publish_from: 8,
         }
     }
 }
@@ -214,6 +217,14 @@ pub(crate) trait Network {
     ) -> Result<(), StreamError>;
     fn send(&mut self, conn: ConnId, stream: StreamId, bytes: Bytes) -> Result<(), StreamError> {
         self.send_parts(conn, stream, [bytes])
+    }
+    fn send_copy(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        bytes: &[u8],
+    ) -> Result<(), StreamError> {
+        self.send(conn, stream, Bytes::copy_from_slice(bytes))
     }
     fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError>;
     fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError>;

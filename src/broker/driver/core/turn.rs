@@ -79,6 +79,7 @@ impl<H: Host> EventLoop<H> {
         self.logs.end_turn();
         self.cx.storage.kick();
         self.cx.send_backlog();
+        self.links.end_shared_frames(&mut self.cx);
         is_busy |= self.cx.pump.flush(self.cx.now);
         self.peers.resume(&mut self.cx);
         self.clients.resume(&mut self.cx);
@@ -86,7 +87,9 @@ impl<H: Host> EventLoop<H> {
         if is_housekeeping && H::PUBLISHES_STATUS {
             self.report();
         }
-        let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
+        let took = self.cx.host.now() - self.cx.now;
+        self.clients.subscriptions_mut().end_turn(&self.cx, took);
+        let took = took.as_micros() as u64;
         if took > self.cx.metrics.longest_turn_us.get() {
             self.cx.metrics.longest_turn_us.set(took);
         }
@@ -118,7 +121,9 @@ impl<H: Host> EventLoop<H> {
 
     /// When the next turn is due if nothing arrives.
     pub(crate) fn next_deadline(&self) -> Instant {
-        self.cx.timers.next().map_or(self.report_at, |at| {
+        let replay = self.clients.subscriptions().next_deadline();
+        let due = self.cx.timers.next().into_iter().chain(replay).min();
+        due.map_or(self.report_at, |at| {
             self.report_at
                 .min(self.cx.started + Duration::from_micros(at.as_micros()))
         })

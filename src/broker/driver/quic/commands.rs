@@ -12,6 +12,7 @@ use super::close_gate;
 use super::conn::{Conn, Phase};
 use super::event::{CloseReason, ConnId, ConnStats, EndpointId, Read, ReadEnd, StreamError};
 use super::pump::{mark_dirty, Pump};
+use super::send_queue::SendQueue;
 
 impl Pump {
     /// Dials. `Connected` or `HandshakeFailed` follows.
@@ -131,9 +132,30 @@ impl Pump {
         stream: StreamId,
         parts: impl IntoIterator<Item = Bytes>,
     ) -> Result<(), StreamError> {
+        self.enqueue(id, stream, |queue| {
+            parts.into_iter().for_each(|part| queue.push(part));
+        })
+    }
+
+    /// [`Self::send`] for a few bytes, which share an allocation with their neighbours.
+    pub(crate) fn send_copy(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        bytes: &[u8],
+    ) -> Result<(), StreamError> {
+        self.enqueue(id, stream, |queue| queue.push_copy(bytes))
+    }
+
+    fn enqueue(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        push: impl FnOnce(&mut SendQueue),
+    ) -> Result<(), StreamError> {
         let conn = self.writable(id, stream)?;
         let queued = conn.queued_bytes();
-        conn.enqueue(stream, parts)?;
+        conn.enqueue(stream, push)?;
         let added = conn.queued_bytes() - queued;
         self.queued_bytes += added;
         self.mark(id);

@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use bytes::Bytes;
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
 use super::event::{ConnId, EndpointId, StreamError, StreamMap};
@@ -68,7 +67,7 @@ impl Conn {
     pub(super) fn enqueue(
         &mut self,
         stream: StreamId,
-        parts: impl IntoIterator<Item = Bytes>,
+        push: impl FnOnce(&mut SendQueue),
     ) -> Result<(), StreamError> {
         let queue = match self.queues.get_mut(&stream) {
             Some(queue) if queue.finish_requested => return Err(StreamError::StreamClosed),
@@ -83,9 +82,7 @@ impl Conn {
             }
         };
         let before = queue.queued_bytes();
-        for part in parts {
-            queue.push(part);
-        }
+        push(queue);
         self.queued_bytes += queue.queued_bytes() - before;
         if !queue.listed && !queue.held_back {
             queue.listed = true;
@@ -95,7 +92,7 @@ impl Conn {
     }
 
     pub(super) fn request_finish(&mut self, stream: StreamId) -> Result<(), StreamError> {
-        self.enqueue(stream, [])?;
+        self.enqueue(stream, |_| {})?;
         if let Some(queue) = self.queues.get_mut(&stream) {
             queue.finish_requested = true;
         }

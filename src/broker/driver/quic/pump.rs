@@ -92,6 +92,8 @@ pub(super) struct Endpoint {
     waiting: Vec<u32>,
     /// A receive call came back full: there is more.
     pub(super) more_to_receive: bool,
+    /// The last receive call brought large batches.
+    pub(super) is_bulk: bool,
 }
 
 impl Endpoint {
@@ -185,6 +187,7 @@ impl Pump {
             retry_at: None,
             waiting: Vec::new(),
             more_to_receive: false,
+            is_bulk: false,
         });
         Ok(EndpointId(id))
     }

@@ -17,12 +17,20 @@ use super::handshakes::Admission;
 use super::keys::foreign_core;
 use super::pump::{touch, Pump};
 
+/// A turn takes about this much of a bulk transfer from a socket, so that it is still in the CPU's cache when it is read.
+const BULK_BATCHES_PER_TURN: usize = 4;
+/// A batch of this size is part of a bulk transfer.
+const BULK_BYTES: usize = 32 << 10;
+
 impl Pump {
     pub(super) fn receive(&mut self, index: usize, now: Instant) -> bool {
         let mut meta = [RecvMeta::default(); SLOTS];
         let mut full = false;
         for _ in 0..self.config.receive_calls_per_turn.max(1) {
-            let slots = self.buffers.slot_count();
+            let slots = match self.endpoints[index].is_bulk {
+                true => self.buffers.slot_count().min(BULK_BATCHES_PER_TURN),
+                false => self.buffers.slot_count(),
+            };
             let mut slices = self.buffers.io_slices();
             let received = self.endpoints[index]
                 .outbox
@@ -45,7 +53,10 @@ impl Pump {
                 self.split_batch(EndpointId(index as u8), now, meta, bytes);
             }
             full = batches == slots;
-            if !full {
+            let bytes: usize = meta[..batches].iter().map(|it| it.len).sum();
+            let is_bulk = bytes >= batches * BULK_BYTES;
+            self.endpoints[index].is_bulk = is_bulk;
+            if !full || is_bulk && slots >= BULK_BATCHES_PER_TURN {
                 break;
             }
             self.buffers.grow();

@@ -62,16 +62,21 @@ impl SendQueue {
         if part.is_empty() {
             return;
         }
-        self.queued_bytes += part.len();
         let first = self.chunks.is_empty() && self.tail.is_empty();
         if part.len() > COPY_UP_TO_BYTES || first {
+            self.queued_bytes += part.len();
             self.cut_tail();
             self.chunks.push_back(part);
         } else {
-            self.tail.extend_from_slice(&part);
-            if self.tail.len() >= RUN_BYTES {
-                self.cut_tail();
-            }
+            self.push_copy(&part);
+        }
+    }
+
+    pub(super) fn push_copy(&mut self, part: &[u8]) {
+        self.queued_bytes += part.len();
+        self.tail.extend_from_slice(part);
+        if self.tail.len() >= RUN_BYTES {
+            self.cut_tail();
         }
     }
 

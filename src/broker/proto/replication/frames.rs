@@ -1,6 +1,6 @@
 //! Requests and answers of replication as frames, for the broker and the simulator alike.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::leader::Answered;
 use super::types::{ReplicateAnswer, ReplicateBody};
@@ -78,12 +78,19 @@ impl RequestFrame {
             | Extension::SurveyOk { .. }
             | Extension::Fence { .. }
             | Extension::ConditionalOp(..)
+            | Extension::MultiPublish(_)
+            | Extension::MultiPublishProbe(_)
             | Extension::ConditionalOk(_) => return None,
         })
     }
 
     /// The frame in pieces that are sent in order; payloads are not copied.
     pub fn into_parts(self) -> Result<[Bytes; 3], EncodeError> {
+        self.into_parts_in(&mut BytesMut::new())
+    }
+
+    /// [`Self::into_parts`] with a buffer that serves many frames.
+    pub(crate) fn into_parts_in(self, scratch: &mut BytesMut) -> Result<[Bytes; 3], EncodeError> {
         let Self {
             correlation,
             shard,
@@ -125,7 +132,7 @@ impl RequestFrame {
                         commit,
                         generations,
                     })
-                    .parts(),
+                    .parts_in(scratch),
                     false => records_parts(&records).map(|[head, rest]| [head, rest, Bytes::new()]),
                 }
             }

@@ -113,22 +113,29 @@ impl Labels {
 
 /// The marks and times with which stored records travel.
 pub(crate) fn marks_of(batch: &ReadBatch) -> Marks {
-    let (mut section, mut mark) = (Vec::new(), Vec::new());
-    let mut times = Vec::with_capacity(8 * batch.records.len());
+    // One allocation, if the marks are of the usual size: the times first, then the marks.
+    let times_bytes = 8 * batch.records.len();
+    let mut bytes = Vec::with_capacity(5 * times_bytes);
+    bytes.resize(times_bytes, 0);
     for (records, stamp) in batch.runs() {
-        let label = Label::of(stamp);
-        mark.clear();
-        label.mark.put(&mut mark);
-        section.reserve(mark.len() * records.len());
-        for _ in records {
-            section.extend_from_slice(&mark);
-            times.put_u64(label.time_us);
+        let (label, at) = (Label::of(stamp), bytes.len());
+        let mut mark = at..at;
+        for record in records {
+            bytes[8 * record..][..8].copy_from_slice(&label.time_us.to_be_bytes());
+            if mark.is_empty() {
+                label.mark.put(&mut bytes);
+                mark.end = bytes.len();
+            } else {
+                bytes.extend_from_within(mark.clone());
+            }
         }
     }
+    let mut section = Bytes::from(bytes);
+    let times = Some(section.split_to(times_bytes));
     Marks {
         is_hashed: section.iter().any(|byte| *byte != 0),
-        section: section.into(),
-        times: Some(times.into()),
+        section,
+        times,
     }
 }
 

@@ -20,8 +20,8 @@ use crate::sim::network::{Arrival, ConnId, Side};
 use crate::sim::scenarios::Tamper;
 use crate::sim::workload::{token, RecordMark};
 use crate::wire::internal::{
-    decode_body, encode, refusal, Credential, Extension, FrameReader, Message, NotLeader, Payloads,
-    ReadEvent, Text,
+    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, FrameReader,
+    Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
 };
 
 /// Of an injected request: nobody waits for its answer.
@@ -100,16 +100,18 @@ impl Core {
         let request = match (reader.next(), reader.take_extension()) {
             (_, Some(_)) if wire.is_legacy() => return wire.send(of_unknown_kind(&frame)),
             (_, Some(Ok(Extension::ConditionalOp(op, _)))) => {
-                return self.on_forward(wire, Message::CacheOp(op), frame)
+                return self.on_lone_forward(wire, Message::CacheOp(op), frame)
             }
             (_, Some(Ok(Extension::Survey { .. }))) => return wire.send(frame),
+            (_, Some(Ok(Extension::MultiPublishProbe(_)))) => return wire.send(frame),
+            (_, Some(Ok(Extension::MultiPublish(m)))) => return self.on_multi_publish(wire, m),
             (_, Some(Ok(Extension::Fence { .. }))) => return wire.send(frame),
             (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
             (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
                 Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
                 Ok(Message::Bootstrap(m)) => Some(RequestFrame::of_bootstrap(m)),
                 Ok(Message::Rebuild(m)) => Some(RequestFrame::of_rebuild(m)),
-                Ok(message) => return self.on_forward(wire, message, frame),
+                Ok(message) => return self.on_lone_forward(wire, message, frame),
                 Err(_) => None,
             },
             _ => None,
@@ -117,14 +119,62 @@ impl Core {
         self.on_replicate(wire, request.expect("I41: an unreadable request"), frame);
     }
 
-    fn on_forward(&mut self, mut wire: Wire<'_>, mut message: Message, frame: Bytes) {
+    fn on_lone_forward(&mut self, mut wire: Wire<'_>, mut message: Message, frame: Bytes) {
+        if self.passes(&mut wire, &mut message, &frame) {
+            wire.send(frame);
+            forge(&mut wire, message);
+        }
+    }
+
+    /// Each publish meets the faults of a lone one; those that pass go on in one frame.
+    fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
+        let [tenant, namespace, stream] = &shared.names;
+        shared.publishes.retain(|it| {
+            let mut message = Message::ForwardPublish(ForwardPublish {
+                correlation: it.correlation,
+                shard: ShardRef {
+                    tenant: tenant.clone(),
+                    namespace: namespace.clone(),
+                    stream: stream.clone(),
+                    shard: it.shard,
+                    generation: it.generation,
+                },
+                ack: AckMode::OnCommit,
+                payloads: it.payloads.clone(),
+                credential: Some(shared.credential.clone()),
+            });
+            let frame = encoded(&message);
+            self.passes(&mut wire, &mut message, &frame)
+        });
+        let send = |wire: &mut Wire<'_>, shared| {
+            let [frame, ..] = Extension::MultiPublish(shared).parts().expect("it fits");
+            wire.send(frame);
+        };
+        if shared.publishes.is_empty() {
+            return;
+        }
+        send(&mut wire, shared.clone());
+        if wire
+            .env
+            .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
+        {
+            shared.credential = Credential::new(token(false)).expect("it fits");
+            for it in &mut shared.publishes {
+                (it.correlation, it.payloads) = (UNAWAITED, forged_records());
+            }
+            send(&mut wire, shared);
+        }
+    }
+
+    /// Shows a forward to the judge. False if it was answered or sent in another form instead.
+    fn passes(&mut self, wire: &mut Wire<'_>, message: &mut Message, frame: &Bytes) -> bool {
         let (kind, correlation) = (message.kind(), message.correlation());
-        let (shard, credential, records) = match &mut message {
+        let (shard, credential, records) = match message {
             Message::ForwardPublish(m) => {
                 (&m.shard, &mut m.credential, m.payloads.iter().collect())
             }
             Message::CacheOp(m) => (&m.shard, &mut m.credential, vec![&m.value[..]]),
-            _ => return wire.send(frame),
+            _ => return true,
         };
         let (generation, env) = (shard.generation, &mut *wire.env);
         let marks = records.into_iter().filter_map(RecordMark::read);
@@ -139,44 +189,35 @@ impl Core {
         }
         if wire.is_legacy() {
             // It knows no forward with a credential, and serves those without one.
-            return wire.send(
+            wire.send(
                 match std::mem::replace(credential, Credential::new(token(true)).ok()) {
-                    Some(_) => of_unknown_kind(&frame),
-                    None => encoded(&message),
+                    Some(_) => of_unknown_kind(frame),
+                    None => encoded(message),
                 },
             );
+            return false;
         }
         if wire
             .env
             .injects(Fault::Shedding, wire.env.plan.shed_per_mille)
         {
             let shed = refusal(kind, correlation, PeerCode::Overload, Offset(0), "shedding");
-            return wire.answer(encoded(&shed));
+            wire.answer(encoded(&shed));
+            return false;
         }
         if wire.env.injects(Fault::FalseRedirect, 8) {
-            return wire.answer(encoded(&Message::NotLeader(NotLeader {
+            wire.answer(encoded(&Message::NotLeader(NotLeader {
                 correlation,
                 node_id: Text::from(&wire.env.catalog.nodes[(wire.to + 1) % wire.env.plan.nodes]),
                 advertise_addr: Text::shortened(""),
                 generation,
             })));
+            return false;
         }
         if wire.env.injects(Fault::UnknownKind, 5) {
-            wire.send(of_unknown_kind(&unawaited(&frame)));
+            wire.send(of_unknown_kind(&unawaited(frame)));
         }
-        wire.send(frame);
-        let Message::ForwardPublish(mut forged) = message else {
-            return;
-        };
-        // An ingress that does not check credentials: the owner must not rely on it.
-        if wire
-            .env
-            .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
-        {
-            forged.credential = Credential::new(token(false)).ok();
-            forged.payloads = batch([b"no owner\0\0\0\0".to_vec()]);
-            wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));
-        }
+        true
     }
 
     fn on_replicate(&self, mut wire: Wire<'_>, mut request: RequestFrame, frame: Bytes) {
@@ -316,6 +357,25 @@ fn framed(request: RequestFrame) -> Bytes {
 
 fn batch(records: impl AsRef<[Vec<u8>]>) -> Payloads {
     Payloads::from_slices(records.as_ref()).expect("short records fit")
+}
+
+/// An ingress that does not check credentials: the owner must not rely on it.
+fn forge(wire: &mut Wire<'_>, message: Message) {
+    let Message::ForwardPublish(mut forged) = message else {
+        return;
+    };
+    if wire
+        .env
+        .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
+    {
+        forged.credential = Credential::new(token(false)).ok();
+        forged.payloads = forged_records();
+        wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));
+    }
+}
+
+fn forged_records() -> Payloads {
+    batch([b"no owner\0\0\0\0".to_vec()])
 }
 
 fn of_unknown_kind(frame: &[u8]) -> Bytes {

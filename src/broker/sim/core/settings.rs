@@ -62,6 +62,7 @@ pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: boo
         value_compaction: COMPACTION,
         counter_compaction: COMPACTION,
         expire_quantum: 2,
+        multi_publish_from: 1,
         bulk_piece_bytes: *choices.pick(&[40, 1 << 20]),
         ..Limits::default()
     }

@@ -252,7 +252,7 @@ impl Fields {
         })
     }
 
-    fn payloads(&mut self) -> Result<Payloads, BodyError> {
+    pub(super) fn payloads(&mut self) -> Result<Payloads, BodyError> {
         let (payloads, end) = Payloads::parse_at(&self.body, self.at)?;
         self.at = end;
         Ok(payloads)
@@ -268,7 +268,7 @@ impl Fields {
         Credential::from_wire(self.body.slice(start..self.at))
     }
 
-    fn text(&mut self, field: &'static str) -> Result<Text, BodyError> {
+    pub(super) fn text(&mut self, field: &'static str) -> Result<Text, BodyError> {
         Text::from_wire(self.prefixed(field)?, field)
     }
 

@@ -1,4 +1,4 @@
-//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and six of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and seven of this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
@@ -12,6 +12,8 @@ use super::error::{BodyError, EncodeError};
 use super::header::HEADER_BYTES;
 use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
+use super::multi_publish::{MultiPublish, MultiPublishWriter, MULTI_PUBLISH};
+use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
 use crate::wire::client::messages::CacheCondition;
 
@@ -35,7 +37,7 @@ const HEAD_CAPACITY: usize = 128;
 
 /// Whether the kind is one of this module's.
 pub(super) const fn is_extension(kind: u16) -> bool {
-    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK | FENCE)
+    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK | FENCE | MULTI_PUBLISH)
 }
 
 /// What a replica holds of one log, all of it synced.
@@ -186,6 +188,9 @@ pub(crate) enum Extension {
         shard: ShardRef,
         log: ReplicaLog,
     },
+    MultiPublish(MultiPublish),
+    /// That kind without a publish: asks whether the peer reads it.
+    MultiPublishProbe(CorrelationId),
 }
 
 impl Extension {
@@ -261,6 +266,8 @@ impl Extension {
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
             },
+            MULTI_PUBLISH if fields.rest().is_empty() => Self::MultiPublishProbe(correlation),
+            MULTI_PUBLISH => Self::MultiPublish(MultiPublish::decode(correlation, &mut fields)?),
             _ => return Ok(None),
         };
         fields.finish().map(|()| Some(message))
@@ -272,17 +279,18 @@ impl Extension {
         self.parts_in(&mut BytesMut::with_capacity(HEAD_CAPACITY))
     }
 
-    /// [`Self::parts`] with the first piece split off a buffer that serves many frames.
+    /// [`Self::parts`] with the first and last pieces split off a buffer that serves many frames.
     pub(crate) fn parts_in(&self, head: &mut BytesMut) -> Result<[Bytes; 3], EncodeError> {
         head.clear();
         head.put_bytes(0, HEADER_BYTES);
-        let (mut section, mut trailer) = (Bytes::new(), BytesMut::new());
+        let (mut section, mut trailer_at) = (Bytes::new(), None);
         let kind = match self {
             Self::Records(marked) => {
                 head.put_u64(marked.records.correlation.0);
                 put_records_head(&marked.records, head);
                 section = marked.records.payloads.as_wire().clone();
-                marked.put_trailer(&mut trailer)
+                trailer_at = Some(head.len());
+                marked.put_trailer(head)
             }
             Self::ConditionalOp(op, condition) => {
                 head.put_u64(op.correlation.0);
@@ -372,16 +380,40 @@ impl Extension {
                 head.put_u8(log.code());
                 FENCE
             }
+            Self::MultiPublishProbe(correlation) => {
+                head.put_u64(correlation.0);
+                MULTI_PUBLISH
+            }
+            Self::MultiPublish(m) => {
+                let mut writer = MultiPublishWriter::default();
+                let shared = (m.names.each_ref().map(Text::as_str), &m.credential);
+                for it in &m.publishes {
+                    writer.push(
+                        shared,
+                        it.correlation,
+                        (it.shard, it.generation),
+                        &it.payloads,
+                    );
+                }
+                head.clear();
+                return Ok([
+                    writer.take().unwrap_or_default(),
+                    Bytes::new(),
+                    Bytes::new(),
+                ]);
+            }
         };
-        let body_bytes = head.len() - HEADER_BYTES + section.len() + trailer.len();
+        let body_bytes = head.len() - HEADER_BYTES + section.len();
         head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind, body_bytes)?);
-        Ok([head.split().freeze(), section, trailer.freeze()])
+        let mut front = head.split().freeze();
+        let trailer = trailer_at.map_or_else(Bytes::new, |at| front.split_off(at));
+        Ok([front, section, trailer])
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FrameReader, Text};
+    use super::super::FrameReader;
     use super::*;
     use crate::ids::Offset;
 
@@ -426,6 +458,7 @@ mod tests {
                 log,
                 confirm: true,
             },
+            Extension::MultiPublishProbe(correlation),
             Extension::Survey {
                 correlation,
                 known: 6,

@@ -24,6 +24,7 @@ pub mod json;
 mod kind;
 mod marks;
 mod message;
+mod multi_publish;
 mod payloads;
 mod reader;
 mod sides;
@@ -45,6 +46,7 @@ pub use message::{
     Bootstrap, CacheOk, CacheOp, ForwardPublish, Hello, Message, NotLeader, Rebuild, Records,
     Refusal, ReplicateRefusal, ShardRef,
 };
+pub(crate) use multi_publish::{MultiPublish, MultiPublishWriter};
 pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 pub use sides::{

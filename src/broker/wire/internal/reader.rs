@@ -18,6 +18,7 @@ use super::error::{BodyError, FatalReason};
 use super::extension::{is_extension, Extension, CONDITIONAL_OP};
 use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::Kind;
+use super::multi_publish::MULTI_PUBLISH;
 use crate::ids::CorrelationId;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 
@@ -118,6 +119,7 @@ impl FrameReader {
     pub(crate) fn extension_family(&self) -> Kind {
         match self.extension {
             Some((CONDITIONAL_OP, _)) => Kind::AuthorizedForwardCacheOp,
+            Some((MULTI_PUBLISH, _)) => Kind::AuthorizedForwardPublish,
             _ => Kind::ReplicateRecords,
         }
     }

@@ -45,9 +45,10 @@ impl Text {
                 bytes: bytes.len(),
             });
         }
-        match std::str::from_utf8(&bytes) {
-            Ok(_) => Ok(Self(bytes)),
-            Err(_) => Err(BodyError::NotUtf8 { field }),
+        // Names are short and mostly ASCII, which is checked without a call.
+        match bytes.is_ascii() || std::str::from_utf8(&bytes).is_ok() {
+            true => Ok(Self(bytes)),
+            false => Err(BodyError::NotUtf8 { field }),
         }
     }
 

@@ -3,22 +3,49 @@
 use bytes::BytesMut;
 
 use super::requests::forwarded;
-use super::stream::{client_code, send_frames, Stream};
+use super::stream::{client_code, Stream};
 use super::Clients;
+use crate::catalog::RouteTable;
 use crate::driver::core::context::{ClientBatch, Context, Failure, StreamReply};
-use crate::driver::core::host::Host;
+use crate::driver::core::host::{Host, Network};
 use crate::ids::Offset;
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
 use crate::proto::client_code::of_refused_batch;
-use crate::proto::client_session::{OwedId, RefusedFrame, Written};
+use crate::proto::client_session::{OwedId, RefusedFrame};
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{Appended, Outcome};
+use crate::proto::outcome::{Appended, Outcome, Target};
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
-/// Enough for most acks that name an owner.
-const ACK_BYTES: usize = 80;
+/// Buffers that all acks of a core are made in.
+#[derive(Default)]
+pub(super) struct AckScratch {
+    frames: BytesMut,
+    owner: OwnerText,
+}
+
+/// The owner that the last forwarded ack named; the next one mostly names the same.
+#[derive(Default)]
+struct OwnerText(Option<ShardOwner>);
+
+impl OwnerText {
+    fn of(&mut self, routes: &RouteTable, target: &Target) -> &ShardOwner {
+        let node = target.node.as_str();
+        let addr = routes
+            .node_by_id(node)
+            .map(|it| &*routes.node(it).client_addr);
+        self.0
+            .take_if(|it| it.node_id != node || it.addr.as_deref() != addr);
+        let owner = self.0.get_or_insert_with(|| ShardOwner {
+            node_id: node.to_owned(),
+            addr: addr.map(str::to_owned),
+            generation: 0,
+        });
+        owner.generation = target.generation.0;
+        owner
+    }
+}
 
 impl Clients {
     /// The reply of this broker's own log.
@@ -29,11 +56,7 @@ impl Clients {
         result: Result<Appended, Failure>,
     ) {
         let result = result.map_err(|failure| failure.to_client(true));
-        let result = result.map(|at| Written {
-            first_offset: at.first_written(),
-            owner: None,
-        });
-        self.settle_batch(cx, batch, AckOutcome::Local, result);
+        self.settle_batch(cx, batch, result.map(|at| (at.first_written(), None)));
     }
 
     /// The reply to batches of a producer, each of which has an outcome of its own.
@@ -62,7 +85,7 @@ impl Clients {
             .published_bytes
             .add(batch.bytes as u64 * count / outcomes.len().max(1) as u64);
         self.respond(cx, batch.origin, batch.bytes, |stream| {
-            let (mut acks, mut frames) = (BytesMut::with_capacity(outcomes.len() * ACK_BYTES), 0);
+            let mut frames = 0;
             for (publish, outcome) in batch.publishes().zip(outcomes) {
                 match outcome {
                     Ok(offset) => {
@@ -70,13 +93,13 @@ impl Clients {
                         frames += u64::from(stream.state.session.settle_into(
                             publish.owed,
                             at,
-                            &mut acks,
+                            &mut stream.shared.acks.frames,
                         ));
                     }
                     Err(reason) => stream.refuse_batch(publish.owed, reason),
                 }
             }
-            stream.send_acks(acks, frames);
+            stream.send_acks(frames);
         });
     }
 
@@ -86,34 +109,27 @@ impl Clients {
         batch: ClientBatch,
         outcome: Outcome<PeerReply>,
     ) {
-        let result = forwarded(ForwardOp::Publish, outcome, |reply, owner| {
-            let PeerReply::Appended(at) = reply else {
-                return None;
-            };
-            let node = cx.routes.node_by_id(owner.node.as_str());
-            Some(Written {
-                first_offset: at.first_written(),
-                owner: Some(ShardOwner {
-                    node_id: owner.node.to_string(),
-                    addr: node.map(|node| cx.routes.node(node).client_addr.to_string()),
-                    generation: owner.generation.0,
-                }),
-            })
+        let result = forwarded(ForwardOp::Publish, outcome, |reply, owner| match reply {
+            PeerReply::Appended(at) => Some((at.first_written(), Some(owner))),
+            _ => None,
         });
-        self.settle_batch(cx, batch, AckOutcome::Forwarded, result);
+        self.settle_batch(cx, batch, result);
     }
 
+    /// A stored batch has its first offset, and the broker that stored it if it was forwarded.
     fn settle_batch(
         &mut self,
         cx: &mut Context<impl Host>,
         batch: ClientBatch,
-        path: AckOutcome,
-        result: Result<Written, Refusal>,
+        result: Result<(Option<Offset>, Option<Target>), Refusal>,
     ) {
         let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
         count_settled(cx, &batch);
         match &result {
-            Ok(_) => {
+            Ok((_, owner)) => {
+                let path = owner
+                    .as_ref()
+                    .map_or(AckOutcome::Local, |_| AckOutcome::Forwarded);
                 let records = batch.publishes().map(|it| u64::from(it.records));
                 m.publishes_acked.add(path, publishes);
                 m.published_records.add(records.sum());
@@ -124,7 +140,7 @@ impl Clients {
                 .for_each(|it| count_failed(m, it.is_acked, refusal)),
         }
         self.respond(cx, batch.origin, batch.bytes, |stream| match result {
-            Ok(written) => stream.acknowledge(&batch, &written),
+            Ok((first, owner)) => stream.acknowledge(&batch, first, owner),
             Err(refusal) => batch
                 .publishes()
                 .for_each(|it| stream.state.session.settle(it.owed, Err(refusal.clone()))),
@@ -134,22 +150,34 @@ impl Clients {
 
 impl<H: Host> Stream<'_, H> {
     /// Tells each publish of a stored batch its own offset.
-    fn acknowledge(&mut self, batch: &ClientBatch, written: &Written) {
-        let acked = batch.publishes().filter(|it| it.is_acked).count();
-        let (mut acks, mut frames) = (BytesMut::with_capacity(acked * ACK_BYTES), 0);
-        let mut next = written.first_offset;
+    fn acknowledge(
+        &mut self,
+        batch: &ClientBatch,
+        mut next: Option<Offset>,
+        owner: Option<Target>,
+    ) {
+        let AckScratch {
+            frames,
+            owner: text,
+        } = &mut self.shared.acks;
+        let owner = owner.map(|it| text.of(&self.cx.routes, &it));
+        let mut count = 0;
         for publish in batch.publishes() {
-            let at = (next.filter(|_| publish.records > 0), written.owner.as_ref());
+            let at = (next.filter(|_| publish.records > 0), owner);
             next = next.map(|it| Offset(it.0.saturating_add(publish.records.into())));
-            let session = &mut self.state.session;
-            frames += u64::from(session.settle_into(publish.owed, at, &mut acks));
+            count += u64::from(self.state.session.settle_into(publish.owed, at, frames));
         }
-        self.send_acks(acks, frames);
+        self.send_acks(count);
     }
 
-    fn send_acks(&mut self, acks: BytesMut, frames: u64) {
-        if frames > 0 {
-            send_frames(self.cx, self.id, acks.freeze(), frames);
+    fn send_acks(&mut self, count: u64) {
+        let (frames, m) = (&mut self.shared.acks.frames, &self.cx.metrics);
+        if count > 0 {
+            m.client_frames_out.add(count);
+            m.client_bytes_out.add(frames.len() as u64);
+            // A stream or connection that is gone takes its answers with it.
+            let _ = self.cx.pump.send_copy(self.id.0, self.id.1, frames);
+            frames.clear();
         }
     }
 

@@ -49,6 +49,7 @@ pub(super) struct Clients {
 /// What the streams of all connections share.
 #[derive(Default)]
 struct Shared {
+    acks: acks::AckScratch,
     subscriptions: Subscriptions,
     /// Bytes of incomplete frames.
     buffered_bytes: usize,

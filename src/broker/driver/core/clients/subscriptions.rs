@@ -4,9 +4,13 @@
 //! before each read: the bytes queued on its stream, on its connection, and for all clients of the core.
 //! Past the last two it may still have one small batch in flight, so that clients that do not read take
 //! nothing from those that do.
+//!
+//! A subscription that starts behind the end of its log is a replay until it has caught up once. Between two reads
+//! it waits for the core's [`ReplayBudget`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::requests::owner_of;
 use super::stream::send;
@@ -23,6 +27,7 @@ use crate::ids::{Generation, Offset, ShardId};
 use crate::metrics::SubscriberEnd;
 use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
+use crate::proto::replay_budget::ReplayBudget;
 use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
 use crate::proto::MonoTime;
 use crate::wire::client::{ClientOffer, Flags};
@@ -51,6 +56,8 @@ pub(super) struct Subscriber {
     /// The request id of the read in flight.
     pub read: Option<u64>,
     pub waits_for_room: bool,
+    pub is_replay: bool,
+    pub waits_for_budget: bool,
 }
 
 /// What makes a subscription the watch of a cache.
@@ -88,6 +95,9 @@ pub(crate) struct Subscriptions {
     /// Those with something to read and no room for it.
     waiting: Vec<u64>,
     may_have_room: bool,
+    budget: ReplayBudget,
+    /// Replays that wait for the budget, with the cost of the batch that each got last.
+    replays: VecDeque<(u64, u64)>,
     opened: u64,
     /// Of the snapshots that are still being sent.
     snapshot_keys: usize,
@@ -141,7 +151,19 @@ impl Subscriptions {
     }
 
     pub fn has_work(&self) -> bool {
-        !self.reads.is_empty() || self.may_have_room && !self.waiting.is_empty()
+        !self.reads.is_empty()
+            || self.may_have_room && !self.waiting.is_empty()
+            || self.budget.has_credit() && !self.replays.is_empty()
+    }
+
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        (!self.replays.is_empty()).then(|| self.budget.refill_at())
+    }
+
+    pub fn end_turn(&mut self, cx: &Context<impl Host>, took: Duration) {
+        let received = cx.metrics.client_bytes_in.get() + cx.metrics.peer_bytes_in.get();
+        self.budget.on_turn(cx.mono, took, received);
+        cx.metrics.replays_waiting.set(self.replays.len() as u64);
     }
 
     pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, mut subscriber: Subscriber) {
@@ -149,7 +171,11 @@ impl Subscriptions {
         subscriber.serial = self.opened * u64::from(cx.settings.cores) + u64::from(cx.index);
         self.snapshot_keys += subscriber.snapshot_keys();
         let (conn, stream) = subscriber.events;
+        let waits_for_budget = subscriber.waits_for_budget;
         let token = self.running.insert(subscriber);
+        if waits_for_budget {
+            self.replays.push_back((token, 0));
+        }
         let streams = self.by_stream.entry(conn).or_default();
         streams.insert(stream, token);
         cx.metrics.subscriptions_opened.inc();
@@ -207,15 +233,35 @@ impl Subscriptions {
             };
             if let Some(subscriber) = self.running.get_mut(token) {
                 self.snapshot_keys -= subscriber.snapshot_keys();
+                if let (true, Ok(Read::Run { run, readable_end })) = (subscriber.is_replay, &read) {
+                    subscriber.is_replay = run.next_offset() < *readable_end;
+                    subscriber.waits_for_budget = subscriber.is_replay;
+                    let cost = ReplayBudget::cost(run.records(), run.payload_bytes());
+                    match subscriber.is_replay {
+                        true => self.replays.push_back((token, cost)),
+                        false => self.budget.spend(cost),
+                    }
+                }
                 subscriber.handle_read(cx, read);
                 self.snapshot_keys += subscriber.snapshot_keys();
+                self.step(cx, token);
+            }
+        }
+        while self.budget.has_credit() {
+            let Some((token, cost)) = self.replays.pop_front() else {
+                break;
+            };
+            if let Some(subscriber) = self.running.get_mut(token) {
+                subscriber.waits_for_budget = false;
+                self.budget.spend(cost);
                 self.step(cx, token);
             }
         }
     }
 
     fn step(&mut self, cx: &mut Context<impl Host>, token: u64) {
-        let Some(subscriber) = self.running.get_mut(token) else {
+        let subscriber = self.running.get_mut(token);
+        let Some(subscriber) = subscriber.filter(|it| !it.waits_for_budget) else {
             return;
         };
         let ((conn, stream), cursor) = (subscriber.events, &mut subscriber.cursor);

@@ -19,7 +19,7 @@ use super::context::{
     peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
 };
 use super::host::Host;
-use super::links::{ForwardEvent, Links, Requester};
+use super::links::{ForwardEvent, Links, Publish, Requester};
 use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::driver::quic::{ConnId, StreamId};
@@ -224,6 +224,21 @@ impl Forwards {
                     self.orders.note_slot(chain, stream);
                 }
                 let Pending { body, target, .. } = pending;
+                if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) =
+                    (&body.work, kind)
+                {
+                    let publish = Publish {
+                        correlation,
+                        shard: &body.shard_id,
+                        generation: target.generation,
+                        credential: &body.credential,
+                        payloads,
+                    };
+                    if links.write_shared(cx, link, stream, &publish) {
+                        cx.metrics.forwards_shared.add(body.requests());
+                        return cx.metrics.forwards_sent.add(body.requests());
+                    }
+                }
                 let frame = body.frame(&mut self.scratch, correlation, target, kind);
                 match &frame {
                     Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
@@ -353,7 +368,6 @@ impl Forwards {
     }
 
     pub fn housekeep(&mut self) {
-        self.orders.sweep();
         self.unversioned.clear();
         self.unsettled.retain(|_, rounds| {
             *rounds = rounds.map(|left| left - 1);

@@ -1,10 +1,11 @@
 //! The order chains of all client streams of a core: which one a forward belongs to, and what they release.
 //!
-//! A chain is looked up once a forward; empty ones are swept once a second.
+//! A chain exists only while it has forwards. Its place is used again at once, while the CPU still has it in its cache.
 
+use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
-use crate::catalog::NameMap;
+use crate::catalog::{NameHasher, NameMap};
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::proto::forward_order::{OrderChain, Turn};
@@ -19,6 +20,8 @@ pub(super) struct ChainId(usize);
 
 #[derive(Debug, Default)]
 struct Chain {
+    /// `None` while the place is free.
+    key: Option<OrderKey>,
     order: OrderChain,
     /// Of the peer link: the stream of what is in flight, written or waiting for its connection.
     slot: Option<StreamSlot>,
@@ -38,11 +41,13 @@ impl ForwardOrders {
     /// The chain of a client stream and shard.
     pub fn chain(&mut self, key: OrderKey) -> ChainId {
         let (chains, free) = (&mut self.chains, &mut self.free);
-        *self.by_key.entry(key).or_insert_with(|| {
-            free.pop().unwrap_or_else(|| {
+        *self.by_key.entry(key).or_insert_with_key(|key| {
+            let chain = free.pop().unwrap_or_else(|| {
                 chains.push(Chain::default());
                 ChainId(chains.len() - 1)
-            })
+            });
+            chains[chain.0].key = Some(key.clone());
+            chain
         })
     }
 
@@ -91,10 +96,13 @@ impl ForwardOrders {
 
     /// A forward is over.
     pub fn on_finished(&mut self, chain: ChainId, token: u64, may_be_applied: bool) {
-        let of = &mut self.chains[chain.0].order;
-        of.on_finished(token, may_be_applied);
-        if of.has_unsent() {
+        let Chain { key, order, .. } = &mut self.chains[chain.0];
+        order.on_finished(token, may_be_applied);
+        if order.has_unsent() {
             self.changed.push(chain);
+        } else if let Some(key) = key.take_if(|_| order.is_empty()) {
+            self.by_key.remove(&key);
+            self.free.push(chain);
         }
     }
 
@@ -108,26 +116,11 @@ impl ForwardOrders {
         }
         None
     }
-
-    /// Forgets empty chains.
-    pub fn sweep(&mut self) {
-        let (chains, free) = (&self.chains, &mut self.free);
-        self.by_key.retain(|_, chain| {
-            let keeps = !chains[chain.0].order.is_empty();
-            if !keeps {
-                free.push(*chain);
-            }
-            keeps
-        });
-    }
 }
 
 /// A number for a broker that stays the same whatever the catalog says.
 fn way(to: &NodeId) -> u64 {
-    use std::hash::{DefaultHasher, Hash, Hasher};
-    let mut hasher = DefaultHasher::new();
-    to.hash(&mut hasher);
-    hasher.finish()
+    BuildHasherDefault::<NameHasher>::new().hash_one(to)
 }
 
 #[cfg(test)]
@@ -162,6 +155,8 @@ mod tests {
         for token in [1, 2] {
             orders.on_finished(chain, token, true);
         }
+        assert!(orders.by_key.is_empty());
+        let chain = orders.chain(key());
         // The next ones wait for a connection; the first of them is given a stream by its client stream.
         orders.begin(chain, 4, &to);
         assert_eq!(orders.pin(chain, 4), None);

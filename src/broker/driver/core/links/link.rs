@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::liveness::Liveness;
+use super::multi_publish::{OpenFrame, Support};
 use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::driver::core::context::{Context, Timer};
@@ -26,15 +27,17 @@ pub(super) struct Link {
     pub errors: LinkErrors,
     pub timer_at: Option<MonoTime>,
     pub liveness: Liveness,
-    conn: Option<Connection>,
+    pub conn: Option<Connection>,
 }
 
-struct Connection {
+pub(super) struct Connection {
     id: ConnId,
-    epoch: ConnectionEpoch,
+    pub epoch: ConnectionEpoch,
     /// The handshake is complete.
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
+    pub multi_publish: Support,
+    pub open_frames: [OpenFrame; ALL_STREAMS],
 }
 
 impl Link {
@@ -97,6 +100,8 @@ impl Link {
             epoch,
             is_open: false,
             streams: Default::default(),
+            multi_publish: Support::Unknown,
+            open_frames: Default::default(),
         });
         Some(id)
     }
@@ -122,7 +127,29 @@ impl Link {
         }
     }
 
+    /// Writes a frame behind the publishes that wait for company on its stream.
     pub fn write(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        slot: StreamSlot,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) {
+        self.end_shared_frame(cx, slot);
+        self.send(cx, slot, parts);
+    }
+
+    pub fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
+        (0..ALL_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
+    }
+
+    fn end_shared_frame(&mut self, cx: &mut Context<impl Host>, slot: StreamSlot) {
+        let conn = self.conn.as_mut();
+        if let Some(frame) = conn.and_then(|it| it.open_frames[usize::from(slot.0)].end()) {
+            self.send(cx, slot, [frame]);
+        }
+    }
+
+    pub fn send(
         &mut self,
         cx: &mut Context<impl Host>,
         slot: StreamSlot,

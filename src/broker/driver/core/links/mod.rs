@@ -6,6 +6,7 @@
 mod fences;
 mod link;
 mod liveness;
+mod multi_publish;
 mod report;
 mod survey;
 
@@ -24,9 +25,13 @@ use crate::ids::{CorrelationId, NodeId};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult};
 use crate::proto::peer::{
-    LinkAction, LinkPhase, LinkReport, Request, StreamSlot, REPLICATION_SLOT,
+    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot, REPLICATION_SLOT,
 };
+use crate::wire::internal::Extension;
 use link::Link;
+use multi_publish::Support;
+
+pub(super) use multi_publish::Publish;
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
@@ -38,6 +43,7 @@ pub(super) enum Requester {
     Leader(u64),
     Survey,
     Fence(u64),
+    MultiPublishProbe(ConnectionEpoch),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +70,8 @@ pub(super) struct Links {
     resolved: NameMap<NodeId, Vec<SocketAddr>>,
     /// Links that had input since they were last polled.
     woken: Vec<LinkId>,
+    /// Links with a shared frame that has not been written to its stream.
+    with_open_frames: Vec<LinkId>,
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
     fences: fences::Fences,
@@ -199,6 +207,10 @@ impl Links {
                         let frame = surveyor.and_then(|it| it.encode(cx, node, correlation));
                         self.write(cx, id, stream, correlation, frame);
                     }
+                    Requester::MultiPublishProbe(_) => {
+                        let frame = Extension::MultiPublishProbe(correlation).parts();
+                        self.write(cx, id, stream, correlation, frame.ok());
+                    }
                     Requester::Fence(token) => {
                         let frame = self.fences.encode(token, correlation);
                         self.write(cx, id, stream, correlation, frame);
@@ -216,6 +228,12 @@ impl Links {
                     Requester::Survey => {
                         if let Some(surveyor) = &mut self.surveyor {
                             surveyor.handle_answer(cx, link.machine.peer(), result);
+                        }
+                    }
+                    Requester::MultiPublishProbe(epoch) => {
+                        let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
+                        if let (Some(conn), SendResult::Ok(_)) = (conn, result) {
+                            conn.multi_publish = Support::Confirmed;
                         }
                     }
                     Requester::Fence(token) => self.handle_fenced(cx, token, &result),

@@ -9,6 +9,7 @@ mod requests;
 mod stream;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
@@ -43,6 +44,8 @@ struct Connection {
     /// Who it counts for, when peers show certificates.
     holder: Option<Holder>,
     handshake: ListenerHandshake,
+    /// The name that it greeted with, once a request has needed it.
+    name: Option<Arc<str>>,
     first_stream: Option<StreamId>,
     /// Streams that wait for the greeting on the first one.
     early_streams: Vec<StreamId>,
@@ -52,6 +55,13 @@ struct Connection {
     replication_bytes: usize,
     /// Why it is to be closed.
     fault: Option<&'static str>,
+}
+
+impl Connection {
+    fn peer_name(&mut self) -> Arc<str> {
+        let greeted = || Arc::from(self.handshake.peer().unwrap_or(""));
+        Arc::clone(self.name.get_or_insert_with(greeted))
+    }
 }
 
 /// Of all peers together.
@@ -97,6 +107,7 @@ impl Peers {
             remote,
             holder,
             handshake: ListenerHandshake::new(cx.me.clone(), identity, cx.mono, timeout),
+            name: None,
             first_stream: None,
             early_streams: Vec::new(),
             serial: cx.host.next_connection_serial(),

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::stream::Stream;
-use crate::auth::{Action, Grant, Resource};
-use crate::catalog::{RouteTable, ShardRoute};
+use crate::auth::{Action, Grant, Resource, Verifier};
+use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::driver::core::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leader;
-use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::ids::{
+    CorrelationId, Generation, Namespace, Offset, ShardId, ShardKind, StreamName, TenantId,
+};
 use crate::metrics::{self, FrameFault, InternalKind};
 use crate::proto::cache::{CacheReply, CacheRequest};
 use crate::proto::convert::forward_op_of;
@@ -23,12 +23,16 @@ use crate::proto::ownership::{
 };
 use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
+use crate::proto::replication::ReplicateAnswer;
 use crate::proto::stream::is_valid_commit;
 use crate::wire::internal::{
-    publish_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk, Credential, Extension, Kind,
-    Message, NotLeader, RecordRole, Records, ReplicaLog, ShardRef, Text,
+    publish_ok_frame, replicate_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk, Credential,
+    Extension, Kind, Message, MultiPublish, NotLeader, RecordRole, Records, ReplicaLog, ShardRef,
+    Text,
 };
 
+/// What a credential stands for, if it allows the request.
+type Verified = Result<Arc<Grant>, CredentialVerdict>;
 type Refusal = (PeerCode, &'static str);
 /// The kind it is refused like, its id, and whether it is a conditional cache operation.
 type RequestId = (Kind, CorrelationId, bool);
@@ -93,63 +97,80 @@ impl<H: Host> Stream<'_, H> {
             Ok(route) => route,
             Err(refusal) => return self.refuse(kind, id, refusal),
         };
-        match self.admit(leader, route, shard, credential, action) {
-            (ForwardAdmission::NotLeader(owner), _) => self.redirect(id, &owner),
-            (ForwardAdmission::Refuse { code, detail }, _) => self.refuse(kind, id, (code, detail)),
-            (ForwardAdmission::Serve, grant) => match route.zip(grant.map(work)) {
-                Some((route, Ok(work))) => self.submit(request, route, shard, work, 0),
-                Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
-                None => self.cx.metrics.internal_faults.inc(),
-            },
+        let verify = |verifier: &mut Verifier, now_s| {
+            verify(verifier, now_s, credential.as_ref(), names(shard), action)
+        };
+        self.admit(leader, request, (route, shard.generation), verify, work);
+    }
+
+    /// Serves the publishes of a shared frame as long as the stream may be read.
+    pub fn serve_multi_publish(&mut self, leader: &Leader<H>, frame: &mut MultiPublish) {
+        let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
+        let names = frame.names.each_ref().map(Text::as_str);
+        let stream = find_stream(&routes, ShardKind::Stream, names);
+        let mut verdict = None;
+        while !self.is_full() {
+            let Some(it) = frame.publishes.pop_front() else {
+                return;
+            };
+            self.count_request(kind);
+            let route = match stream {
+                Ok(stream) => stream.and_then(|stream| stream.shards.get(it.shard as usize)),
+                Err(refusal) => {
+                    self.refuse(kind, it.correlation, refusal);
+                    continue;
+                }
+            };
+            let verify = |verifier: &mut Verifier, now_s| {
+                let check = || {
+                    verify(
+                        verifier,
+                        now_s,
+                        Some(&frame.credential),
+                        names,
+                        Action::StreamPublish,
+                    )
+                };
+                verdict.get_or_insert_with(check).clone()
+            };
+            let work = |grant| Ok(Work::Append(it.payloads, grant));
+            let request = (kind, it.correlation, false);
+            self.admit(leader, request, (route, it.generation), verify, work);
         }
     }
 
-    /// With what the credential stands for, if it is served.
+    /// Submits a forward, or answers why not.
     fn admit(
         &mut self,
         leader: &Leader<H>,
-        route: Option<&ShardRoute>,
-        shard: &ShardRef,
-        credential: Option<Credential>,
-        action: Action,
-    ) -> (ForwardAdmission, Option<Arc<Grant>>) {
+        request @ (kind, id, _): RequestId,
+        (route, generation): (Option<&ShardRoute>, Generation),
+        verify: impl FnOnce(&mut Verifier, u64) -> Verified,
+        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
+    ) {
         let cx = &mut *self.cx;
-        let routes = &cx.routes;
-        let view = route.map(|route| leader.view(cx, routes, route));
         let load = match cx.is_draining {
             true => Load::Shedding,
             false => Load::Normal,
         };
-        let mut allowed = None;
-        let admission = admit_forward(&cx.me, view, shard.generation, load, || {
-            let Some(token) = credential else {
-                return CredentialVerdict::Missing;
-            };
-            let [tenant, namespace, name] = names(shard);
-            let resource = match action {
-                Action::StreamPublish => Resource::Stream {
-                    tenant,
-                    namespace,
-                    stream: name,
-                },
-                _ => Resource::Cache {
-                    tenant,
-                    namespace,
-                    cache: name,
-                },
-            };
-            let now_s = cx.wall_us / 1_000_000;
-            match cx
-                .verifier
-                .verify(token.as_str(), tenant, now_s)
-                .map(|it| allowed.insert(it))
-            {
-                Err(_) => CredentialVerdict::Invalid,
-                Ok(grant) if grant.allows(action, &resource) => CredentialVerdict::Allowed,
-                Ok(_) => CredentialVerdict::NotAllowed,
+        let routes = &cx.routes;
+        let view = route.map(|route| leader.view(cx, routes, route));
+        let (mut allowed, now_s) = (None, cx.wall_us / 1_000_000);
+        let admission = admit_forward(&cx.me, view, generation, load, || {
+            match verify(&mut cx.verifier, now_s).map(|it| allowed = Some(it)) {
+                Ok(()) => CredentialVerdict::Allowed,
+                Err(verdict) => verdict,
             }
         });
-        (admission, allowed)
+        match admission {
+            ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
+            ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
+            ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
+                Some((route, Ok(work))) => self.submit(request, route, generation, work, 0),
+                Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
+                None => self.cx.metrics.internal_faults.inc(),
+            },
+        }
     }
 
     fn redirect(&mut self, correlation: CorrelationId, owner: &Target) {
@@ -191,9 +212,18 @@ impl<H: Host> Stream<'_, H> {
                     report,
                 };
                 return match answer.parts() {
-                    Ok([frame, ..]) => self.send(frame),
+                    Ok([frame, ..]) => self.send(&frame),
                     Err(_) => self.cx.metrics.internal_faults.inc(),
                 };
+            }
+            Ok(Extension::MultiPublishProbe(id)) => {
+                return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
+            }
+            Ok(Extension::MultiPublish(frame)) => return self.state.unserved = Some(frame),
+            Err(_) if kind == Kind::AuthorizedForwardPublish => {
+                // A refusal would answer only the first of its publishes.
+                self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
+                return self.conn.fault = Some("a frame of several publishes cannot be read");
             }
             Ok(Extension::Fence { shard, log, .. }) => return self.fence(id, &shard, log),
             Ok(Extension::Records(m)) if is_foreign(&m.records) => {
@@ -232,12 +262,18 @@ impl<H: Host> Stream<'_, H> {
         let (routes, shard_kind) = (Arc::clone(&self.cx.routes), kind_of(frame.log));
         let work = Work::Replicate {
             log: frame.log,
-            sender: Arc::from(self.conn.handshake.peer().unwrap_or("")),
+            sender: self.conn.peer_name(),
             connection: self.conn.serial,
             body: frame.body,
         };
         match find_route(&routes, shard_kind, &frame.shard) {
-            Ok(Some(route)) => self.submit((kind, id, false), route, &frame.shard, work, bytes),
+            Ok(Some(route)) => self.submit(
+                (kind, id, false),
+                route,
+                frame.shard.generation,
+                work,
+                bytes,
+            ),
             Ok(None) => self.refuse(kind, id, self.refusal_of_unknown(&frame.shard, shard_kind)),
             Err(refusal) => self.refuse(kind, id, refusal),
         }
@@ -266,7 +302,7 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         (kind, correlation, is_conditional): RequestId,
         route: &ShardRoute,
-        shard: &ShardRef,
+        generation: Generation,
         work: Work,
         replication_bytes: usize,
     ) {
@@ -283,7 +319,7 @@ impl<H: Host> Stream<'_, H> {
         };
         let request = Request {
             shard: Arc::clone(&route.shard_id),
-            generation: shard.generation,
+            generation,
             work,
         };
         self.cx.request(route.core.0, request, Waiter::Peer(waiter));
@@ -301,8 +337,7 @@ impl<H: Host> Stream<'_, H> {
         }
         match reply {
             Ok(Response::Appended(at)) => {
-                let frame = publish_ok_frame(correlation, at.first, at.last);
-                self.send(Bytes::copy_from_slice(&frame));
+                self.send(&publish_ok_frame(correlation, at.first, at.last));
             }
             Ok(Response::Cache(reply)) if request.is_conditional => {
                 let (applied, version) = match &reply {
@@ -316,7 +351,7 @@ impl<H: Host> Stream<'_, H> {
                     value: reply.to_wire(),
                 };
                 match Extension::ConditionalOk(ok).parts() {
-                    Ok([frame, ..]) => self.send(frame),
+                    Ok([frame, ..]) => self.send(&frame),
                     Err(_) => self.cx.metrics.internal_faults.inc(),
                 }
             }
@@ -324,11 +359,14 @@ impl<H: Host> Stream<'_, H> {
                 let value = reply.to_wire();
                 self.answer(&Message::CacheOk(CacheOk { correlation, value }));
             }
+            Ok(Response::Replicated(ReplicateAnswer::Ok { durable_offset })) => {
+                self.send(&replicate_ok_frame(correlation, Offset(durable_offset)));
+            }
             Ok(Response::Replicated(answer)) => {
                 if let Some(code) = answer.code() {
                     self.count_refusal(code);
                 }
-                self.send(answer.frame(correlation));
+                self.send(&answer.frame(correlation));
             }
             Ok(
                 Response::Read(_)
@@ -383,11 +421,45 @@ fn find_route<'r>(
     kind: ShardKind,
     shard: &ShardRef,
 ) -> Result<Option<&'r ShardRoute>, Refusal> {
-    let [tenant, namespace, name] = names(shard);
+    let stream = find_stream(routes, kind, names(shard))?;
+    Ok(stream.and_then(|stream| stream.shards.get(shard.shard as usize)))
+}
+
+fn find_stream<'r>(
+    routes: &'r RouteTable,
+    kind: ShardKind,
+    [tenant, namespace, name]: [&str; 3],
+) -> Result<Option<&'r StreamRoute>, Refusal> {
     names_are_complete(tenant, namespace, name).map_err(|detail| (PeerCode::Malformed, detail))?;
-    let sharded = match kind {
+    Ok(match kind {
         ShardKind::Stream => routes.stream(tenant, namespace, name),
         ShardKind::Cache => routes.cache(tenant, namespace, name),
+    })
+}
+
+fn verify(
+    verifier: &mut Verifier,
+    now_s: u64,
+    credential: Option<&Credential>,
+    [tenant, namespace, name]: [&str; 3],
+    action: Action,
+) -> Verified {
+    let token = credential.ok_or(CredentialVerdict::Missing)?;
+    let resource = match action {
+        Action::StreamPublish => Resource::Stream {
+            tenant,
+            namespace,
+            stream: name,
+        },
+        _ => Resource::Cache {
+            tenant,
+            namespace,
+            cache: name,
+        },
     };
-    Ok(sharded.and_then(|sharded| sharded.shards.get(shard.shard as usize)))
+    match verifier.verify(token.as_str(), tenant, now_s) {
+        Err(_) => Err(CredentialVerdict::Invalid),
+        Ok(grant) if grant.allows(action, &resource) => Ok(grant),
+        Ok(_) => Err(CredentialVerdict::NotAllowed),
+    }
 }

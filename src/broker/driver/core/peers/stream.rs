@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::{Connection, Load};
 use crate::driver::core::context::{peer_code, Context, Timer};
 use crate::driver::core::host::{Host, Network};
@@ -16,7 +14,7 @@ use crate::proto::handshake::{Incoming, ListenerAction, StreamPlace};
 use crate::proto::outcome::PeerCode;
 use crate::wire::internal::{
     encode, on_request_event, refusal, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
-    Text,
+    MultiPublish, Text,
 };
 
 /// No DNS name is longer.
@@ -28,6 +26,8 @@ pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
     held: Option<Inbound>,
+    /// The publishes of a shared frame that have not been served yet.
+    pub unserved: Option<MultiPublish>,
     peer_finished: bool,
     /// The reader may hold whole frames.
     has_unread: bool,
@@ -39,6 +39,7 @@ impl StreamState {
         Self {
             reader: FrameReader::with_extensions(),
             held: None,
+            unserved: None,
             peer_finished: false,
             has_unread: false,
             in_flight: 0,
@@ -76,10 +77,14 @@ impl<H: Host> Stream<'_, H> {
     /// True when no whole frame is left and there is room for more.
     fn take_frames(&mut self, leader: &Leader<H>) -> bool {
         loop {
-            let is_full = self.load.in_flight >= self.cx.settings.peer_inbound_in_flight;
-            if is_full || self.cx.has_unsent_backlog(self.id) {
+            if self.is_full() {
                 self.load.paused.insert(self.id);
                 return false;
+            }
+            if let Some(mut frame) = self.state.unserved.take() {
+                self.serve_multi_publish(leader, &mut frame);
+                self.state.unserved = Some(frame).filter(|it| !it.publishes.is_empty());
+                continue;
             }
             let StreamState { held, reader, .. } = self.state;
             let Some(frame) = held.take().or_else(|| reader.next().map(on_request_event)) else {
@@ -90,6 +95,11 @@ impl<H: Host> Stream<'_, H> {
                 return false;
             }
         }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.load.in_flight >= self.cx.settings.peer_inbound_in_flight
+            || self.cx.has_unsent_backlog(self.id)
     }
 
     /// False when the stream must not be read on now.
@@ -191,7 +201,7 @@ impl<H: Host> Stream<'_, H> {
 
     pub fn answer(&mut self, answer: &Message) {
         match encode(answer) {
-            Ok(frame) => self.send(frame),
+            Ok(frame) => self.send(&frame),
             Err(error) => {
                 self.cx.metrics.internal_faults.inc();
                 tracing::error!(%error, "an answer to a peer cannot be encoded");
@@ -200,9 +210,9 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    pub fn send(&mut self, frame: Bytes) {
+    pub fn send(&mut self, frame: &[u8]) {
         self.cx.metrics.peer_bytes_out.add(frame.len() as u64);
-        if self.cx.pump.send(self.id.0, self.id.1, frame).is_err() {
+        if self.cx.pump.send_copy(self.id.0, self.id.1, frame).is_err() {
             self.cx.metrics.peer_answers_dropped.inc();
         }
     }

@@ -73,6 +73,9 @@ impl Network for Quic {
         fn send_parts(
             &mut self, conn: ConnId, stream: StreamId, parts: impl IntoIterator<Item = Bytes>
         ) -> Result<(), StreamError>;
+        fn send_copy(
+            &mut self, conn: ConnId, stream: StreamId, bytes: &[u8]
+        ) -> Result<(), StreamError>;
         fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError>;
         fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError>;
         fn stop_sending(

@@ -6,7 +6,7 @@
 //!
 //! Invariant INV-8: a request is sent only while the machine that made it lives and is not fenced.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
@@ -30,6 +30,7 @@ use crate::wire::internal::{Payloads, ReplicaLog};
 
 /// The fixed part of a request, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;
+const SCRATCH_BYTES: usize = 16 << 10;
 
 /// Whether the link to a follower takes requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +57,8 @@ pub(super) struct Shipping {
     fetches: Slots<Fetch>,
     in_flight: Slots<(Origin, ReplicateBody, u64)>,
     pub batches: RecentBatches,
+    /// One allocation serves the heads and marks of many frames.
+    scratch: BytesMut,
 }
 
 #[derive(Default)]
@@ -357,7 +360,7 @@ impl<H: Host> Leader<H> {
 
     /// The frame of a request; `None` when it may not be sent any more (INV-8).
     pub fn encode(
-        &self,
+        &mut self,
         cx: &Context<H>,
         id: u64,
         correlation: CorrelationId,
@@ -373,7 +376,11 @@ impl<H: Host> Leader<H> {
             log: origin.log,
             body: body.clone(),
         };
-        let parts = frame.into_parts().inspect_err(|error| {
+        let scratch = &mut self.shipping.scratch;
+        if scratch.capacity() < FRAME_HEAD_BYTES {
+            scratch.reserve(SCRATCH_BYTES);
+        }
+        let parts = frame.into_parts_in(scratch).inspect_err(|error| {
             cx.metrics.internal_faults.inc();
             tracing::error!(%error, "a request to a follower does not fit a frame");
         });

@@ -1,0 +1,107 @@
+//! How fast the subscribers of one core may replay old records.
+//!
+//! A replay uses the time that requests leave. While requests arrive and the core is saturated, its rate is halved in
+//! each period, down to a sixteenth of the bytes that arrive; otherwise it grows.
+
+use std::time::Duration;
+
+use super::MonoTime;
+
+const PERIOD: Duration = Duration::from_millis(10);
+/// Bytes of a period that no core can send.
+const UNLIMITED: u64 = 64 << 20;
+/// Fewer bytes in a period are too little load to make way for.
+const QUIET_BYTES: u64 = 16 << 10;
+const LEAST_SHARE: u64 = 16;
+/// What a record costs beyond its payload, in bytes: a small one is read with much of its block.
+const RECORD_COST: u64 = 512;
+
+#[derive(Debug)]
+pub(crate) struct ReplayBudget {
+    period_start: MonoTime,
+    busy: Duration,
+    received_before: u64,
+    /// Bytes for each period.
+    rate: u64,
+    /// Negative after a batch that was larger than what was left.
+    credit: i64,
+}
+
+impl Default for ReplayBudget {
+    fn default() -> Self {
+        Self {
+            period_start: MonoTime::default(),
+            busy: Duration::ZERO,
+            received_before: 0,
+            rate: UNLIMITED,
+            credit: UNLIMITED as i64,
+        }
+    }
+}
+
+impl ReplayBudget {
+    /// Counts a turn of the event loop. `received` is the bytes that clients and peers have sent since the start.
+    pub fn on_turn(&mut self, now: MonoTime, took: Duration, received: u64) {
+        self.busy += took;
+        if now < self.refill_at() {
+            return;
+        }
+        let elapsed = now.since(std::mem::replace(&mut self.period_start, now));
+        let received = received - std::mem::replace(&mut self.received_before, received);
+        // The storage's tasks and the reactor run between the turns and need the last third.
+        let is_saturated = std::mem::take(&mut self.busy) * 3 >= elapsed * 2;
+        let least = received / LEAST_SHARE;
+        self.rate = match is_saturated {
+            _ if received < QUIET_BYTES => UNLIMITED,
+            true => (self.rate / 2).max(least),
+            false => (self.rate + self.rate / 8).max(least).min(UNLIMITED),
+        };
+        self.credit = self.credit.min(0) + self.rate as i64;
+    }
+
+    pub fn has_credit(&self) -> bool {
+        self.credit > 0
+    }
+
+    pub fn cost(records: u64, payload_bytes: usize) -> u64 {
+        records * RECORD_COST + payload_bytes as u64
+    }
+
+    pub fn spend(&mut self, cost: u64) {
+        self.credit -= cost as i64;
+    }
+
+    pub fn refill_at(&self) -> MonoTime {
+        self.period_start + PERIOD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BATCH: u64 = 1 << 20;
+
+    /// Batches that an eager subscriber gets in the second of two seconds.
+    fn replayed(budget: &mut ReplayBudget, busy_ms: u64, received_per_period: u64) -> usize {
+        let mut batches = 0;
+        for period in 0..200 {
+            let received = budget.received_before + received_per_period;
+            budget.on_turn(budget.refill_at(), Duration::from_millis(busy_ms), received);
+            while budget.has_credit() {
+                budget.spend(BATCH);
+                batches += usize::from(period >= 100);
+            }
+        }
+        batches
+    }
+
+    #[test]
+    fn a_replay_makes_way_only_on_a_core_that_requests_saturate() {
+        let (budget, unlimited) = (&mut ReplayBudget::default(), 6400);
+        assert_eq!(replayed(budget, 10, 4 << 20), 25);
+        assert_eq!(replayed(budget, 5, 4 << 20), unlimited);
+        assert_eq!(replayed(budget, 10, 4 << 20), 25);
+        assert_eq!(replayed(budget, 10, 100), unlimited);
+    }
+}

@@ -1,0 +1,42 @@
+//! The setting `regroup-after-s`.
+
+use felix_uring::wire::client::messages::StartAt;
+
+use crate::support::brokers::{Brokers, FIRST, SECOND};
+use crate::support::client::Client;
+
+/// The format version of a segment of two streams once a broker with this flag has rewritten it.
+async fn version_after_rewriting(flag: &str) -> u8 {
+    const RECORDS: usize = 60;
+    let mut brokers = Brokers::start_with(1, |spec| spec.extra_args.push(flag.into()));
+    let token = brokers.token();
+    let mut stream = Client::connect(&brokers, 0).await.stream(&token).await;
+    for nth in 0..RECORDS {
+        for name in [FIRST, SECOND] {
+            stream.must_publish(name, format!("{name} {nth}")).await;
+        }
+    }
+    // A start and a write seal the segment, most of which is padding.
+    brokers.cluster.node_mut(0).stop().expect("stops");
+    brokers.start_node(0);
+    let client = Client::connect(&brokers, 0).await;
+    client
+        .stream(&token)
+        .await
+        .must_publish(FIRST, "last")
+        .await;
+    brokers.wait_metric(0, "felix_storage_segments_rewritten_total", 1.0);
+    let mut events = client.subscribe(&token, SECOND, StartAt::Earliest).await;
+    for (offset, record) in events.take(RECORDS).await {
+        assert_eq!(record, format!("{SECOND} {offset}"));
+    }
+    let dir = brokers.cluster.node(0).data_dir();
+    let segment = std::fs::read(dir.join("core-log/0/seg-0000000000000001.fxl"));
+    segment.expect("reads")[8]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_regrouping_off_no_file_gets_the_new_version() {
+    assert_eq!(version_after_rewriting("--regroup-after-s=0").await, 3);
+    assert_eq!(version_after_rewriting("--regroup-after-s=1m").await, 5);
+}
