@@ -583,3 +583,26 @@ fn a_sweep_recommends_one_of_the_configurations_it_measured() {
         .unwrap();
     assert!(rate > 0.0 && rate <= 201.0, "{report}");
 }
+
+#[test]
+fn a_replay_runs_beside_publishers_and_many_shards_are_read_back_together() {
+    let report = command_to_json(
+        "forward --replay --no-probe --shards 20 --batch 2 --payload-bytes 100 --rounds 3 --duration 500ms --warmup 100ms \
+         --verify subscribe",
+    );
+    let of = |path: &str| report.pointer(path).and_then(Value::as_f64).unwrap_or(-1.0);
+    assert!(of("/replay/publish_ratio/median") > 0.0, "{report}");
+    assert!(of("/replay/replay_mb_per_s/median") > 0.0, "{report}");
+    assert!(of("/verify/checked") >= of("/result/records"), "{report}");
+}
+
+#[test]
+fn the_tail_of_a_fixed_schedule_stands_beside_raw_writes() {
+    let report = command_to_json(
+        "forward --direct --rate 200 --batch 1 --rounds 1 --duration 500ms --warmup 100ms",
+    );
+    for stage in ["broker", "commit", "raw"] {
+        let p99_us = report["tail"][format!("{stage}_p99_us")].as_f64();
+        assert!(p99_us > Some(0.0), "{stage}: {report}");
+    }
+}

@@ -4,6 +4,7 @@
 //! at the live offset the broker named: everything acknowledged lies before it.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
 use super::speak::{auth_message, FelixNames};
 use super::spec::{LoadError, Progress};
+use crate::cpu::CpuShare;
 use crate::remote::{resolve, Layout};
 
 /// A broker that says nothing for this long is given up.
@@ -144,6 +146,27 @@ pub fn read_shard<S: Send + 'static>(
     })
 }
 
+/// Reads a shard from offset 0 to its live end, again and again, until `is_over`. Returns the bytes of payload. The
+/// thread takes only CPU time that nothing else wants.
+pub(crate) fn replay_shard(
+    plan: ReadPlan,
+    shard: u32,
+    is_over: Arc<AtomicBool>,
+) -> Result<u64, LoadError> {
+    on_core("replay", None, async move || {
+        let unfair = |error| LoadError::Setup(format!("a reader cannot give way: {error}"));
+        CpuShare::GivesWay.apply().map_err(unfair)?;
+        let mut bytes = 0;
+        while !is_over.load(Ordering::Relaxed) {
+            let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
+            session.is_cancelled = Some(Arc::clone(&is_over));
+            let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
+            session.read_events(0, end, &mut count).await?;
+        }
+        Ok(bytes)
+    })
+}
+
 /// Reads a shard from `next` on, over changes of its leader, until the run ends and falls silent.
 pub(crate) fn follow_shard(
     plan: ReadPlan,
@@ -234,6 +257,8 @@ fn unexpected(answer: &Answer) -> LoadError {
 
 /// One connection with one authenticated request stream.
 struct Session {
+    /// Ends the reading of events early.
+    is_cancelled: Option<Arc<AtomicBool>>,
     pump: Pump,
     alarm: rt::Alarm,
     addr: SocketAddr,
@@ -258,6 +283,7 @@ impl Session {
             .map_err(LoadError::setup)?;
         pump.flush(now);
         let mut session = Self {
+            is_cancelled: None,
             pump,
             alarm: rt::Alarm::new(),
             addr,
@@ -351,7 +377,8 @@ impl Session {
         each: &mut impl FnMut(u64, &[u8]),
     ) -> Result<(), LoadError> {
         let mut next = from;
-        while next < end {
+        let is_set = |it: &Arc<AtomicBool>| it.load(Ordering::Relaxed);
+        while next < end && !self.is_cancelled.as_ref().is_some_and(is_set) {
             while let Some(frame) = next_frame(&mut self.events)? {
                 match frame {
                     ToClient::Events(batch) => {

@@ -9,8 +9,10 @@ mod drive;
 mod path;
 mod placement;
 mod readback;
+mod replay;
 mod rounds;
 mod stages;
+mod tail;
 mod turns;
 
 pub use accounts::metric;
@@ -42,7 +44,9 @@ use crate::report::{
     self, describe_host, BrokerFacts, CopyCounts, Described, RunReport, Workload, SCHEMA,
 };
 use crate::run_args::{failed, SEGMENT_BYTES};
+pub(crate) use replay::Replay;
 use rounds::Rounds;
+pub(crate) use tail::Tail;
 
 /// How long followers may take to become level after the load.
 const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
@@ -90,6 +94,9 @@ pub(crate) fn run_launched(
     let placed = Placement::new(args, launch, &usable_cpus());
     if launch.load_cores > Some(args.connections) {
         eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
+    }
+    if launch.replay && args.rounds < 3 {
+        eprintln!("felix-bench: warning: --replay reports nothing with fewer than three --rounds");
     }
     if args.addr.is_none() && args.ack == Ack::Quorum && args.replicas == 1 {
         eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
@@ -156,6 +163,11 @@ fn on_own_cluster(
         .as_ref()
         .map_or(Ok(Vec::new()), BrokerFacts::of_all)
         .map_err(failed)?;
+    let probed_rate = args.rate.filter(|_| !args.no_probe);
+    let tail = probed_rate
+        .and(destination.own.as_ref())
+        .map(Tail::of_brokers);
+    let tail = tail.transpose().map_err(failed)?;
     let mode = args.verify_mode();
     // Subscribers need running brokers; the files need stopped ones.
     if mode != Verify::Subscribe {
@@ -164,6 +176,10 @@ fn on_own_cluster(
     let ledger = rounds.ledger(destination.shards);
     let verify = read_back(&destination, ledger, mode).map_err(failed)?;
     destination.stop().map_err(failed)?;
+    let tail = tail
+        .zip(probed_rate)
+        .map(|(tail, rate)| tail.with_raw_writes(dir.path(), args, rate));
+    let tail = tail.transpose().map_err(failed)?;
     let mut report = rounds.report(&destination);
     report.verify = verify;
     if args.replicas > 1 {
@@ -175,6 +191,8 @@ fn on_own_cluster(
     complete(args, placed, &mut report, dir.path().to_path_buf());
     Ok(Described {
         packet_bytes: rounds.packet_bytes(),
+        tail,
+        replay: rounds.replay(),
         ..Described::new(report, cluster)
     })
 }

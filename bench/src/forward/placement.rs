@@ -18,6 +18,9 @@ pub(crate) struct Launch {
     /// Run brokers of this felix-uring program in turns with the others, a pair for each of --rounds, and report the ratios
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
+    /// Replay up to eight shards from their start beside every second of at least three --rounds, and report what the publishers lose
+    #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
+    pub replay: bool,
     /// Keeps the brokers' helper threads off spare CPUs too.
     #[arg(skip)]
     pub is_confined: bool,
@@ -30,6 +33,8 @@ pub(crate) struct Placement {
     /// CPUs that a broker uses only if it has a core there.
     pub reserved: Vec<usize>,
     pub program: Option<PathBuf>,
+    /// Subscribers replay the stream beside every second round.
+    pub replays: bool,
 }
 
 impl Placement {
@@ -75,6 +80,7 @@ impl Placement {
             reserved: if launch.is_confined { cpus } else { &load }.to_vec(),
             load,
             program: launch.broker_program.clone(),
+            replays: launch.replay,
         }
     }
 

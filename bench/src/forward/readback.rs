@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{bail, Context, Result};
+use anyhow::{anyhow, bail, Context, Result};
 use storage_uring::name::{LogKind, LogName};
 use storage_uring::offline::Reader;
 
@@ -15,6 +15,8 @@ use crate::verify::{Ledger, ShardCheck, VerifyCounts};
 
 /// Bytes of payload read at once.
 pub(super) const READ_BYTES: usize = 4 << 20;
+/// Shards that are read back at once by subscribing. Their broker then reads a block once for all of them.
+const SUBSCRIBERS: usize = 16;
 
 /// Reads every shard back and checks it. The brokers must be stopped for [`Verify::Log`] and running for
 /// [`Verify::Subscribe`].
@@ -89,19 +91,29 @@ fn check_log(
 fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCounts> {
     let ledger = Arc::new(ledger);
     let plan = destination.read_plan();
-    let mut counts = VerifyCounts::default();
-    for shard in 0..destination.shards {
-        let known = ledger.shards().get(shard as usize);
-        let Some(from) = known.and_then(|shard| shard.first_offset) else {
-            // Nothing was acknowledged there, so there is nothing that must be found.
-            continue;
-        };
-        let check = ShardCheck::new(Arc::clone(&ledger), shard, destination.own.is_none());
-        let check = read_shard(&plan, shard, from, check, |check, offset, payload| {
+    let is_shared = destination.own.is_none();
+    let read = |(shard, from): (u32, u64)| {
+        let check = ShardCheck::new(Arc::clone(&ledger), shard, is_shared);
+        read_shard(&plan, shard, from, check, |check, offset, payload| {
             check.on_record(offset, payload);
         })
-        .with_context(|| format!("shard {shard} cannot be read back"))?;
-        counts.absorb(check.finish());
+        .with_context(|| format!("shard {shard} cannot be read back"))
+    };
+    // Where nothing was acknowledged, there is nothing that must be found.
+    let shards = (0..).zip(ledger.shards());
+    let starts: Vec<_> = shards
+        .filter_map(|(shard, it)| Some((shard, it.first_offset?)))
+        .collect();
+    let mut counts = VerifyCounts::default();
+    for starts in starts.chunks(SUBSCRIBERS) {
+        std::thread::scope(|scope| {
+            let readers: Vec<_> = starts.iter().map(|it| scope.spawn(|| read(*it))).collect();
+            readers.into_iter().try_for_each(|reader| {
+                let check = reader.join().map_err(|_| anyhow!("a reader panicked"))??;
+                counts.absorb(check.finish());
+                anyhow::Ok(())
+            })
+        })?;
     }
     Ok(counts)
 }
@@ -109,6 +121,7 @@ fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCou
 pub(super) fn open_reader(dir: &Path) -> Result<Reader> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     Reader::open(dir, threads)
+        .map(Reader::through_page_cache)
         .with_context(|| format!("the log in {} cannot be read", dir.display()))
 }
 

@@ -9,6 +9,7 @@ use super::cluster::Destination;
 use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
 use super::placement::Placement;
+use super::replay::{self, Replay};
 use crate::client::{trust, LoadError, LoadReport, LoadSpec, Protocol, Tally, Target};
 use crate::cpu::CpuShare;
 use crate::meter::{Latency, SeriesPoint, Spread};
@@ -40,6 +41,7 @@ pub struct Rounds<'a> {
     path_samples: Vec<PathSample>,
     relay_rounds: Vec<RelayRound>,
     broker_rounds: Vec<LoadReport>,
+    replayed_mb_per_s: Vec<f64>,
     accounts: Vec<Account>,
     next_writer: u32,
 }
@@ -91,6 +93,7 @@ impl<'a> Rounds<'a> {
             path_samples: Vec::new(),
             relay_rounds: Vec::new(),
             broker_rounds: Vec::new(),
+            replayed_mb_per_s: Vec::new(),
             accounts: Vec::new(),
             next_writer: 0,
         })
@@ -100,8 +103,14 @@ impl<'a> Rounds<'a> {
     pub fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
         self.accounts = vec![Account::default(); destination.admins.len()];
         self.relay_round()?;
-        for _ in 0..self.args.rounds {
-            self.broker_round(destination)?;
+        for round in 0..self.args.rounds {
+            if self.placed.replays && round % 2 == 1 {
+                let (plan, shards) = (destination.read_plan(), destination.shards);
+                let ((), rate) = replay::beside(&plan, shards, || self.broker_round(destination))?;
+                self.replayed_mb_per_s.push(rate);
+            } else {
+                self.broker_round(destination)?;
+            }
             self.path_round()?;
             self.relay_round()?;
         }
@@ -246,6 +255,13 @@ impl<'a> Rounds<'a> {
     pub fn packet_bytes(&self) -> Option<u16> {
         let rounds = self.broker_rounds.iter();
         rounds.filter_map(|round| round.meter.packet_bytes).max()
+    }
+
+    /// What the replays took from the publishers, if there were any.
+    pub(crate) fn replay(&self) -> Option<Replay> {
+        let rate = |it: &LoadReport| it.meter.records() as f64 / it.meter.seconds();
+        let rates: Vec<f64> = self.broker_rounds.iter().map(rate).collect();
+        Replay::of(&rates, &self.replayed_mb_per_s)
     }
 
     /// Bytes of a commit group of the busiest owner.

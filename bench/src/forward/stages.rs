@@ -11,10 +11,10 @@ use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 /// A broker brings what it tells up to date once a second.
-const SETTLE: Duration = Duration::from_millis(1100);
+pub(super) const SETTLE: Duration = Duration::from_millis(1100);
 /// From a publish read to its answer written; from a forward written to its answer read; from a forward
 /// read to its answer written.
-const INGRESS: &str = "felix_publish_ack_seconds";
+pub(super) const INGRESS: &str = "felix_publish_ack_seconds";
 const LINK: &str = "felix_forward_round_trip_seconds";
 const OWNER: &str = "felix_peer_publish_seconds";
 
@@ -62,10 +62,10 @@ pub fn stages(from: &Moment, to: &Moment, client_us: f64) -> Stages {
 
 /// Upper bounds in seconds and the events up to each, as they are told.
 #[derive(Debug, Clone, PartialEq)]
-struct Buckets(Vec<(f64, f64)>);
+pub(super) struct Buckets(Vec<(f64, f64)>);
 
 impl Buckets {
-    fn read(text: &str, name: &str) -> Result<Self> {
+    pub fn read(text: &str, name: &str) -> Result<Self> {
         let head = format!("{name}_bucket{{le=\"");
         let buckets: Vec<(f64, f64)> = text
             .lines()
@@ -84,7 +84,7 @@ impl Buckets {
         )
     }
 
-    fn quantile(&self, share: f64) -> f64 {
+    pub fn quantile(&self, share: f64) -> f64 {
         let wanted = share * self.0.last().map_or(0.0, |(_, all)| *all);
         let (mut below, mut counted) = (0.0, 0.0);
         for &(bound, count) in &self.0 {

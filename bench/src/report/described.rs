@@ -61,6 +61,12 @@ pub(crate) struct Described<R> {
     /// The largest UDP payload from the load to the brokers, where a command measures it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packet_bytes: Option<u16>,
+    /// Of a run at a fixed rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tail: Option<crate::forward::Tail>,
+    /// Of a run with `--replay`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay: Option<crate::forward::Replay>,
     /// Fields that could not be found out. Numbers among them are 0.
     pub unknown: Vec<&'static str>,
 }
@@ -71,6 +77,8 @@ impl<R> Described<R> {
             report,
             cluster,
             packet_bytes: None,
+            tail: None,
+            replay: None,
             unknown: Vec::new(),
         }
     }
@@ -78,6 +86,12 @@ impl<R> Described<R> {
     /// The report's own text, followed by the brokers and what is unknown.
     pub fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
+        if let Some(replay) = self.replay {
+            let _ = writeln!(out, "replay        {replay}");
+        }
+        if let Some(tail) = self.tail {
+            let _ = writeln!(out, "p99           {tail}");
+        }
         if let Some(bytes) = self.packet_bytes {
             let _ = writeln!(out, "load          packets of {bytes} bytes");
         }

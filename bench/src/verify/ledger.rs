@@ -72,8 +72,7 @@ impl Ledger {
     /// Writers with records in a shard, and their outcomes.
     pub fn writers_of(&self, shard: u32) -> impl Iterator<Item = (u32, &WriterLedger)> + '_ {
         self.writers
-            .iter()
-            .filter(move |((of, _), _)| *of == shard)
+            .range((shard, 0)..=(shard, u32::MAX))
             .map(|((_, writer), ledger)| (*writer, ledger))
     }
 

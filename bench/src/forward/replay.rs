@@ -1,0 +1,83 @@
+//! Subscribers that read the stream from its start, over and over, beside every second round of a load.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use serde::Serialize;
+
+use crate::client::{replay_shard, LoadError, ReadPlan};
+use crate::meter::Spread;
+
+/// Shards that are replayed at once.
+const READERS: u32 = 8;
+
+/// What a replay took from the publishers.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Replay {
+    /// The rate of each round with a replay, to the mean of the rounds before and after it.
+    publish_ratio: Spread,
+    /// Payload that the subscribers received, in 10^6 bytes a second.
+    replay_mb_per_s: Spread,
+}
+
+impl Replay {
+    /// `rates` are those of all rounds, and `replayed` the MB/s of each second one. `None` with fewer than three rounds.
+    pub(super) fn of(rates: &[f64], replayed: &[f64]) -> Option<Self> {
+        let ratios = rates.windows(3).step_by(2);
+        let ratios = ratios.map(|it| 2.0 * it[1] / (it[0] + it[2]));
+        (rates.len() >= 3 && !replayed.is_empty()).then(|| Self {
+            publish_ratio: Spread::of(ratios),
+            replay_mb_per_s: Spread::of(replayed.iter().copied()),
+        })
+    }
+}
+
+impl std::fmt::Display for Replay {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Spread {
+            median, min, max, ..
+        } = self.publish_ratio;
+        let rate = self.replay_mb_per_s.median;
+        write!(
+            f,
+            "{rate:.1} MB/s; publishers keep {median:.2} ({min:.2} to {max:.2}) of their rate"
+        )
+    }
+}
+
+/// Runs `round` beside a replay. Returns its result and the replay's MB/s.
+pub(super) fn beside<T>(
+    plan: &ReadPlan,
+    shards: u32,
+    round: impl FnOnce() -> Result<T, LoadError>,
+) -> Result<(T, f64), LoadError> {
+    let (is_over, started) = (std::sync::Arc::new(AtomicBool::new(false)), Instant::now());
+    std::thread::scope(|scope| {
+        let start = |shard| {
+            let is_over = is_over.clone();
+            scope.spawn(move || replay_shard(plan.clone(), shard, is_over))
+        };
+        let readers: Vec<_> = (0..shards.min(READERS)).map(start).collect();
+        let result = round();
+        is_over.store(true, Ordering::Relaxed);
+        let (seconds, mut bytes) = (started.elapsed().as_secs_f64(), 0);
+        for reader in readers {
+            let read = reader.join();
+            bytes += read.map_err(|_| LoadError::Setup("a reader panicked".into()))??;
+        }
+        Ok((result?, bytes as f64 / seconds / 1e6))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_with_a_replay_is_set_against_its_neighbours() {
+        let replay = Replay::of(&[90.0, 50.0, 110.0, 80.0, 90.0], &[1.0, 3.0]).unwrap();
+        let Spread { min, max, .. } = replay.publish_ratio;
+        assert_eq!((min, max), (0.5, 0.8));
+        assert!(Replay::of(&[90.0, 50.0], &[1.0]).is_none());
+    }
+}
