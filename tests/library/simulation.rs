@@ -196,7 +196,7 @@ fn clusters_on_etcd_keep_their_invariants() {
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
     // A change to the simulator moves such seeds; `sim --unsafe-promotion` finds the next.
-    let lost = (2602..2660).find_map(|seed| {
+    let lost = (2890..2950).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)
     });
