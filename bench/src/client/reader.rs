@@ -146,8 +146,8 @@ pub fn read_shard<S: Send + 'static>(
     })
 }
 
-/// Reads a shard from offset 0 to its live end, again and again, until `is_over`. Returns the bytes of payload. The
-/// thread takes only CPU time that nothing else wants.
+/// Reads a shard from offset 0 to its live end, again and again, until `is_over`. Returns the bytes of payload. After
+/// the first record, which it reads on the busiest host too, the thread takes only CPU time that nothing else wants.
 pub(crate) fn replay_shard(
     plan: ReadPlan,
     shard: u32,
@@ -155,12 +155,14 @@ pub(crate) fn replay_shard(
 ) -> Result<u64, LoadError> {
     on_core("replay", None, async move || {
         let unfair = |error| LoadError::Setup(format!("a reader cannot give way: {error}"));
-        CpuShare::GivesWay.apply().map_err(unfair)?;
         let mut bytes = 0;
+        let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
+        let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
+        session.read_events(0, end.min(1), &mut count).await?;
+        CpuShare::GivesWay.apply().map_err(unfair)?;
         while !is_over.load(Ordering::Relaxed) {
             let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
             session.is_cancelled = Some(Arc::clone(&is_over));
-            let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
             session.read_events(0, end, &mut count).await?;
         }
         Ok(bytes)
