@@ -47,8 +47,8 @@ pub use driver::Storage;
 pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
 pub use faults::{FaultEffect, FaultOp, FaultPlan, FaultRule};
 pub use machine::{
-    Completion, ControlEvent, HistoryEntry, LogRef, LogView, MachineStats, ReadBatch, Retention,
-    Stamp, Trim,
+    Completion, ControlEvent, HistoryEntry, LogRef, LogView, MachineStats, ReadBatch, ReserveUse,
+    Retention, Stamp, Trim,
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{

@@ -24,6 +24,9 @@ const HUGE_PAGE: usize = 2 << 20;
 #[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
+/// A pool prepares none until it has filled so many, which an idle broker never does.
+const SLABS_BEFORE_PREPARING: usize = 3;
+
 /// Slabs of huge pages made by this process so far.
 static MADE: AtomicU64 = AtomicU64::new(0);
 
@@ -311,7 +314,7 @@ impl SlabPool {
             }
             self.retired.push_back(slab);
         }
-        self.is_growing = !self.retired.is_empty();
+        self.is_growing = self.retired.len() >= SLABS_BEFORE_PREPARING;
         match self.prepared.pop_front() {
             Some(slab) => SlabWriter { slab, used: 0 },
             None => SlabWriter::new(self.slab_bytes),

@@ -95,6 +95,8 @@ pub struct SegmentUse {
     pub tried_at: u64,
     /// Something in it could not be read: it is kept for a human.
     pub is_damaged: bool,
+    /// The damage may hide anything, so `logs` is not known to be complete and the segment is never given back.
+    pub(crate) hides_unknown: bool,
     /// Logs in it; sorted once the next segment was begun.
     pub logs: Vec<LogUse>,
 }
@@ -297,7 +299,13 @@ impl SegmentTable {
 
     /// Something in a segment could not be read: it is never given back.
     pub fn mark_damaged(&mut self, seq: u64) {
-        self.segments.entry(seq).or_default().is_damaged = true;
+        self.mark_damage(seq, true);
+    }
+
+    pub(crate) fn mark_damage(&mut self, seq: u64, hides_unknown: bool) {
+        let segment = self.segments.entry(seq).or_default();
+        segment.is_damaged = true;
+        segment.hides_unknown |= hides_unknown;
     }
 
     /// A group is log.

@@ -44,13 +44,6 @@ struct Leaving {
     reads_before: u64,
 }
 
-/// A record that could not be read. It counts until it is trimmed or the log is cut.
-pub(super) struct ReadDamage {
-    pub offset: u64,
-    pub cuts: u32,
-    pub detail: String,
-}
-
 pub(super) struct Core {
     pub machine: CommitMachine,
     pub(super) config: StorageConfig,
@@ -65,7 +58,7 @@ pub(super) struct Core {
     pub(super) reading: Reading,
     pub ahead: ReadsAhead,
     /// Damage that a reader met, by log.
-    pub(super) read_damage: HashMap<LogRef, ReadDamage>,
+    pub(super) met: super::damage::MetDamage,
     retired: Option<RetiredCores>,
     requested: usize,
     heard_of_segments: bool,
@@ -101,7 +94,7 @@ impl Core {
             retired: RetiredCores::start(&recovered, &config, &scrub)?,
             scrubber: recovered.start_scrub(&config, Arc::clone(&scrub))?,
             scrub,
-            read_damage: HashMap::new(),
+            met: Default::default(),
             machine,
             ring,
             pool,
@@ -236,6 +229,8 @@ impl Core {
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
         gauges.note_durable(&self.machine);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
+        let needs_reserve = self.machine.needs_reserve_segment();
+        gauges.needs_reserve.store(needs_reserve, Ordering::Relaxed);
     }
 
     pub fn set_retention_time(&mut self, time_us: u64) {
@@ -433,6 +428,8 @@ impl Core {
     /// Sent again every tick while a segment is wanted and cannot be made.
     fn on_no_space(&mut self) {
         self.machine.on_no_space();
+        let free_bytes = self.pool.gauges.free_bytes.load(Ordering::Relaxed);
+        self.machine.on_free_bytes(free_bytes);
         // The sweep under way may have passed what has become unneeded since.
         for _ in 0..2 {
             if !self.machine.may_give_back() || !self.reclaim() {
@@ -591,22 +588,6 @@ impl Core {
             failure: self.machine.failure().map(str::to_owned),
             failed_logs: self.failed_logs(),
         }
-    }
-
-    /// Logs that recovery refused or in which a reader met damage, with what is wrong.
-    pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
-        let refused = self
-            .machine
-            .each_log()
-            .filter_map(|log| Some((log, log.damage.as_deref()?)));
-        let met = self.read_damage.iter().filter_map(|(log, met)| {
-            let log = self.machine.log_state(*log);
-            (met.offset >= log.base && met.cuts == log.cuts).then_some((log, met.detail.as_str()))
-        });
-        refused
-            .chain(met)
-            .map(|(log, detail)| (LogName::clone(&log.name), detail.to_owned()))
-            .collect()
     }
 
     fn failed_logs(&self) -> Vec<String> {

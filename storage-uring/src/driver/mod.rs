@@ -9,6 +9,7 @@
 mod ahead;
 mod blocks;
 mod core;
+mod damage;
 mod fetch;
 mod opener;
 mod read;
@@ -163,10 +164,41 @@ impl Storage {
     where
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
     {
+        self.append_with_reserve((log, None), generation, now_us, payloads, labels, token)
+    }
+
+    /// Whether no further segment can be created without the reserve. Those at hand may still have room.
+    pub fn is_out_of_segments(&self) -> bool {
+        self.shared.core.borrow().machine.is_out_of_segments()
+    }
+
+    /// Whether appends that may not use the reserve are refused for lack of space.
+    pub fn is_full(&self) -> bool {
+        self.shared.core.borrow().machine.is_full()
+    }
+
+    /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
+    pub fn stored_bytes(&self, log: LogRef) -> u64 {
+        self.shared.core.borrow().machine.stored_bytes(log)
+    }
+
+    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if a use is given.
+    pub fn append_with_reserve<'a, I>(
+        &self,
+        log: (LogRef, Option<crate::ReserveUse>),
+        generation: u64,
+        now_us: u64,
+        payloads: I,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
         let mut core = self.shared.core.borrow_mut();
         let times = (now_us, core.append_time_us());
         let machine = &mut core.machine;
-        let range = machine.append_labelled(log, generation, times, payloads, labels, token)?;
+        let range = machine.append_with_reserve(log, generation, times, payloads, labels, token)?;
         if core.has_early_commit() {
             drop(core);
             self.turn();

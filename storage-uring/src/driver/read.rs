@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
-use super::core::ReadDamage;
+use super::damage::ReadDamage;
 use super::fetch::{fetch, suspect};
 use super::Shared;
 use crate::error::ReadError;
@@ -133,7 +133,9 @@ async fn from_disk(
                     cuts: cuts_before,
                     detail: format!("offset {from} cannot be read: {error}"),
                 };
-                shared.core.borrow_mut().read_damage.insert(log, met);
+                let known = &mut shared.core.borrow_mut().met;
+                known.by_log.insert(log, met);
+                known.segments.insert((core, segment));
                 return Err(error);
             }
             result => return result.map(Some),

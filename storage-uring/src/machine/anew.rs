@@ -1,8 +1,8 @@
 //! A log that recovery refused, given up and begun anew.
 //!
 //! Nothing of what it held can be trusted to be whole, so nothing of it is kept: its owner has the records
-//! elsewhere and says from where on. The bytes stay where they are; a segment with damage in it is never given
-//! back.
+//! elsewhere and says from where on. The bytes stay until their segments are given back, which a segment with damage
+//! outside its records never is.
 //!
 //! Invariant INV-S8: the *place* that abandons a refused log and the restatement that makes good for events lost
 //! in the damage are in one group. Recovery finds both, and the log is whole; or neither, and it is refused as

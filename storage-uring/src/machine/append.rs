@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::control::{Change, ControlEvent};
 use super::group::{GroupLists, NewRecord, OpenGroup, Waiter};
 use super::logs::LogRef;
-use super::{CommitMachine, Completion, Health};
+use super::{CommitMachine, Completion, Health, ReserveUse};
 use crate::error::AppendError;
 use crate::format::body::MAX_LEADER_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
@@ -40,6 +40,22 @@ impl CommitMachine {
         &mut self,
         log: LogRef,
         generation: u64,
+        times: (u64, u64),
+        payloads: I,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
+        self.append_with_reserve((log, None), generation, times, payloads, labels, token)
+    }
+
+    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if a use is given.
+    pub fn append_with_reserve<'a, I>(
+        &mut self,
+        (log, reserve): (LogRef, Option<ReserveUse>),
+        generation: u64,
         (time_us, now_us): (u64, u64),
         payloads: I,
         mut labels: &[(usize, &[u8])],
@@ -49,7 +65,8 @@ impl CommitMachine {
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
     {
         self.check_usable(log)?;
-        self.check_fits(log, payloads.clone(), labels)?;
+        let total = self.check_fits(log, payloads.clone(), labels)?;
+        self.check_space_for_records(total, reserve)?;
         let first = self.logs.get(log).tail;
         let mut first_group = None;
         let mut label = &[][..];
@@ -63,7 +80,7 @@ impl CommitMachine {
                 label,
                 has_same_label: next.is_none(),
             };
-            self.ensure_room(log, generation, now_us, record.len());
+            self.ensure_room((log, reserve), generation, now_us, record.len());
             if let Some(open) = self.open.as_mut() {
                 first_group = first_group.or(Some((open.ordinal, open.position)));
                 let bytes = self.writer.tail();
@@ -195,12 +212,13 @@ impl CommitMachine {
         Ok(())
     }
 
+    /// Returns the bytes that the records take.
     fn check_fits<'a, I>(
         &mut self,
         log: LogRef,
         payloads: I,
         labels: &[(usize, &[u8])],
-    ) -> Result<(), AppendError>
+    ) -> Result<usize, AppendError>
     where
         I: ExactSizeIterator<Item = &'a [u8]>,
     {
@@ -221,17 +239,7 @@ impl CommitMachine {
             }
             total += payload.len() + RECORD_HEADER_BYTES;
         }
-        self.check_queue(total)?;
-        // While space may come back appends wait for it, but not again and again.
-        let may_wait = self.may_give_back() && !self.gave_up_waiting;
-        // The last of the room is for events: they are what makes room.
-        match self.check_space(total, self.room_for_events()) {
-            Err(AppendError::DiskFull) if may_wait => Ok(()),
-            checked => {
-                self.stats.refused_disk_full += u64::from(checked.is_err());
-                checked
-            }
-        }
+        self.check_queue(total).map(|()| total)
     }
 
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
@@ -242,51 +250,6 @@ impl CommitMachine {
         Ok(())
     }
 
-    /// Whether `total` bytes fit the segments at hand when no more can be had, `kept` bytes left free.
-    fn check_space(&self, total: usize, kept: u64) -> Result<(), AppendError> {
-        if !self.space_exhausted {
-            return Ok(());
-        }
-        let groups = total / self.config.commit_max_bytes + 2;
-        let needed = total as u64 + (groups * 2 * ALIGN) as u64;
-        if needed.saturating_add(kept) > self.room_in_segments() {
-            return Err(AppendError::DiskFull);
-        }
-        Ok(())
-    }
-
-    /// Whether the segments at hand have room for an event of `len` bytes; counts a refusal.
-    pub(super) fn check_space_for_event(&mut self, len: usize) -> Result<(), AppendError> {
-        let room = self.check_space(len, 0);
-        self.stats.refused_disk_full += u64::from(room.is_err());
-        room
-    }
-
-    /// Whether an event of `len` bytes can be queued now.
-    pub(super) fn has_room_for_event(&mut self, len: usize) -> bool {
-        self.check_queue(len).is_ok() && self.check_space(len, 0).is_ok()
-    }
-
-    /// Room in the last segment at hand that only events may use once no more can be had: a sixteenth of a
-    /// segment, at most 1 MiB; all of it when the last segment came out of the reserve.
-    fn room_for_events(&self) -> u64 {
-        if self.only_events {
-            return self.config.segment_bytes;
-        }
-        (self.config.segment_bytes / 16).min(1 << 20)
-    }
-
-    /// Where records have to end in the segment with this ordinal.
-    fn end_for_records(&self, ordinal: u64) -> u64 {
-        let is_last = self.space_exhausted && ordinal == self.last_ordinal();
-        let kept = if is_last { self.room_for_events() } else { 0 };
-        self.config.segment_bytes.saturating_sub(kept)
-    }
-
-    fn last_ordinal(&self) -> u64 {
-        self.current.as_ref().map_or(0, |current| current.ordinal) + self.ready.len() as u64
-    }
-
     fn largest_payload(&self, log: LogRef) -> usize {
         let overhead = GROUP_HEADER_BYTES
             + EXTENT_HEADER_BYTES
@@ -295,25 +258,18 @@ impl CommitMachine {
         (self.config.segment_bytes - SEGMENT_HEADER_BYTES) as usize - overhead - ALIGN
     }
 
-    /// Bytes that fit the segments at hand behind what is planned already.
-    fn room_in_segments(&self) -> u64 {
-        let last = self.last_ordinal();
-        let (ordinal, position) = match &self.open {
-            Some(open) => (open.ordinal, open.position + open.used as u64),
-            None => self.plan,
-        };
-        if ordinal > last {
-            return 0;
-        }
-        let whole = (last - ordinal) * (self.config.segment_bytes - SEGMENT_HEADER_BYTES);
-        self.config.segment_bytes.saturating_sub(position) + whole
-    }
-
     /// Makes sure the open group can take a record of `record_len` bytes of `log`.
-    fn ensure_room(&mut self, log: LogRef, generation: u64, now_us: u64, record_len: usize) {
+    fn ensure_room(
+        &mut self,
+        (log, reserve): (LogRef, Option<ReserveUse>),
+        generation: u64,
+        now_us: u64,
+        record_len: usize,
+    ) {
         if let Some(open) = &self.open {
             let used = open.used + open.cost(&self.logs, log, generation, record_len);
-            let is_kept_free = open.position + used as u64 > self.end_for_records(open.ordinal);
+            let is_kept_free =
+                open.position + used as u64 > self.end_for_records(open.ordinal, reserve);
             if used <= open.capacity && !is_kept_free {
                 return;
             }
@@ -321,7 +277,7 @@ impl CommitMachine {
         }
         let least =
             GROUP_HEADER_BYTES + EXTENT_HEADER_BYTES + state_name_bytes(self, log) + record_len;
-        let end = self.end_for_records(self.plan.0);
+        let end = self.end_for_records(self.plan.0, reserve);
         self.open_group(now_us, least, end);
     }
 
@@ -341,7 +297,7 @@ impl CommitMachine {
     fn open_group(&mut self, now_us: u64, least: usize, end: u64) {
         let padded = align_up(least as u64);
         let (mut ordinal, mut position) = self.plan;
-        if position + padded > end {
+        if position + padded > end || self.must_seal_early() {
             ordinal += 1;
             position = SEGMENT_HEADER_BYTES;
         }

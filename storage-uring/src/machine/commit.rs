@@ -3,7 +3,7 @@
 use super::control::Change;
 use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange, Waiter};
 use super::recent::PREFETCH_AHEAD;
-use super::{Action, CommitMachine, Completion, CurrentSegment, Health, IoId, ReadySegment};
+use super::{Action, CommitMachine, Completion, CurrentSegment, Health, IoId};
 use crate::error::CommitError;
 use crate::format::extent::ExtentKind;
 use crate::format::group::GroupHeader;
@@ -20,28 +20,6 @@ const ZERO_WRITES_MAX: u32 = 3;
 
 impl CommitMachine {
     // -- inputs --
-
-    /// A segment is ready.
-    pub fn on_segment_ready(&mut self, segment: ReadySegment) {
-        self.ready.push_back(segment);
-        self.space_exhausted = false;
-        self.only_events = false;
-        self.gave_up_waiting = false;
-        self.waiting_for_segment_since_us = None;
-    }
-
-    /// A segment is ready that took the place kept for giving space back: only events may use it.
-    pub fn on_reserve_segment(&mut self, segment: ReadySegment) {
-        self.ready.push_back(segment);
-        self.space_exhausted = true;
-        self.only_events = true;
-        self.waiting_for_segment_since_us = None;
-    }
-
-    /// No further segment can be had now.
-    pub fn on_no_space(&mut self) {
-        self.space_exhausted = true;
-    }
 
     /// A write finished.
     pub fn on_write_done(
@@ -155,15 +133,6 @@ impl CommitMachine {
         let closed = self.queue.pop_front()?;
         self.seal(closed, now_us);
         self.outbox.pop_front()
-    }
-
-    /// Gives up what waits for a segment: there is no space, and none came in time. Nothing waits again until
-    /// one comes: what gives space back would have to wait behind it.
-    pub fn give_up_waiting_for_space(&mut self) {
-        if self.waiting_for_segment_since_us.take().is_some() {
-            self.gave_up_waiting = true;
-            self.undo_from(self.flights.len());
-        }
     }
 
     /// Since when a group has been waiting for a segment.
@@ -513,7 +482,7 @@ impl CommitMachine {
     ///
     /// The positions of undone flights are given up (INV-S3): the next group goes to the next segment, and
     /// its header says where the log really ended.
-    fn undo_from(&mut self, at: usize) {
+    pub(super) fn undo_from(&mut self, at: usize) {
         self.stats.undos += 1;
         let current_ordinal = self.current.as_ref().map_or(0, |current| current.ordinal);
         if let Some(flight) = self.flights.get(at) {

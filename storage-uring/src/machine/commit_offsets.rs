@@ -40,7 +40,7 @@ impl CommitMachine {
 
     /// Adds commit offsets to the open group, as far as it has room.
     pub(super) fn piggyback_commit_offsets(&mut self, now_us: u64) {
-        if now_us < self.commit_offsets.due_us || self.space_exhausted {
+        if now_us < self.commit_offsets.due_us || self.space.is_exhausted {
             return;
         }
         let mut added = 0;

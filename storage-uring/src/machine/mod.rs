@@ -24,6 +24,7 @@ mod recent;
 mod reclaim;
 mod reduce;
 mod regrouping;
+mod reserve;
 mod rewriting;
 mod writes;
 
@@ -34,6 +35,8 @@ pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
 pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
+pub use reserve::ReserveUse;
+pub(crate) use reserve::RESERVE_FLOOR_BYTES;
 
 use crate::error::{CommitError, LogError};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
@@ -227,11 +230,7 @@ pub struct CommitMachine {
     queued_bytes: usize,
     /// Bytes of the open group that `queued_bytes` already counts.
     open_counted: usize,
-    space_exhausted: bool,
-    /// The newest segment at hand is for events alone.
-    only_events: bool,
-    /// What waited for a segment was given up, and none has come since.
-    gave_up_waiting: bool,
+    space: reserve::Space,
     waiting_for_segment_since_us: Option<u64>,
     close_requested: bool,
     closed: bool,
@@ -288,9 +287,7 @@ impl CommitMachine {
             durable_end: config.log_end.1,
             queued_bytes: 0,
             open_counted: 0,
-            space_exhausted: false,
-            only_events: false,
-            gave_up_waiting: false,
+            space: reserve::Space::default(),
             waiting_for_segment_since_us: None,
             close_requested: false,
             closed: false,
@@ -330,6 +327,36 @@ impl CommitMachine {
     /// What recovery found wrong with a log; `None` for one that can be used.
     pub fn damage(&self, log: LogRef) -> Option<&str> {
         self.logs.get(log).damage.as_deref()
+    }
+
+    /// Treats the log as one that recovery found damaged, unless a write to it is in flight. Returns whether it did.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
+        let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
+        if is_settled {
+            self.logs.get_mut(log).damage = Some(damage);
+        }
+        is_settled
+    }
+
+    /// The offsets of each open log that a segment holds and that are not trimmed.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn records_in(&self, segment: u64) -> Vec<(LogRef, std::ops::Range<u64>)> {
+        let found = self.segments.iter().find(|(seq, _)| *seq == segment);
+        let offsets = |entry: &crate::usage::LogUse| {
+            let log = self.logs.by_id(entry.log)?;
+            let base = self.logs.get(log).base;
+            let earlier = self.segments.parts_of(entry.log, base);
+            let earlier = earlier.filter(|part| part.0 < segment).map(|part| part.2);
+            Some((log, earlier.max().unwrap_or(base)..entry.end))
+        };
+        let entries = found.into_iter().flat_map(|(_, it)| &it.logs);
+        entries.filter_map(offsets).collect()
+    }
+
+    /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
+    pub fn stored_bytes(&self, log: LogRef) -> u64 {
+        self.logs.get(log).held_bytes + self.moved.bytes_behind(log, self.logs.get(log).base)
     }
 
     /// One past the last appended record, durable or not.

@@ -236,7 +236,7 @@ impl CommitMachine {
         };
         let (newest_us, from) = (found.newest_time_us, self.reclaim.cursor.entry);
         let end = found.end;
-        self.reclaim.cursor.is_needed |= found.is_damaged;
+        self.reclaim.cursor.is_needed |= found.hides_unknown;
         self.reclaim.cursor.is_unsure |= found.is_damaged;
         let until = found.logs.len().min(from + self.step_entries);
         let mut restated = 0;

@@ -55,7 +55,7 @@ impl CommitMachine {
     /// The delay spares records that retention removes soon. A time far ahead is a wrong clock's, and is not waited for.
     pub(super) fn is_regrouping_due(&self, newest_us: u64, wall_us: u64) -> bool {
         let has_passed = |delay_us| wall_us.abs_diff(newest_us) >= delay_us;
-        !self.space_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)
+        !self.space.is_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)
     }
 }
 

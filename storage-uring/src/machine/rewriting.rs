@@ -129,7 +129,7 @@ impl CommitMachine {
             return;
         };
         match fault {
-            Some(RewriteFault::Source(_)) => self.segments.mark_damaged(segment),
+            Some(RewriteFault::Source(_)) => self.segments.mark_damage(segment, false),
             Some(RewriteFault::NotWorth) => {
                 if let Some(found) = self.segments.get_mut(segment) {
                     found.tried_at = noted.kept_bytes;

@@ -181,7 +181,7 @@ impl Scanner<'_> {
         let detail: Arc<str> =
             format!("{reason} ({} at {position})", segment.file.display()).into();
         let mut logs = Vec::new();
-        let mut seen = 0;
+        let (mut seen, mut hides_unknown) = (0, false);
         for (extent_at, extent, good) in readable_extents(&group, header.extents) {
             seen += 1;
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
@@ -197,6 +197,11 @@ impl Scanner<'_> {
                 chapters.on_extent(header.boot_epoch, &extent, place, bytes)
             };
             if !is_taken {
+                match !good && extent.kind == ExtentKind::Records {
+                    // Its header says whose records they are, so the segment stays while that log needs them.
+                    true => note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq),
+                    false => hides_unknown = true,
+                }
                 self.out
                     .chapters
                     .on_damaged(&extent, header.boot_epoch, &detail);
@@ -207,7 +212,7 @@ impl Scanner<'_> {
         if seen < header.extents {
             self.report_damage(at, position, Vec::new(), reason, header.boot_epoch);
         } else if !logs.is_empty() {
-            self.report_known_damage(at, position, logs, reason);
+            self.report_known_damage((at, position), logs, reason, hides_unknown);
         } else {
             // Only padding or unused header bytes differ; every record matches its own checksum.
             tracing::warn!(file = %self.segments[at].file.display(), position, "a group differs outside its records");
@@ -228,13 +233,17 @@ impl Scanner<'_> {
         let file = self.segments[at].file.display();
         self.note_loss(epoch, &format!("{reason} ({file} at {position})").into());
         self.rescue_generations(at, position, epoch);
-        self.report_known_damage(at, position, logs, reason);
+        self.report_known_damage((at, position), logs, reason, true);
     }
 
     /// Notes a damaged place, whose segment is kept as evidence. True when an operator has accepted it.
     pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
+        self.note_damaged_place(at, position, true)
+    }
+
+    fn note_damaged_place(&mut self, at: usize, position: u64, hides_unknown: bool) -> bool {
         let place = (self.segments[at].seq, position);
-        self.out.uses.mark_damaged(place.0);
+        self.out.uses.mark_damage(place.0, hides_unknown);
         self.out.places.insert(place);
         self.options
             .since
@@ -253,12 +262,12 @@ impl Scanner<'_> {
 
     pub(super) fn report_known_damage(
         &mut self,
-        at: usize,
-        position: u64,
+        (at, position): (usize, u64),
         logs: Vec<String>,
         reason: &'static str,
+        hides_unknown: bool,
     ) {
-        if self.note_place(at, position) {
+        if self.note_damaged_place(at, position, hides_unknown) {
             return;
         }
         self.out.damages.push(Damage {

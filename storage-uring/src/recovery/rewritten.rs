@@ -186,7 +186,7 @@ impl Scanner<'_> {
         // A name may be the one that lost something: nobody's records, and yet not what was written.
         if !faults.logs.is_empty() || (!is_whole && !faults.has_unknown) {
             self.out.keeps_tail = true;
-            self.report_known_damage(pass.at, position, faults.logs, reason);
+            self.report_known_damage((pass.at, position), faults.logs, reason, true);
         }
     }
 

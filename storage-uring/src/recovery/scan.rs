@@ -538,7 +538,7 @@ impl Scanner<'_> {
         if !unread_events.is_empty() {
             // Whoever wrote it meant something this build does not understand.
             let reason = "a group with a matching checksum holds an event that cannot be read";
-            self.report_known_damage(at, position, unread_events, reason);
+            self.report_known_damage((at, position), unread_events, reason, true);
         }
     }
 

@@ -19,7 +19,7 @@ mod shortage;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
@@ -34,6 +34,7 @@ use crate::error::StorageError;
 use crate::faults::{FaultOp, FaultPlan, FaultState};
 use crate::format::segment::SegmentHeader;
 use crate::format::ALIGN;
+use crate::machine::RESERVE_FLOOR_BYTES;
 use crate::rewrite::{RewriteFault, RewritePlan, RewriteTotals, RewrittenMap};
 use crate::slab::SlabWriter;
 
@@ -65,7 +66,7 @@ pub struct SegmentPoolConfig {
     pub refill_below: usize,
     /// Whether their zeros are written.
     pub zeros: SegmentZeros,
-    /// Free space that is never used.
+    /// Free space that only reserve segments and rewrites use.
     pub reserve_bytes: u64,
     /// Free space below which a warning is given.
     pub low_space_bytes: u64,
@@ -88,7 +89,7 @@ pub enum PoolEvent {
         seq: u64,
         /// Open for writing.
         file: File,
-        /// It took space that is never used otherwise: for events, which give space back.
+        /// A sparse file that grows into the reserve, for the writes that a full disk still takes.
         from_reserve: bool,
     },
     /// A segment was asked for and there is no space; sent again every tick until there is.
@@ -152,6 +153,8 @@ pub struct PoolGauges {
     pub durable_segment: AtomicU64,
     /// Whether a commit waits for a segment.
     pub is_waited_for: AtomicBool,
+    /// Whether the core needs a reserve segment.
+    pub(crate) needs_reserve: AtomicBool,
     /// Files whose zeros were not all written.
     pub segments_allocated: AtomicU64,
     /// Freed segments whose file became a spare again.
@@ -352,7 +355,9 @@ impl Worker {
         shard_executor::topology::leave_data_cpus();
         self.look_at_space();
         while !self.stopped {
-            if !self.has_to_make_spares() || self.gauges.no_space.load(Ordering::Relaxed) {
+            let has_spare_to_hand_over = self.pending > 0 && !self.spares.is_empty();
+            let is_stuck = self.gauges.no_space.load(Ordering::Relaxed) && !has_spare_to_hand_over;
+            if !self.has_to_make_spares() || is_stuck {
                 match self.inbox.recv_timeout(TICK) {
                     Ok(request) => self.take(request),
                     Err(RecvTimeoutError::Timeout) => self.look_at_space(),
@@ -537,8 +542,12 @@ impl Worker {
     fn reuse_or_remove(&mut self, seq: u64) -> io::Result<()> {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
         let is_wanted = self.spares.len() + self.used.len() < self.config.spares.max(1);
-        let is_whole = std::fs::metadata(&path)?.len() == self.config.segment_bytes;
-        if !(is_wanted && is_whole) {
+        let (found, wanted) = (std::fs::metadata(&path)?, self.config.segment_bytes);
+        // Filling the holes of a reserve segment would take from the reserve.
+        let is_whole = found.len() == wanted && found.blocks() * 512 >= wanted;
+        // A reserve that has been used is restored first.
+        let is_short = self.free_bytes()? < self.config.reserve_bytes.min(wanted) / 4 * 3;
+        if !is_wanted || !is_whole || is_short {
             return std::fs::remove_file(&path);
         }
         let spare = self.next_spare_path();
@@ -589,9 +598,7 @@ impl Worker {
                 let free = self.free_bytes()?;
                 let wanted = self.config.segment_bytes;
                 let is_tight = free < wanted.saturating_add(self.config.reserve_bytes);
-                // A start on a full disk needs room for the events that give space back.
-                let is_first = self.gauges.segments_made.load(Ordering::Relaxed) == 0;
-                if is_tight && !(is_first && self.spares.is_empty() && free >= wanted) {
+                if is_tight && !self.may_use_reserve(free) {
                     return Err(io::Error::from_raw_os_error(libc::ENOSPC));
                 }
                 self.is_from_reserve = is_tight;
@@ -600,7 +607,12 @@ impl Worker {
         };
         let made = self
             .open(&path, !is_used, false)
-            .and_then(|file| self.fill(&file));
+            .and_then(|file| match self.is_from_reserve {
+                true => file
+                    .set_len(self.config.segment_bytes)
+                    .and_then(|()| file.sync_all()),
+                false => self.fill(&file),
+            });
         if made.is_err() {
             drop(std::fs::remove_file(&path));
         } else if is_used {
@@ -609,6 +621,19 @@ impl Worker {
                 .fetch_add(1, Ordering::Relaxed);
         }
         made.map(|()| path)
+    }
+
+    fn may_use_reserve(&self, free: u64) -> bool {
+        let gauges = &self.gauges;
+        // A start on a full disk needs room for the events that give space back.
+        let floor = match gauges.segments_made.load(Ordering::Relaxed) {
+            0 => RESERVE_FLOOR_BYTES / 8,
+            _ if self.pending > 0 && gauges.needs_reserve.swap(false, Ordering::Relaxed) => {
+                RESERVE_FLOOR_BYTES
+            }
+            _ => return false,
+        };
+        self.spares.is_empty() && free >= floor
     }
 
     fn name_segment(&mut self, spare: &Path, seq: u64) -> Result<File, NameFault> {

@@ -1,0 +1,246 @@
+//! Which writes a full disk still takes.
+//!
+//! Once no further segment can be created, ordinary records stop shortly before the end of the last one. Events, and
+//! records that are appended [from the reserve](ReserveUse), use that rest and then *reserve segments*. Those are sparse
+//! files that are sealed early, so that the sweep can rewrite or free them while the disk stays full.
+
+use super::{CommitMachine, ReadySegment};
+use crate::error::AppendError;
+use crate::format::segment::SEGMENT_HEADER_BYTES;
+use crate::format::ALIGN;
+
+/// A reserve segment is sealed after this much, or after a quarter of a smaller segment.
+const RESERVE_SEGMENT_BYTES: u64 = 2 << 20;
+/// The free space that a new reserve segment needs. Limited writes leave it too.
+pub(crate) const RESERVE_FLOOR_BYTES: u64 = 2 * RESERVE_SEGMENT_BYTES;
+
+/// Why records may be appended although the disk is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReserveUse {
+    /// They are small and soon obsolete, as consumer positions and deletes are.
+    Essential,
+    /// They stay. Such records take at most half a segment until the disk has room again.
+    Limited,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    /// No ordinary segment can be created now.
+    pub is_exhausted: bool,
+    /// The newest segment at hand is a reserve segment.
+    is_in_reserve: bool,
+    /// The ordinal of the newest reserve segment.
+    reserve_ordinal: u64,
+    /// Waiting for space has timed out, so nothing waits again until a segment arrives.
+    has_timed_out: bool,
+    /// Ordinary records were refused since the last ordinary segment arrived.
+    has_refused: bool,
+    /// All that waits for the next segment may use the reserve.
+    awaits_reserve: bool,
+    /// Bytes of [`ReserveUse::Limited`] records since the last ordinary segment arrived.
+    limited_bytes: u64,
+    /// `None` if the driver does not tell.
+    free_bytes: Option<u64>,
+}
+
+impl CommitMachine {
+    /// A segment is ready.
+    pub fn on_segment_ready(&mut self, segment: ReadySegment) {
+        self.ready.push_back(segment);
+        self.space = Space {
+            reserve_ordinal: self.space.reserve_ordinal,
+            ..Space::default()
+        };
+        self.waiting_for_segment_since_us = None;
+    }
+
+    /// A reserve segment is ready, which ordinary records may not use.
+    pub fn on_reserve_segment(&mut self, segment: ReadySegment) {
+        if self.current.is_some() && self.is_planned_ahead() && !self.space.awaits_reserve {
+            self.undo_from(self.flights.len());
+        }
+        self.ready.push_back(segment);
+        self.space.reserve_ordinal = self.last_ordinal();
+        let space = &mut self.space;
+        (space.is_exhausted, space.is_in_reserve) = (true, true);
+        (space.awaits_reserve, space.has_timed_out) = (false, false);
+        self.waiting_for_segment_since_us = None;
+    }
+
+    /// No further segment can be had now.
+    pub fn on_no_space(&mut self) {
+        self.space.is_exhausted = true;
+    }
+
+    #[cfg(feature = "runtime")]
+    pub(crate) fn on_free_bytes(&mut self, free_bytes: u64) {
+        self.space.free_bytes = Some(free_bytes);
+    }
+
+    /// Refuses what waits for a segment, because none came in time. Nothing waits again until one comes: what gives
+    /// space back would have to wait behind it.
+    pub fn give_up_waiting_for_space(&mut self) {
+        if self.waiting_for_segment_since_us.take().is_some() {
+            let space = &mut self.space;
+            (space.has_timed_out, space.has_refused) = (true, true);
+            space.awaits_reserve = false;
+            self.undo_from(self.flights.len());
+        }
+    }
+
+    /// Whether no further ordinary segment can be created. Those at hand may still have room.
+    pub fn is_out_of_segments(&self) -> bool {
+        self.space.is_exhausted
+    }
+
+    /// Whether ordinary records are refused for lack of space.
+    pub fn is_full(&self) -> bool {
+        self.space.is_exhausted && (self.space.has_refused || self.space.is_in_reserve)
+    }
+
+    /// Whether the next segment should come from the reserve, if no ordinary one can be created.
+    pub fn needs_reserve_segment(&self) -> bool {
+        if !self.space.is_exhausted || !self.ready.is_empty() {
+            return false;
+        }
+        match (self.is_planned_ahead(), self.space.is_in_reserve) {
+            (true, _) => self.space.awaits_reserve,
+            (false, true) => self.plan.1 > self.reserve_segment_bytes(),
+            (false, false) => self.room_in_segments() < self.room_for_events() / 2,
+        }
+    }
+
+    /// Whether `total` bytes of records may be queued.
+    pub(super) fn check_space_for_records(
+        &mut self,
+        total: usize,
+        reserve: Option<ReserveUse>,
+    ) -> Result<(), AppendError> {
+        if !self.space.is_exhausted {
+            return Ok(());
+        }
+        let is_taken = self.has_room(total, self.room_for_events())
+            || match reserve {
+                Some(reserve) => self.take_from_reserve(total, reserve),
+                None => self.may_wait_for_space(),
+            };
+        self.space.has_refused |= !is_taken;
+        self.refuse_unless(is_taken)
+    }
+
+    /// While space may come back appends wait for it, but not again and again.
+    fn may_wait_for_space(&self) -> bool {
+        let space = &self.space;
+        self.may_give_back()
+            && !(space.has_timed_out || space.is_in_reserve || space.awaits_reserve)
+    }
+
+    fn take_from_reserve(&mut self, total: usize, reserve: ReserveUse) -> bool {
+        let (space, bytes) = (&self.space, total as u64);
+        let is_affordable = reserve == ReserveUse::Essential
+            || (space.limited_bytes + bytes <= self.config.segment_bytes / 2
+                && (space.free_bytes).is_none_or(|free| free >= bytes + RESERVE_FLOOR_BYTES));
+        // A reserve segment that has no successor must not grow until nothing is left for events.
+        let is_overgrown = space.is_in_reserve
+            && self.plan.0 == self.last_ordinal()
+            && self.plan.1 > 2 * self.reserve_segment_bytes();
+        if !is_affordable || is_overgrown {
+            return false;
+        }
+        if !self.has_room(total, self.room_kept_for_events()) {
+            if self.space.has_timed_out {
+                return false;
+            }
+            self.space.awaits_reserve |= !self.is_planned_ahead();
+        }
+        if reserve == ReserveUse::Limited {
+            self.space.limited_bytes += bytes;
+        }
+        true
+    }
+
+    /// Whether the segments at hand have room for an event of `len` bytes; counts a refusal.
+    pub(super) fn check_space_for_event(&mut self, len: usize) -> Result<(), AppendError> {
+        self.refuse_unless(self.has_room(len, 0))
+    }
+
+    fn refuse_unless(&mut self, is_taken: bool) -> Result<(), AppendError> {
+        self.stats.refused_disk_full += u64::from(!is_taken);
+        is_taken.then_some(()).ok_or(AppendError::DiskFull)
+    }
+
+    /// Whether an event of `len` bytes can be queued now.
+    pub(super) fn has_room_for_event(&mut self, len: usize) -> bool {
+        self.check_queue(len).is_ok() && self.has_room(len, 0)
+    }
+
+    /// Whether `total` bytes fit the segments at hand when no more can be had, `kept` bytes left free.
+    fn has_room(&self, total: usize, kept: u64) -> bool {
+        let groups = total / self.config.commit_max_bytes + 2;
+        let needed = total as u64 + (groups * 2 * ALIGN) as u64;
+        !self.space.is_exhausted || needed.saturating_add(kept) <= self.room_in_segments()
+    }
+
+    /// What ordinary records leave of the last segment at hand: a sixteenth, at most 1 MiB, and all of a reserve segment.
+    fn room_for_events(&self) -> u64 {
+        match self.space.is_in_reserve {
+            true => self.config.segment_bytes,
+            false => (self.config.segment_bytes / 16).min(1 << 20),
+        }
+    }
+
+    /// What records from the reserve leave of it.
+    fn room_kept_for_events(&self) -> u64 {
+        (self.config.segment_bytes / 64).min(256 << 10)
+    }
+
+    fn reserve_segment_bytes(&self) -> u64 {
+        RESERVE_SEGMENT_BYTES.min(self.config.segment_bytes / 4)
+    }
+
+    /// Where records have to end in the segment with this ordinal.
+    pub(super) fn end_for_records(&self, ordinal: u64, reserve: Option<ReserveUse>) -> u64 {
+        let kept = match self.space.is_exhausted && ordinal == self.last_ordinal() {
+            false => 0,
+            true if reserve.is_some() => self.room_kept_for_events(),
+            true => self.room_for_events(),
+        };
+        self.config.segment_bytes.saturating_sub(kept)
+    }
+
+    /// Whether the next group begins the next segment, so that a reserve segment or the one before it is sealed.
+    pub(super) fn must_seal_early(&self) -> bool {
+        let (ordinal, position) = self.plan;
+        ordinal <= self.space.reserve_ordinal
+            && ordinal < self.last_ordinal()
+            && position > SEGMENT_HEADER_BYTES
+    }
+
+    fn last_ordinal(&self) -> u64 {
+        self.current.as_ref().map_or(0, |current| current.ordinal) + self.ready.len() as u64
+    }
+
+    /// Whether groups are planned for a segment that is not at hand.
+    fn is_planned_ahead(&self) -> bool {
+        self.plan.0 > self.last_ordinal()
+    }
+
+    /// Bytes that fit the segments at hand behind what is planned already.
+    fn room_in_segments(&self) -> u64 {
+        let (last, usable) = (
+            self.last_ordinal(),
+            self.config.segment_bytes - SEGMENT_HEADER_BYTES,
+        );
+        let (ordinal, position) = match &self.open {
+            Some(open) => (open.ordinal, open.position + open.used as u64),
+            None => self.plan,
+        };
+        if ordinal > last {
+            0
+        } else if ordinal < last && ordinal <= self.space.reserve_ordinal {
+            (last - self.space.reserve_ordinal).max(1) * usable
+        } else {
+            self.config.segment_bytes.saturating_sub(position) + (last - ordinal) * usable
+        }
+    }
+}
