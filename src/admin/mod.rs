@@ -13,6 +13,7 @@
 #[cfg(feature = "runtime")]
 mod client;
 #[cfg(feature = "runtime")]
+pub(crate) mod health;
 mod routes;
 #[cfg(feature = "runtime")]
 mod server;

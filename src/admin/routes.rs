@@ -6,7 +6,8 @@ use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use super::{ProcessUsage, Readiness, SharedState};
+use super::{health, ProcessUsage, Readiness, SharedState};
+use crate::catalog::engine::health::CAUSES;
 use crate::catalog::engine::key::Name;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -32,7 +33,8 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
     match path {
         "/live" => live(state),
         "/ready" => ready(state),
-        "/status" => json(StatusCode::OK, &state.status()),
+        "/status" => json(StatusCode::OK, &health::status(state)),
+        "/sizes" => sizes(state),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
         "/lag" => {
             let parts = state.lag().ask(state.info().cores, Instant::now());
@@ -57,9 +59,27 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
-            "not found; there is /live, /ready, /status, /lag, /replication/halted and /metrics\n",
+            "not found; there is /live, /ready, /status, /lag, /sizes, /replication/halted and /metrics\n",
         ),
     }
+}
+
+fn sizes(state: &SharedState) -> Response<String> {
+    let Some(parts) = state.sizes().ask(state.info().cores, Instant::now()) else {
+        return text(
+            StatusCode::ACCEPTED,
+            "the cores have been asked; ask again in a second\n",
+        );
+    };
+    let shards = parts.iter().flat_map(|part| part.iter());
+    let shards: serde_json::Map<_, _> = shards
+        .map(|(id, bytes)| (id.to_string(), json!(bytes)))
+        .collect();
+    let (node_id, headroom_bytes) = (&state.info().node_id, state.headroom_bytes());
+    json(
+        StatusCode::OK,
+        &json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }),
+    )
 }
 
 fn live(state: &SharedState) -> Response<String> {
@@ -105,9 +125,30 @@ fn metrics_text(state: &SharedState) -> String {
          felix_ready {ready}\n",
         info.node_id, info.version
     );
+    text.push_str(&problems_text(state));
     text.push_str(&expiry_text(state));
     text.push_str(&ProcessUsage::read().render());
     text.push_str(&state.metrics().render());
+    text
+}
+
+fn problems_text(state: &SharedState) -> String {
+    let own = health::own_problems(&state.status()).len();
+    let cluster = state.attention().unwrap_or_default();
+    let mut text = format!(
+        "# HELP felix_problems What `status --check` finds here; 0 when it passes.\n\
+         # TYPE felix_problems gauge\n\
+         felix_problems {}\n\
+         # HELP felix_cluster_problems What needs attention by the catalog on etcd.\n\
+         # TYPE felix_cluster_problems gauge\n",
+        own + cluster.len()
+    );
+    for cause in CAUSES {
+        let count = cluster.iter().filter(|it| it.cause == cause).count();
+        text.push_str(&format!(
+            "felix_cluster_problems{{cause=\"{cause}\"}} {count}\n"
+        ));
+    }
     text
 }
 

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use percent_encoding::{utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
+
 use crate::limits::MAX_NAME_BYTES;
 
 /// Why a piece of text is not the name it should be.
@@ -150,17 +152,27 @@ pub struct ShardId {
     pub shard: u32,
 }
 
+/// What is percent-encoded in the parts of a name, in commands and in the keys of the catalog.
+pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// `stream/t1/default/orders/17`, as commands take it. The alternate form `{:#}` is that of the admin port's JSON,
+/// `stream:t1/default/orders#17`.
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
             ShardKind::Stream => "stream",
             ShardKind::Cache => "cache",
         };
-        write!(
-            f,
-            "{kind}:{}/{}/{}#{}",
-            self.tenant, self.namespace, self.name, self.shard
-        )
+        let parts = [
+            self.tenant.as_str(),
+            self.namespace.as_str(),
+            self.name.as_str(),
+        ];
+        if f.alternate() {
+            return write!(f, "{kind}:{}#{}", parts.join("/"), self.shard);
+        }
+        let [tenant, namespace, name] = parts.map(|part| utf8_percent_encode(part, ESCAPED));
+        write!(f, "{kind}/{tenant}/{namespace}/{name}/{}", self.shard)
     }
 }
 

@@ -10,10 +10,11 @@ use clap::Args;
 use serde_json::{json, Value};
 
 use super::exit::{output_error, CommandError, Exit};
+use crate::admin::health::problems;
 use crate::admin::{get, HttpError};
 use crate::units::{parse_duration, time_flag};
 pub(super) use page::{fill, table};
-use page::{lag_text, problems, ready_text, status_text};
+use page::{lag_text, ready_text, status_text};
 
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
@@ -34,8 +35,8 @@ pub struct StatusArgs {
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
     #[arg(long)]
     ready: bool,
-    /// Exit with 1 if anything needs attention, such as a failed or under-replicated shard. A shard is judged
-    /// by its leader, so name every broker
+    /// Exit with 1 if anything needs attention, such as a failed, leaderless or under-replicated shard. Only a
+    /// shard's leader sees its followers lag, so name every broker
     #[arg(long, conflicts_with = "ready")]
     check: bool,
     /// Ask again until --check, or --ready if given, passes
@@ -235,7 +236,7 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("core 0      serving"), "{text}");
-        assert!(text.contains("stream:t/n/s#0: a flush failed; replace the disk"));
+        assert!(text.contains("stream/t/n/s/0: a flush failed; replace the disk"));
         let (_, json) = ask(&addr, false, true);
         assert!(serde_json::from_str::<Value>(&json).is_ok(), "{json}");
 

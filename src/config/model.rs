@@ -193,6 +193,8 @@ pub struct Config {
     /// `None`: segments are never regrouped.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) regroup_after: Option<Duration>,
+    /// With a catalog file: how long a replica that has moved away is kept; `None` is for ever.
+    pub(crate) delete_unassigned_after: Option<Duration>,
     /// There may be more data cores than CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) oversubscribe: bool,

@@ -288,6 +288,10 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         },
         client: read_client(reader),
         retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
+        delete_unassigned_after: Some(Duration::from_secs(
+            reader.whole("delete-unassigned-after-s"),
+        ))
+        .filter(|it| !it.is_zero()),
         regroup_after: Some(Duration::from_secs(reader.whole("regroup-after-s")))
             .filter(|it| !it.is_zero()),
         tls_cert_export: reader.path("tls-cert-export"),

@@ -243,6 +243,8 @@ pub const SETTINGS: &[Setting] = &[
         "How long every shard of a stream keeps its records at least, in s; then whole stretches go; 0: for ever. A stream may say otherwise in the catalog"),
     setting(STORAGE, "retention-grace-s", Whole(0, 86_400), Default("300"),
         "How long retention lowered in the catalog waits before it deletes anything, in s"),
+    setting(STORAGE, "delete-unassigned-after-s", Whole(0, 365 * 86_400), Default("0"),
+        "With a catalog file: how long a replica is kept after the catalog has assigned its shard to other brokers only, in s; 0: for ever"),
     setting(PEERS, "peer-in-flight", Whole(1, 65_536), Default("1024"),
         "Unanswered requests per peer and core; beyond it requests are shed at once"),
     setting(PEERS, "peer-in-flight-bytes", Whole(MIB, 16 * GIB), Default("67108864"),

@@ -291,6 +291,7 @@ impl Broker {
                 recovered: Arc::clone(&recovered),
                 groups: config.groups,
                 regroup_after: config.regroup_after,
+                delete_unassigned_after: config.delete_unassigned_after,
                 ready: ready_tx.clone(),
                 ended: ended_tx.clone(),
             };

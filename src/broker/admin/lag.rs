@@ -83,18 +83,24 @@ pub struct CoreLag {
 }
 
 fn by_name<S: Serializer>(shard: &ShardId, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(shard)
+    serializer.collect_str(&format_args!("{shard:#}"))
 }
 
+pub type LagInquiry = Inquiry<CoreLag>;
+
+/// The bytes of each shard that a core stores.
+pub type CoreSizes = Vec<(Arc<ShardId>, u64)>;
+
+/// A question that every core answers with its next report.
 #[derive(Debug, Default)]
-pub struct LagInquiry {
+pub struct Inquiry<T> {
     until: Option<Instant>,
-    parts: BTreeMap<u16, Arc<CoreLag>>,
+    parts: BTreeMap<u16, Arc<T>>,
 }
 
-impl LagInquiry {
+impl<T: Default> Inquiry<T> {
     /// `None` until all `cores` have answered.
-    pub fn ask(&mut self, cores: usize, now: Instant) -> Option<Vec<Arc<CoreLag>>> {
+    pub fn ask(&mut self, cores: usize, now: Instant) -> Option<Vec<Arc<T>>> {
         self.expire(now);
         let until = self.until.get_or_insert(now + KEPT_FOR);
         (self.parts.len() == cores).then(|| {
@@ -108,7 +114,7 @@ impl LagInquiry {
         self.until.is_some() && !self.parts.contains_key(&core)
     }
 
-    pub fn answer(&mut self, core: u16, part: CoreLag) {
+    pub fn answer(&mut self, core: u16, part: T) {
         self.parts.insert(core, Arc::new(part));
     }
 
@@ -133,7 +139,7 @@ pub fn merge(node_id: &str, parts: &[Arc<CoreLag>]) -> Value {
     groups.sort_by_key(|it| (Reverse(it.lag_records), &it.shard));
     subscribers.sort_by_cached_key(|it| Reverse((lag_of(it), it.queued_bytes)));
     let slowest = subscribers.iter().take(MAX_SUBSCRIBERS).map(|it| json!({
-            "shard": it.shard.to_string(), "subject": it.grant.as_ref().map(|grant| &grant.sub),
+            "shard": format!("{:#}", it.shard), "subject": it.grant.as_ref().map(|grant| &grant.sub),
             "address": it.address, "offset": it.offset, "lag_records": lag_of(it), "queued_bytes": it.queued_bytes,
         }));
     json!({

@@ -1,4 +1,4 @@
-//! The queue from the cores to the catalog thread. It keeps the newest notice of each shard, peer and fence,
+//! The queue from the cores to the catalog thread. It keeps the newest notice of each subject,
 //! which bounds it without ever refusing one.
 
 use std::collections::BTreeMap;
@@ -15,6 +15,7 @@ enum Subject {
     Peer(NodeId),
     Shard(Arc<ShardId>),
     Fence(Name, NodeId, u16),
+    Disk(u16),
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +33,7 @@ impl Notices {
             Notice::Proposal(proposal) => Subject::Shard(Arc::clone(&proposal.id.shard)),
             Notice::Peer { node, .. } => Subject::Peer(node.clone()),
             Notice::Fenced(it) => Subject::Fence(it.name.clone(), it.node.clone(), it.part),
+            Notice::Disk(it) => Subject::Disk(it.core),
         };
         let mut queue = lock(&self.0);
         queue.newest.insert(subject, notice);

@@ -212,6 +212,8 @@ pub struct CatalogSnapshot {
 pub struct MemberSnapshot {
     pub storage: Id,
     pub revision: u64,
+    /// Clients are served by every change up to here.
+    pub served_revision: u64,
     pub planner: Option<NodeId>,
     /// Why the catalog is not followed or written.
     pub trouble: Option<String>,

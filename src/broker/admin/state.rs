@@ -4,14 +4,14 @@
 //! read anyway, because the data behind it is only ever replaced whole.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::{json, Value};
 
 use super::inquiries::Inquiries;
-use super::lag::{FollowerLag, LagInquiry};
+use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
 use super::{CatalogSnapshot, CoreSnapshot, MemberSnapshot, ProcessUsage};
 use crate::catalog::engine::key::Key;
 use crate::ids::{Generation, ShardId};
@@ -84,6 +84,9 @@ pub struct SharedState {
     pub notices: super::notices::Notices,
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
+    sizes: Mutex<Inquiry<CoreSizes>>,
+    /// The revision of the catalog that each core serves.
+    served: Vec<AtomicU64>,
     #[doc(hidden)]
     pub disks: OnceLock<DiskLayout>,
     #[doc(hidden)]
@@ -101,6 +104,8 @@ impl SharedState {
         let cores = (0..info.cores).map(|_| Mutex::new(None)).collect();
         let holds = BTreeMap::from([(START.to_string(), "the broker is starting".to_string())]);
         Arc::new(Self {
+            sizes: Mutex::default(),
+            served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             info,
             metrics,
             started: Instant::now(),
@@ -269,6 +274,53 @@ impl SharedState {
     #[doc(hidden)]
     pub fn lag(&self) -> MutexGuard<'_, LagInquiry> {
         lock(&self.lag)
+    }
+
+    #[doc(hidden)]
+    pub fn sizes(&self) -> MutexGuard<'_, Inquiry<CoreSizes>> {
+        lock(&self.sizes)
+    }
+
+    pub(crate) fn note_served(&self, core: usize, revision: u64) {
+        if let Some(served) = self.served.get(core) {
+            served.store(revision, Ordering::Release);
+        }
+    }
+
+    /// Whether every core serves the catalog of that revision.
+    #[doc(hidden)]
+    pub fn is_served(&self, revision: u64) -> bool {
+        self.served
+            .iter()
+            .all(|it| it.load(Ordering::Acquire) == revision)
+    }
+
+    /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
+    #[doc(hidden)]
+    pub fn attention(&self) -> Option<Vec<crate::catalog::engine::health::Attention>> {
+        let view = lock(&self.member).as_ref()?.view.clone()?;
+        // The copy on disk has no registrations.
+        Some(match view.live.is_empty() {
+            true => Vec::new(),
+            false => view.attention(),
+        })
+    }
+
+    /// What all data directories have left before publishes are refused.
+    #[doc(hidden)]
+    pub fn headroom_bytes(&self) -> u64 {
+        let free = |core: &usize| {
+            Some(
+                lock(&self.cores[*core])
+                    .as_ref()?
+                    .snapshot
+                    .storage
+                    .free_bytes,
+            )
+        };
+        let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
+        let free = dirs.filter_map(|(_, cores)| cores.iter().filter_map(free).max());
+        free.map(|bytes| self.headroom(bytes)).sum()
     }
 
     /// What a core may still fill of `free_bytes`.

@@ -3,14 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, ValueEnum};
 use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
 use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
-use crate::catalog::engine::key::Name;
 use crate::catalog::engine::view::View;
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::cli::serve::command_error;
@@ -18,6 +17,8 @@ use crate::driver::core::shard_of;
 use crate::driver::identity::membership;
 use crate::ids::ShardId;
 
+const DISOWN_SHARDS_PLAN: &str = "A deleted replica of a shard that has others is not in sync and does not lead until it has caught up.\n\
+    All other shards are unaffected.";
 const DISOWN_PLAN: &str = "The directory gets a new storage id: none of its replicas is in sync or leads until it has caught up.\n\
     A shard without another in-sync replica then needs `felix-uring cluster promote --accept-loss`.";
 
@@ -95,47 +96,77 @@ impl Target {
     }
 }
 
-/// Whether a cluster on etcd may count on the records of this directory: of these logs, or of any.
-fn is_relied_on(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<bool, CommandError> {
-    let Some(remembered) =
-        membership::read_remembered(check_data_dir(&target.dir)?.main()).map_err(command_error)?
-    else {
-        return Ok(false);
-    };
-    let view = View::of(&remembered.snapshot);
-    let is_replicated = |id: &ShardId| match view.shards.get(id) {
-        Some(state) => state.holders().count() > 1,
-        None => !view.gone.contains_key(&Name::of(id)),
-    };
-    Ok(match logs {
-        Some(logs) => logs
-            .iter()
-            .filter_map(|(log, _)| shard_of(log))
-            .any(|id| is_replicated(&id)),
-        None => view.shards.keys().any(is_replicated),
-    })
+/// What a cluster on etcd must stop relying on.
+enum Disown {
+    Nothing,
+    Shards(BTreeSet<ShardId>),
+    Directory,
+}
+
+impl Disown {
+    /// For a loss in these logs, or in any.
+    fn for_loss(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<Self, CommandError> {
+        let remembered = membership::read_remembered(check_data_dir(&target.dir)?.main());
+        let Some(remembered) = remembered.map_err(command_error)? else {
+            return Ok(Self::Nothing);
+        };
+        let view = View::of(&remembered.snapshot);
+        let is_replicated = |id| view.shards[id].holders().count() > 1;
+        Ok(match logs {
+            // The broker's copy of the catalog may be out of date, so its next start decides.
+            Some(logs) => Self::Shards(logs.iter().filter_map(|(log, _)| shard_of(log)).collect()),
+            None if view.shards.keys().any(is_replicated) => Self::Directory,
+            None => Self::Nothing,
+        })
+    }
+
+    fn plan(&self) -> Option<&'static str> {
+        match self {
+            Self::Nothing => None,
+            Self::Shards(_) => Some(DISOWN_SHARDS_PLAN),
+            Self::Directory => Some(DISOWN_PLAN),
+        }
+    }
+
+    fn carry_out(self, dir: &Path) -> Result<(), CommandError> {
+        match self {
+            Self::Nothing => Ok(()),
+            Self::Shards(mut shards) => {
+                shards.extend(membership::read_disowned_shards(dir).map_err(command_error)?);
+                membership::disown_shards(dir, &shards)
+            }
+            Self::Directory => membership::disown(dir),
+        }
+        .map_err(|error| CommandError::failed(format!("{}: {error}", dir.display())))
+    }
 }
 
 pub(super) fn disown(target: &Target, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    finish(Vec::new(), target, true, target.lock()?, out, |_| Ok(()))
+    finish(
+        Vec::new(),
+        target,
+        Disown::Directory,
+        target.lock()?,
+        out,
+        |_| Ok(()),
+    )
 }
 
 /// Prints the plan and, given an editor, carries it out. A directory is disowned before it loses anything.
 fn finish(
     mut plan: Vec<String>,
     target: &Target,
-    disowns: bool,
+    disown: Disown,
     editor: Option<Editor>,
     out: &mut dyn Write,
     change: impl FnOnce(Editor) -> Result<(), StorageError>,
 ) -> Result<Exit, CommandError> {
     let disks = check_data_dir(&target.dir)?;
-    plan.extend(disowns.then(|| DISOWN_PLAN.to_owned()));
+    plan.extend(disown.plan().map(str::to_owned));
     // A closed pipe must not pass for success here: nothing has been done yet.
     writeln!(out, "{}", plan.join("\n")).map_err(CommandError::failed)?;
-    if disowns && editor.is_some() {
-        membership::disown(disks.main())
-            .map_err(|error| CommandError::failed(format!("{}: {error}", target.dir.display())))?;
+    if editor.is_some() {
+        disown.carry_out(disks.main())?;
     }
     let outcome = match editor {
         Some(editor) => {
@@ -181,8 +212,8 @@ pub(super) fn accept_loss(
     if damages.iter().any(|damage| damage.logs.is_empty()) {
         plan.push(REUSE_WARNING.to_owned());
     }
-    let disowns = is_relied_on(&args.target, None)?;
-    finish(plan, &args.target, disowns, editor, out, |editor| {
+    let disown = Disown::for_loss(&args.target, None)?;
+    finish(plan, &args.target, disown, editor, out, |editor| {
         editor.accept_loss(keep)
     })
 }
@@ -239,8 +270,8 @@ pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, Com
         ));
         logs.push((log, next));
     }
-    let disowns = is_relied_on(&args.target, Some(&logs))?;
-    finish(plan, &args.target, disowns, editor, out, |editor| {
+    let disown = Disown::for_loss(&args.target, Some(&logs))?;
+    finish(plan, &args.target, disown, editor, out, |editor| {
         editor.delete(&logs)
     })
 }

@@ -16,7 +16,7 @@ use super::Result;
 use crate::catalog::engine::import::tenant_keys;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::Goal;
-use crate::catalog::engine::store::Step;
+use crate::catalog::engine::store::{Change, Step};
 use crate::catalog::engine::values::{
     Cluster, ClusterState, Id, Spec, TenantKeys, Unknown, MAX_SHARDS,
 };
@@ -272,16 +272,22 @@ impl Create {
     fn plan(&self, view: &View) -> Result<Plan> {
         expect_state(view, ClusterState::Running)?;
         let name = match &self.declaration.name {
-            Subject::Tenant(id) if !view.tenants.contains_key(id) => {
-                return self.declaration.tenant(view, id)
+            Subject::Tenant(id) => {
+                let plan = self.declaration.tenant(view, id)?;
+                let Some(old) = view.tenants.get(id) else {
+                    return Ok(plan);
+                };
+                let is_alike = matches!(&plan.steps[0].changes[0], Change::Put { value, .. } if *value == old.text);
+                return unchanged(is_alike, &format!("tenant/{id}"));
             }
-            Subject::Sharded(name) if !view.specs.contains_key(name) => name,
-            _ => {
-                return Err(CommandError::usage(
-                    "it exists already; change it with `felix-uring cluster set`",
-                ))
-            }
+            Subject::Sharded(name) => name,
+            Subject::Cluster => return unchanged(false, ""),
         };
+        if let Some(old) = view.specs.get(name) {
+            let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
+            let unknown = old.unknown.clone();
+            return unchanged(Spec { unknown, ..spec } == **old, &name.to_string());
+        }
         let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
         usage_unless(
             view.revision_of(&tenant) > 0,
@@ -302,6 +308,19 @@ impl Create {
                 "the earlier uses of this name took all its offsets; choose another",
             )
         })?;
+        let spec = self.spec(view, name, (first_generation, first_offset))?;
+        let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
+            .if_unchanged(&tenant, view.revision_of(&tenant))
+            .if_unchanged(&gone, view.revision_of(&gone));
+        Ok(plan_of("create", name, &spec, step))
+    }
+
+    fn spec(
+        &self,
+        view: &View,
+        name: &Name,
+        (first_generation, first_offset): (Generation, u64),
+    ) -> Result<Spec> {
         let defaults = Spec {
             shards: self.shards,
             replicas: 1,
@@ -317,12 +336,20 @@ impl Create {
             first_offset,
             unknown: Unknown::new(),
         };
-        let spec = self.declaration.applied_to(view, name, defaults)?;
-        let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
-            .if_unchanged(&tenant, view.revision_of(&tenant))
-            .if_unchanged(&gone, view.revision_of(&gone));
-        Ok(plan_of("create", name, &spec, step))
+        self.declaration.applied_to(view, name, defaults)
     }
+}
+
+/// Creating what exists alike succeeds, so that a script can be run again.
+fn unchanged(is_alike: bool, name: &str) -> Result<Plan> {
+    usage_unless(
+        is_alike,
+        "it exists already, with other settings; change it with `felix-uring cluster set`",
+    )?;
+    Ok(Plan::new(
+        format!("keep {name}, which exists already with these settings"),
+        Vec::new(),
+    ))
 }
 
 #[derive(Debug, Default, PartialEq, Args)]
@@ -448,6 +475,12 @@ impl Set {
                 ));
                 plan.password = Some(name.to_string());
             }
+        }
+        if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
+            plan.details.push(
+                "with fewer than 3 replicas its shards have no majority once a broker is lost"
+                    .to_owned(),
+            );
         }
         // The planner adds replicas by itself, but never takes any away.
         let count = self

@@ -9,9 +9,7 @@ use serde_json::{json, Value};
 use super::brokers::{items, text, Admins};
 use super::moves::count;
 use super::nesting::refuse_nested;
-use super::session::{
-    cluster_of, expect_state, refuse_any, set_state, shard_name, Consent, Plan, Store,
-};
+use super::session::{cluster_of, expect_state, refuse_any, set_state, Consent, Plan, Store};
 use super::Result;
 use crate::catalog::engine::key::Key;
 use crate::catalog::engine::shard::ShardState;
@@ -169,7 +167,9 @@ fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
             let own = (0..)
                 .zip(&spec.assignments)
                 .filter(|(_, it)| catalog.node(it.leader()).node_id == *node);
-            led.extend(own.map(|(shard, it)| (spec.shard_id(shard).to_string(), it.generation.0)));
+            led.extend(
+                own.map(|(shard, it)| (format!("{:#}", spec.shard_id(shard)), it.generation.0)),
+            );
         }
         let mut listed = items(&status["cores"])
             .flat_map(|core| items(&core["shards"]))
@@ -287,12 +287,12 @@ impl Export {
                 || state.goal.is_some()
                 || !state.joining.is_empty()
             {
-                faults.push(format!("{} is moving or has no leader", shard_name(id)));
+                faults.push(format!("{} is moving or has no leader", id.to_string()));
             }
             let absent = state.replicas.iter().filter(|node| view.is_absent(node));
             faults.extend(
                 absent.map(|node| {
-                    format!("{} has a replica on {node}, which is gone", shard_name(id))
+                    format!("{} has a replica on {node}, which is gone", id.to_string())
                 }),
             );
         }

@@ -2,6 +2,7 @@
 
 mod brokers;
 mod declare;
+mod list;
 mod migrate;
 mod moves;
 mod nesting;
@@ -30,6 +31,9 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster status --check\n  felix-uring cluster status --shard stream/t1/default/orders/17"
     )]
     Status(status::Status),
+    /// List the tenants with their key ids, and the streams and caches with their retention and sizes
+    #[command(after_help = "Example:\n  felix-uring cluster list")]
+    List(list::List),
     /// List the moves in progress and those that wait
     #[command(after_help = "Example:\n  felix-uring cluster plan")]
     Plan(session::Access),
@@ -62,9 +66,9 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster move stream/t1/default/orders/17 --leader b05\n  felix-uring cluster move stream/t1/default/orders/17 --from b02 --to b11 --wait"
     )]
     Move(moves::Move),
-    /// Spread replicas and leaderships over the active brokers
+    /// Spread replicas, bytes and leaderships over the active brokers
     #[command(after_help = "Example:\n  felix-uring cluster rebalance --dry-run")]
-    Rebalance(session::Consent),
+    Rebalance(moves::Rebalance),
     /// Name the leader of a shard that has none. This can give up records
     #[command(
         after_help = "Example:\n  felix-uring cluster promote stream/t1/default/orders/17 --to b11 --accept-loss"
@@ -89,6 +93,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
     match command {
         Command::Status(args) => return args.run(out),
         Command::Plan(access) => status::plan(access, out),
+        Command::List(args) => args.run(out),
         Command::Init(args) => args.run(out),
         Command::Create(args) => args.run(out),
         Command::Set(args) => args.run(out),
@@ -97,7 +102,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
         Command::Undrain(args) => args.undrain(out),
         Command::Replace(args) => args.remove(out),
         Command::Move(args) => args.run(out),
-        Command::Rebalance(consent) => moves::rebalance(consent, out),
+        Command::Rebalance(args) => args.run(out),
         Command::Promote(args) => args.run(out),
         Command::Import(args) => args.run(out),
         Command::Export(args) => args.run(out),

@@ -1,15 +1,16 @@
 //! `drain`, `undrain`, `replace`, `move` and `rebalance`. They write intents and goals; the planner does the work.
 
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::{ArgGroup, Args};
 
-use super::session::{
-    expect_state, names, refuse_any, shard_id, shard_name, state_of, Consent, Plan,
-};
+use super::brokers::Admins;
+use super::session::{expect_state, names, refuse_any, shard_id, state_of, Consent, Plan};
 use super::Result;
 use crate::catalog::engine::key::Key;
-use crate::catalog::engine::shard::{min_in_sync, Goal, ShardState};
+use crate::catalog::engine::shard::{min_in_sync, Goal, Replica, ShardState};
 use crate::catalog::engine::store::Step;
 use crate::catalog::engine::values::{ClusterState, Intent, Node};
 use crate::catalog::engine::view::{Versioned, View};
@@ -30,14 +31,27 @@ pub(super) fn count(view: &View, matches: impl Fn(&ShardState) -> bool) -> usize
     view.shards.values().filter(|state| matches(state)).count()
 }
 
-fn line(id: &ShardId, from: &[NodeId], to: &[NodeId]) -> String {
-    format!("{}: {} -> {}", shard_name(id), names(from), names(to))
+/// What changes if the shard gets these replicas and, if one is given, this leader.
+pub(super) fn describe(state: &ShardState, replicas: &[NodeId], leader: Option<&NodeId>) -> String {
+    let mut changes = Vec::new();
+    if BTreeSet::from_iter(replicas) != BTreeSet::from_iter(&state.replicas) {
+        changes.push(format!("{} -> {}", names(&state.replicas), names(replicas)));
+    }
+    match leader.filter(|node| **node != state.leader.node) {
+        Some(node) => changes.push(format!("leader {} -> {node}", state.leader.node)),
+        None if changes.is_empty() => changes.push(format!("preferred leader {}", replicas[0])),
+        None => {}
+    }
+    changes.join("; ")
 }
 
 /// Adds a shard's new goal to the plan.
 pub(super) fn aim(plan: &mut Plan, id: &ShardId, state: &Versioned<ShardState>, goal: Goal) {
+    plan.goals.push((id.clone(), goal.clone()));
     if state.goal.as_ref() != Some(&goal) {
-        plan.details.push(line(id, &state.replicas, &goal.replicas));
+        let leader = goal.first_leads.then(|| &goal.replicas[0]);
+        plan.details
+            .push(format!("{id}: {}", describe(state, &goal.replicas, leader)));
         let next = ShardState {
             goal: Some(goal),
             ..ShardState::clone(state)
@@ -45,6 +59,24 @@ pub(super) fn aim(plan: &mut Plan, id: &ShardId, state: &Versioned<ShardState>, 
         plan.steps
             .push(Step::put(&Key::Shard(id.clone()), state.revision, &next));
     }
+}
+
+/// What a shard risks on these replicas.
+fn dangers(view: &View, id: &ShardId, state: &ShardState, replicas: &[NodeId]) -> Vec<String> {
+    let new = replicas
+        .iter()
+        .filter(|node| !state.replicas.contains(node));
+    let full = new.filter(|node| view.is_full(node, id));
+    let mut dangers = Vec::from_iter(
+        full.map(|node| format!("{id} cannot be copied to {node} while its disk is full")),
+    );
+    if view
+        .better_spread(id, replicas, &state.leader.node, |_| true)
+        .is_some()
+    {
+        dangers.push(format!("{id} would have most of its replicas in one zone or rack; the planner moves one elsewhere when it can"));
+    }
+    dangers
 }
 
 #[derive(Debug, Args)]
@@ -107,18 +139,36 @@ impl Broker {
             plan.details.extend(needed.map(|(id, _)| {
                 format!(
                     "{} has fewer than 3 replicas and no majority while {me} is stopped",
-                    shard_name(id)
+                    id.to_string()
                 )
             }));
+            for (id, state) in view
+                .shards
+                .iter()
+                .filter(|(_, it)| it.replicas.contains(me) && !is_needed(it))
+            {
+                let away = Vec::from_iter(
+                    state
+                        .replicas
+                        .iter()
+                        .filter(|node| *node != me && !view.is_active(node)),
+                );
+                if state.replicas.len() - away.len() - 1 <= min_in_sync(state.replicas.len()) {
+                    plan.details.insert(0, format!("{id} has no majority without {me} and {}, so the drain waits until that is active again", names(away)));
+                }
+            }
             Ok(plan)
         };
         let has_duty = |view: &View, state: &ShardState| {
+            // A broker that is drained itself may be stopped at any time.
+            let stays = |it: &&Replica| view.is_present(it) && view.is_active(&it.node);
             let others = state
                 .in_sync
                 .iter()
-                .filter(|it| view.is_present(it))
+                .chain([&state.leader])
+                .filter(stays)
                 .count();
-            let is_relied_on = state.is_in_sync(me) || others < min_in_sync(state.replicas.len());
+            let is_relied_on = state.is_in_sync(me) || others <= min_in_sync(state.replicas.len());
             state.replicas.contains(me)
                 && state.replicas.len() > 1
                 && (state.leader.node == *me || (is_relied_on && !is_needed(state)))
@@ -147,15 +197,20 @@ impl Broker {
             for (id, state) in view.shards.iter().filter(|(_, state)| holds(state)) {
                 let next = without.replaced(id, state.target(), |node| node == me);
                 match next.contains(me) {
-                    true => stuck.push(shard_name(id)),
+                    true => stuck.push(id.to_string()),
                     false if is_orphan(view, state) => plan.details.insert(
                         0,
                         format!(
                             "{} has no leader and needs `felix-uring cluster promote`",
-                            shard_name(id)
+                            id.to_string()
                         ),
                     ),
-                    false => plan.details.push(line(id, &state.replicas, &next)),
+                    false => {
+                        plan.details
+                            .splice(..0, dangers(&without, id, state, &next));
+                        plan.details
+                            .push(format!("{id}: {}", describe(state, &next, None)));
+                    }
                 }
             }
             refuse_any(Exit::Failed, "no active broker is free to take these shards; start another broker, or lower their replicas:", &stuck)?;
@@ -206,15 +261,10 @@ pub(in crate::cli) struct Move {
 
 impl Move {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let has_arrived = |state: &ShardState| {
-            !is_moving(state)
-                && self.leader.iter().all(|node| *node == state.leader.node)
-                && self.to.iter().all(|node| state.replicas.contains(node))
-        };
         let pending = |view: &View| {
             view.shards
                 .get(&self.shard)
-                .is_some_and(|state| !has_arrived(state))
+                .is_some_and(|state| is_moving(state))
                 .into()
         };
         self.consent.run(out, |view| self.plan(view), pending)
@@ -257,7 +307,8 @@ impl Move {
             replicas.swap(0, at);
         }
         let first_leads = self.leader.is_some() || !replicas.contains(&state.leader.node);
-        let mut plan = Plan::new("move one shard (preferred leader first)", Vec::new());
+        let mut plan = Plan::new("move one shard", Vec::new());
+        plan.details = dangers(view, &self.shard, state, &replicas);
         aim(
             &mut plan,
             &self.shard,
@@ -271,34 +322,55 @@ impl Move {
     }
 }
 
-pub(super) fn rebalance(consent: &Consent, out: &mut dyn Write) -> Result<()> {
-    let plan = |view: &View| {
-        expect_state(view, ClusterState::Running)?;
-        let away = view
-            .nodes
-            .iter()
-            .filter(|(id, node)| node.intent != Intent::Leaving && !view.is_active(id));
-        let away: Vec<_> = away.map(|(id, _)| id.to_string()).collect();
-        refuse_any(
-            Exit::Failed,
-            "these brokers would lose all their replicas; first start, undrain or replace them:",
-            &away,
-        )?;
-        let (mut plan, mut copies) = (Plan::new("", Vec::new()), 0);
-        for (id, goal) in view.rebalance() {
-            let state = state_of(view, &id)?;
-            copies += goal
-                .replicas
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Rebalance {
+    #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Rebalance {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let sizes = OnceCell::new();
+        let plan = |view: &View| {
+            expect_state(view, ClusterState::Running)?;
+            let away = view
+                .nodes
                 .iter()
-                .filter(|node| !state.replicas.contains(node))
-                .count();
-            aim(&mut plan, &id, state, goal);
-        }
-        plan.summary = format!(
-            "move {} shards, copying {copies} replicas (preferred leader first)",
-            plan.steps.len()
-        );
-        Ok(plan)
-    };
-    consent.run(out, plan, |view| count(view, is_moving))
+                .filter(|(id, node)| node.intent != Intent::Leaving && !view.is_active(id));
+            let away: Vec<_> = away.map(|(id, _)| id.to_string()).collect();
+            refuse_any(
+                Exit::Failed,
+                "these brokers would lose all their replicas; first start, undrain or replace them:",
+                &away,
+            )?;
+            let sizes = sizes.get_or_init(|| self.admins.sizes(view));
+            let (mut plan, mut copies, mut bytes) = (Plan::new("", Vec::new()), 0, 0);
+            for (id, mut goal) in view.rebalance_with(sizes) {
+                let state = state_of(view, &id)?;
+                let new = Vec::from_iter(
+                    goal.replicas
+                        .iter()
+                        .filter(|node| !state.replicas.contains(node)),
+                );
+                if let Some(node) = new.iter().find(|node| view.is_full(node, &id)) {
+                    plan.details.insert(0, format!("{id} stays, because the disk of {node} is full; rebalance again afterwards"));
+                    continue;
+                }
+                copies += new.len();
+                bytes += new.len() as u64 * sizes.shards.get(&id).unwrap_or(&0);
+                // The planner would hand the shard back.
+                goal.first_leads = !view.is_full(&goal.replicas[0], &id);
+                aim(&mut plan, &id, state, goal);
+            }
+            plan.summary = format!(
+                "move {} shards, copying {copies} replicas of {}",
+                plan.steps.len(),
+                bytesize::ByteSize(bytes)
+            );
+            Ok(plan)
+        };
+        self.consent.run(out, plan, |view| count(view, is_moving))
+    }
 }

@@ -10,8 +10,7 @@ use serde::Deserialize;
 use super::brokers::Admins;
 use super::moves::count;
 use super::session::{
-    cluster_of, expect_state, listing, names, refuse_any, shard_id, shard_name, state_of, Consent,
-    Plan,
+    cluster_of, expect_state, listing, names, refuse_any, shard_id, state_of, Consent, Plan,
 };
 use super::Result;
 use crate::catalog::engine::key::{Key, Name};
@@ -190,7 +189,7 @@ impl Recover {
         );
         let (mut plan, mut doubts) = (Plan::new(summary, Vec::new()), Vec::new());
         for (id, state) in std::mem::take(&mut view.shards) {
-            let (name, key) = (shard_name(&id), Key::Shard(id));
+            let (name, key) = (id.to_string(), Key::Shard(id));
             let accepted = brokers
                 .iter()
                 .filter_map(|it| it.accepted.get(&key.to_string()));
@@ -309,7 +308,7 @@ impl Promote {
         expect_state(view, ClusterState::Running)?;
         let (state, name, to) = (
             state_of(view, &self.shard)?,
-            shard_name(&self.shard),
+            self.shard.to_string(),
             &self.to,
         );
         let leader = view.replica(to);

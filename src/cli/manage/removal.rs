@@ -2,9 +2,8 @@
 
 use std::sync::Once;
 
-use super::session::{names, Plan};
+use super::session::Plan;
 use crate::catalog::engine::key::Name;
-use crate::catalog::engine::removal::Fence;
 use crate::catalog::engine::view::View;
 
 /// `None` if the name is neither declared nor being removed.
@@ -40,20 +39,8 @@ pub(super) fn pending(view: &View, is_chosen: impl Fn(&Name) -> bool) -> usize {
     for (name, _, fence) in view.fences().filter(|(name, ..)| is_chosen(name)) {
         missing += fence.holders.len();
         if fence.holders.iter().all(|node| view.is_absent(node)) && !fence.is_outvoted() {
-            WARNED.call_once(|| tracing::warn!("{}", wait(name, fence)));
+            WARNED.call_once(|| tracing::warn!("{}", fence.describe(name)));
         }
     }
     missing
-}
-
-/// Each of the form "cause; remedy".
-pub(super) fn waits(view: &View) -> impl Iterator<Item = String> + '_ {
-    view.fences().map(|(name, _, fence)| wait(name, fence))
-}
-
-fn wait(name: &Name, fence: &Fence) -> String {
-    format!(
-        "the removal of {name} waits for {}, which may still serve it; start or reconnect them, or if they are stopped run `felix-uring cluster remove {name} --accept-loss`",
-        names(&fence.holders)
-    )
 }

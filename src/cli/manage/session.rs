@@ -1,5 +1,6 @@
 //! What all commands share: read the catalog, plan, ask, write, wait, report.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
@@ -8,12 +9,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{json, Value};
 
-use super::brokers::has_gone_back;
+use super::brokers::{behind, has_gone_back, statuses};
 use super::Result;
+pub(super) use crate::catalog::engine::health::names;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::member::Trouble;
-use crate::catalog::engine::shard::ShardState;
-use crate::catalog::engine::store::{Body, Change, Request, Step, StoreError, MAX_STEPS};
+use crate::catalog::engine::shard::{Goal, ShardState};
+use crate::catalog::engine::store::{Body, Change, Request, Step, StoreError};
 use crate::catalog::engine::values::{Cluster, ClusterState};
 use crate::catalog::engine::view::{Versioned, View};
 use crate::catalog::etcd;
@@ -64,15 +66,10 @@ pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str>
         .ok_or("write stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache")
 }
 
-/// A shard as commands take it.
-pub(super) fn shard_name(id: &ShardId) -> String {
-    format!("{}/{}", Name::of(id), id.shard)
-}
-
 pub(super) fn state_of<'a>(view: &'a View, id: &ShardId) -> Result<&'a Versioned<ShardState>> {
     view.shards
         .get(id)
-        .ok_or_else(|| CommandError::usage(format!("there is no shard {}", shard_name(id))))
+        .ok_or_else(|| CommandError::usage(format!("there is no shard {}", id.to_string())))
 }
 
 pub(super) fn cluster_of(view: &View) -> Result<&Versioned<Cluster>> {
@@ -84,18 +81,10 @@ pub(super) fn cluster_of(view: &View) -> Result<&Versioned<Cluster>> {
 
 pub(super) fn expect_state(view: &View, wanted: ClusterState) -> Result<&Versioned<Cluster>> {
     let cluster = cluster_of(view)?;
-    let why = match cluster.state {
-        state if state == wanted => return Ok(cluster),
-        ClusterState::Running => "the cluster is running on etcd; no migration is in progress",
-        ClusterState::Importing => {
-            "the cluster is being imported; first run `felix-uring cluster import --finish`"
-        }
-        ClusterState::Frozen => {
-            "the cluster was exported; first run `felix-uring cluster export --undo`"
-        }
-        ClusterState::Recovering => "an import or a recovery has not finished; run it again",
-    };
-    Err(CommandError::failed(why))
+    match cluster.state == wanted {
+        true => Ok(cluster),
+        false => Err(CommandError::failed(cluster.state.objection())),
+    }
 }
 
 pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> Step {
@@ -107,13 +96,6 @@ pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> St
             ..Cluster::clone(cluster)
         },
     )
-}
-
-pub(super) fn names<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
-    all.into_iter()
-        .map(|it| it.to_string())
-        .collect::<Vec<_>>()
-        .join(", ")
 }
 
 /// A heading, and the first lines of a list under it.
@@ -143,6 +125,8 @@ pub(super) struct Plan {
     pub steps: Vec<Step>,
     /// To be typed in place of "yes", because data is given up.
     pub password: Option<String>,
+    /// The moves that must have been made for the command to be done.
+    pub goals: Vec<(ShardId, Goal)>,
 }
 
 impl Plan {
@@ -152,7 +136,28 @@ impl Plan {
             details: Vec::new(),
             steps,
             password: None,
+            goals: Vec::new(),
         }
+    }
+
+    /// The moves that have ended otherwise than planned.
+    fn given_up(&self, view: &View) -> Vec<String> {
+        let is_met = |state: &ShardState, goal: &Goal| {
+            let is_held = goal
+                .replicas
+                .iter()
+                .all(|node| state.replicas.contains(node));
+            is_held && (!goal.first_leads || state.leader.node == goal.replicas[0])
+        };
+        let missed = self.goals.iter().filter_map(|(id, goal)| {
+            let state = view.shards.get(id).filter(|state| !is_met(state, goal))?;
+            Some(format!(
+                "{id} is on {}, led by {}",
+                names(&state.replicas),
+                state.leader.node
+            ))
+        });
+        missed.collect()
     }
 }
 
@@ -177,8 +182,10 @@ impl Store {
     }
 
     /// Returns whether every step was applied.
-    pub fn write(&self, view: &View, steps: &[Step]) -> Result<bool> {
-        for steps in steps.chunks(MAX_STEPS) {
+    pub fn write(&self, view: &View, mut rest: &[Step]) -> Result<bool> {
+        while !rest.is_empty() {
+            let steps;
+            (steps, rest) = rest.split_at(Step::fitting(rest));
             let cluster = view
                 .cluster
                 .as_ref()
@@ -267,19 +274,39 @@ impl Store {
         self.apply(|view| Ok(vec![set_state(&ours(view)?, cluster.state)]))
     }
 
-    /// Until `pending` counts no shards; etcd may be away meanwhile.
-    pub fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(timeout_s);
+    /// Until `pending` counts nothing; etcd may be away meanwhile. Returns the view in which it did.
+    pub fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
+        let (started, timeout) = (Instant::now(), Duration::from_secs(timeout_s));
         loop {
             let began = Instant::now();
-            match self.load().map(|view| pending(&view)) {
-                Ok(0) => return Ok(()),
-                left if Instant::now() >= deadline => {
-                    return Err(CommandError::failed(format!("not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`", left?)));
+            match self.load().map(|view| (pending(&view), view)) {
+                Ok((0, view)) => return Ok(view),
+                left if started.elapsed() >= timeout => {
+                    return Err(CommandError::failed(format!("not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`", left?.0)));
                 }
-                _ => std::thread::sleep(WAIT_STEP.max(began.elapsed())),
+                _ => std::thread::sleep(
+                    (started.elapsed() / 2)
+                        .clamp(WAIT_STEP / 10, WAIT_STEP)
+                        .max(began.elapsed()),
+                ),
             }
         }
+    }
+
+    /// Until `pending` counts nothing, and the brokers serve their clients by a catalog in which that is so.
+    fn wait_until_served(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
+        let done_at = Cell::new(None);
+        self.wait(timeout_s, |view| match pending(view) {
+            0 => {
+                let revision = done_at.get().unwrap_or_else(|| view.last_change());
+                done_at.set(Some(revision));
+                behind(view, revision)
+            }
+            left => {
+                done_at.set(None);
+                left
+            }
+        })
     }
 }
 
@@ -333,12 +360,17 @@ impl Consent {
         let (outcome, opening) = if self.dry_run {
             ("dry_run", "would".to_owned())
         } else if self.wait {
-            store.wait(self.timeout, pending)?;
+            let view = store.wait_until_served(self.timeout, pending)?;
+            let heading = "the planner has given these moves up, because a broker was lost or a copy outlasted --move-timeout (see `felix-uring cluster set`):";
+            refuse_any(Exit::Failed, heading, &plan.given_up(&view))?;
             (
                 "done",
                 format!("done in {:.1} s:", began.elapsed().as_secs_f64()),
             )
-        } else if store.load().is_ok_and(|view| pending(&view) == 0) {
+        } else if store
+            .load()
+            .is_ok_and(|view| pending(&view) == 0 && plan.given_up(&view).is_empty())
+        {
             ("done", "done:".to_owned())
         } else {
             ("started", "started:".to_owned())
@@ -360,12 +392,16 @@ impl Consent {
     ) -> Result<()> {
         let store = self.access.open()?;
         let view = store.load()?;
-        if has_gone_back(&view) {
+        if has_gone_back(&statuses(&view, view.nodes.keys())) {
             return Err(CommandError::failed(Trouble::WentBack));
         }
-        let first = plan(&view)?;
+        let mut first = plan(&view)?;
         if !first.steps.is_empty() && self.confirm(&first)? {
-            store.apply(|view| Ok(plan(view)?.steps))?;
+            store.apply(|view| {
+                let latest = plan(view)?;
+                first.goals = latest.goals;
+                Ok(latest.steps)
+            })?;
         }
         self.finish(out, &store, &first, pending)
     }

@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
+use crate::admin::health::problems;
+use crate::catalog::engine::key::Name;
+
 /// Followers named on the page; `--lag` has all.
 const MAX_FOLLOWERS: usize = 10;
 
@@ -29,6 +32,14 @@ fn text(value: &Value) -> String {
     }
 }
 
+/// A field as text, with a shard spelt as commands take it.
+fn field(object: &Value, key: &str) -> String {
+    let shard = object[key].as_str().filter(|_| key == "shard");
+    shard
+        .and_then(Name::parse_shard)
+        .map_or_else(|| text(&object[key]), |it| it.to_string())
+}
+
 fn mebibytes(value: &Value) -> String {
     format!(
         "{:.1} MiB",
@@ -39,7 +50,7 @@ fn mebibytes(value: &Value) -> String {
 /// The template with each `<key>` replaced by that field of the object.
 pub(in crate::cli) fn fill(object: &Value, template: &str) -> String {
     let part = |part: &str| match part.split_once('>') {
-        Some((key, rest)) => text(&object[key]) + rest,
+        Some((key, rest)) => field(object, key) + rest,
         None => part.to_owned(),
     };
     template.split('<').map(part).collect()
@@ -137,7 +148,7 @@ pub(in crate::cli) fn table(fields: &[&str], rows: &[Value]) -> String {
     let mut lines = vec![String::new(); rows.len() + 1];
     for field in fields {
         // Clients choose some of these names.
-        let cell = |row: &Value| text(&row[field]).replace(char::is_control, "?");
+        let cell = |row: &Value| self::field(row, field).replace(char::is_control, "?");
         let cells: Vec<_> = [field.to_uppercase()]
             .into_iter()
             .chain(rows.iter().map(cell))
@@ -161,63 +172,6 @@ pub(in crate::cli) fn table(fields: &[&str], rows: &[Value]) -> String {
 
 fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// What needs attention. Shards are counted by the gauges, because the lists are cut.
-pub(super) fn problems(status: &Value) -> Vec<String> {
-    let metrics = &status["metrics"];
-    let gauge = |key: &str| metrics[key].as_u64().unwrap_or(0);
-    let counts = [
-        (items(&status["failures"]).len() as u64, "failures"),
-        (gauge("shards_without_quorum"), "shards without a quorum"),
-        (gauge("shards_under_replicated"), "under-replicated shards"),
-        (
-            gauge("replicated_shards_led").saturating_sub(gauge("replicated_shards_open")),
-            "shards not open",
-        ),
-        (
-            gauge("replicas_halted"),
-            "halted replicas (see /replication/halted)",
-        ),
-    ];
-    let counted = counts.iter().filter(|(count, _)| *count > 0);
-    let mut problems: Vec<_> = counted
-        .map(|(count, what)| format!("{what}: {count}"))
-        .collect();
-    let faults = [
-        (
-            status["state"] != "ready"
-                || items(&status["cores"])
-                    .iter()
-                    .any(|core| core["phase"] != "serving"),
-            "the broker is not ready",
-        ),
-        (
-            status["catalog"]["error"].is_string(),
-            "the catalog is not in force",
-        ),
-        (
-            status["catalog"]["trouble"].is_string(),
-            "etcd is not usable",
-        ),
-        (
-            items(&status["data_dirs"])
-                .iter()
-                .any(|dir| dir["state"] == "full"),
-            "a data directory is full",
-        ),
-        (
-            metrics["shards_without_quorum"].is_null(),
-            "this release does not report on its followers",
-        ),
-    ];
-    problems.extend(
-        faults
-            .iter()
-            .filter(|(holds, _)| *holds)
-            .map(|(_, what)| what.to_string()),
-    );
-    problems
 }
 
 pub(super) fn lag_text(lag: &Value) -> String {

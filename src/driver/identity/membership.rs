@@ -1,18 +1,22 @@
 //! What a data directory keeps of its cluster on etcd: a copy of the catalog, and its storage id.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use storage_uring::datadir::{Layout, Meta};
 
 use super::files::{read_if_present, remove, replace};
+use crate::catalog::engine::key::Name;
 use crate::catalog::engine::remembered::Remembered;
 use crate::catalog::engine::values::Id;
 use crate::driver::serve::start_error;
 use crate::driver::ServeError;
+use crate::ids::ShardId;
 
 const CATALOG: &str = "catalog.json";
 const DISOWNED: &str = "disowned";
+const DISOWNED_SHARDS: &str = "disowned-shards";
 
 pub(crate) fn read_remembered(dir: &Path) -> Result<Option<Remembered>, ServeError> {
     let path = dir.join(CATALOG);
@@ -51,4 +55,30 @@ pub(crate) fn storage_id(dir: &Path) -> Result<Id, ServeError> {
 /// Changes the storage id. The caller holds the directory's lock.
 pub(crate) fn disown(dir: &Path) -> io::Result<()> {
     replace(&dir.join(DISOWNED), &rand::random::<[u8; 8]>())
+}
+
+/// The shards whose logs were deleted by hand, and that the catalog may still rely on: one a line.
+pub(crate) fn read_disowned_shards(dir: &Path) -> Result<BTreeSet<ShardId>, ServeError> {
+    let path = dir.join(DISOWNED_SHARDS);
+    let bytes = read_if_present(&path)?.unwrap_or_default();
+    let shards = String::from_utf8_lossy(&bytes)
+        .lines()
+        .map(Name::parse_shard)
+        .collect();
+    Option::ok_or_else(shards, || {
+        ServeError::Damaged(format!(
+            "{} is damaged; run `felix-uring log disown` on the data directory, then remove the file",
+            path.display()
+        ))
+    })
+}
+
+/// Replaces that list. The caller holds the directory's lock.
+pub(crate) fn disown_shards(dir: &Path, shards: &BTreeSet<ShardId>) -> io::Result<()> {
+    let lines = String::from_iter(shards.iter().map(|shard| format!("{shard}\n")));
+    replace(&dir.join(DISOWNED_SHARDS), lines.as_bytes())
+}
+
+pub(crate) fn forget_disowned_shards(dir: &Path) -> io::Result<()> {
+    remove(&dir.join(DISOWNED_SHARDS))
 }

@@ -16,7 +16,9 @@ use tokio::sync::watch;
 
 use super::core::Control;
 use super::identity::files;
-use super::identity::membership::{read_remembered, remember, storage_id};
+use super::identity::membership::{
+    forget_disowned_shards, read_disowned_shards, read_remembered, remember, storage_id,
+};
 use super::serve::start_error;
 use super::signals::Signals;
 use super::ServeError;
@@ -72,6 +74,8 @@ pub(super) struct Membership {
     peers: Arc<Catalog>,
     saved: Option<Arc<Checkpoint>>,
     save_failed_at: Option<Instant>,
+    /// The directory still lists shards whose logs were deleted by hand.
+    has_disowned: bool,
 }
 
 impl Membership {
@@ -88,7 +92,10 @@ impl Membership {
         let remembered = read_remembered(dir)?;
         let is_new = remembered.is_none();
         let admission = Admission::new(config, remembered.as_ref(), recovered, state)?;
-        let member = thread::member(config, storage_id(dir)?, remembered);
+        let mut member = thread::member(config, storage_id(dir)?, remembered);
+        let disowned = read_disowned_shards(dir)?;
+        let has_disowned = !disowned.is_empty();
+        member.disown(disowned);
         let (stage, stages) = watch::channel(Stage::Start);
         let reports = thread::spawn(member, etcd, admission, state, cores, stages)
             .map_err(|error| start_error("cannot start the catalog thread", &error))?;
@@ -128,8 +135,9 @@ impl Membership {
             peers: Arc::clone(&catalog),
             saved: None,
             save_failed_at: None,
+            has_disowned,
         };
-        if is_new {
+        if is_new || has_disowned {
             // No record may be stored before the directory knows its cluster.
             membership
                 .save()
@@ -162,6 +170,10 @@ impl Membership {
     }
 
     fn save(&mut self) -> std::io::Result<()> {
+        if self.has_disowned && self.reports.borrow().has_registered {
+            forget_disowned_shards(&self.dir)?;
+            self.has_disowned = false;
+        }
         let (next, saved) = (
             self.reports.borrow().checkpoint.clone(),
             self.saved.as_ref(),

@@ -26,6 +26,7 @@ use crate::proto::MonoTime;
 
 /// Timers stand still while the host is suspended, and the member's clock does not.
 const LONGEST_SLEEP: Duration = Duration::from_millis(250);
+const SERVED_POLL: Duration = Duration::from_millis(10);
 const INBOX_RETRY: Duration = Duration::from_millis(2);
 /// Beyond it the watch is not read.
 const WAITING_EVENTS: usize = 16;
@@ -74,6 +75,8 @@ pub(super) fn spawn(
         stage: Stage::Start,
         report: Report::default(),
         view: None,
+        served_revision: 0,
+        distributed_at: MonoTime::ZERO,
         version: 0,
         checkpoint_version: 0,
         checkpoint_from: MonoTime::ZERO,
@@ -136,6 +139,9 @@ struct Driver {
     report: Report,
     /// For `/catalog`: the view of the last catalog or checkpoint, whichever is newer.
     view: Option<Arc<View>>,
+    /// The cores serve by every change up to here.
+    served_revision: Revision,
+    distributed_at: MonoTime,
     /// Counts the catalogs given to the cores.
     version: u64,
     checkpoint_version: u64,
@@ -200,7 +206,12 @@ impl Driver {
         self.checkpoint(now);
         // Before the cores get the catalog: `cluster recover` must find the leader of every accepted generation.
         self.publish_status(now);
-        let mut sleep = LONGEST_SLEEP;
+        // Commands wait for the served revision.
+        let is_recent = now < self.distributed_at + LONGEST_SLEEP;
+        let mut sleep = match is_recent && self.served_revision < self.member.view().revision {
+            true => SERVED_POLL,
+            false => LONGEST_SLEEP,
+        };
         for core in &mut self.cores {
             // An earlier catalog must not follow the one that the cores start with.
             if self.stage != Stage::Start && core.flush() {
@@ -247,7 +258,7 @@ impl Driver {
     fn distribute(&mut self, catalog: &Catalog, now: MonoTime) {
         self.view = catalog.shared_view();
         let catalog = self.admission.in_force(catalog, now);
-        self.version += 1;
+        (self.version, self.distributed_at) = (self.version + 1, now);
         let mut snapshot = catalog_snapshot(&catalog, &self.admission.config.node_id, self.version);
         snapshot.error.clone_from(&self.admission.objection);
         self.state.publish_catalog(snapshot);
@@ -289,6 +300,15 @@ impl Driver {
         };
         report.finished = is_finished.then_some(self.stage);
         report.trouble = member.trouble().map(|(trouble, _)| trouble.to_string());
+        let distributed = report.catalog.as_deref().and_then(Catalog::view);
+        if let Some(view) = distributed.filter(|it| self.state.is_served(it.revision)) {
+            self.served_revision = if member.has_news() {
+                view
+            } else {
+                member.view()
+            }
+            .revision;
+        }
         let metrics = self.state.metrics().control();
         metrics.catalog_trouble.set(report.trouble.is_some().into());
         metrics.catalog_revision.set(member.view().revision);
@@ -296,6 +316,7 @@ impl Driver {
         self.state.publish_member(MemberSnapshot {
             storage: member.storage(),
             revision: member.view().revision,
+            served_revision: self.served_revision,
             planner: member.view().planner().map(|holder| holder.node.clone()),
             trouble: report.trouble.clone(),
             trouble_for_s: member

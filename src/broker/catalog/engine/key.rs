@@ -2,11 +2,9 @@
 
 use std::fmt;
 
-use percent_encoding::{percent_decode_str, utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
+use percent_encoding::{percent_decode_str, utf8_percent_encode};
 
-use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
-
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId, ESCAPED};
 
 /// A stream or a cache. Displayed as in keys: `stream/t1/default/orders`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,8 +57,13 @@ impl Name {
         parts.next().is_none().then_some(name)
     }
 
-    /// `stream/t1/default/orders/17`.
+    /// `stream/t1/default/orders/17`, or `stream:t1/default/orders#17` as the admin port's JSON has it.
     pub fn parse_shard(text: &str) -> Option<ShardId> {
+        if let Some((kind @ ("stream" | "cache"), rest)) = text.split_once(':') {
+            let (name, number) = rest.rsplit_once('#')?;
+            let name = Self::parse(&format!("{kind}/{}", name.replace('%', "%25")))?;
+            return Some(name.shard(number.parse().ok()?));
+        }
         let (name, number) = text.rsplit_once('/')?;
         Some(Self::parse(name)?.shard(number.parse().ok()?))
     }
@@ -142,7 +145,10 @@ mod tests {
         let Some(Key::Shard(id)) = Key::parse(text) else {
             panic!("not a shard");
         };
-        assert_eq!(id.to_string(), "cache:t 1/a/b/ä_-.%#17");
+        assert_eq!(format!("{id:#}"), "cache:t 1/a/b/ä_-.%#17");
+        assert_eq!(Name::parse_shard(&id.to_string()), Some(id.clone()));
+        let other = Name::parse_shard("stream:t/n/50%41#2").unwrap();
+        assert_eq!(other.to_string(), "stream/t/n/50%2541/2");
         assert_eq!(Key::Shard(id).to_string(), text);
         for other in [
             "spec/stream/t/n",

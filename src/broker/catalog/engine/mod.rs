@@ -4,9 +4,13 @@
 //! it, registers the broker, stores what the broker's leaders propose and, when elected, plans.
 //! Every write compares the revision it was decided on, so one that lands late or twice does nothing.
 
+#[doc(hidden)]
+pub mod disks;
 #[cfg(feature = "runtime")]
 pub mod etcd;
 pub mod export;
+#[doc(hidden)]
+pub mod health;
 pub mod import;
 pub mod key;
 pub mod member;
@@ -14,6 +18,8 @@ pub mod nesting;
 pub mod notice;
 pub mod placement;
 pub mod planner;
+#[doc(hidden)]
+pub mod rebalance;
 pub mod remembered;
 pub mod removal;
 mod routes;

@@ -6,7 +6,7 @@ use super::key::Name;
 use super::shard::Replica;
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Core to member, in order. A newer notice about a shard, a peer or a fence replaces the older one.
+/// Core to member, in order. A newer notice about a shard, a peer, a fence or a disk replaces the older one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
     Proposal(Proposal),
@@ -16,6 +16,7 @@ pub enum Notice {
         is_silent: bool,
     },
     Fenced(Fenced),
+    Disk(super::disks::CoreDisk),
 }
 
 /// A broker has stopped serving a removed name, for good.

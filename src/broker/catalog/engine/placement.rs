@@ -1,21 +1,20 @@
 //! Which brokers should hold a shard: the file's ranking, weighted, and spread over zones and racks.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
-use super::shard::{Goal, ShardState};
+use super::shard::ShardState;
 use super::view::View;
 use crate::catalog::placement::weighted_score;
 use crate::ids::{NodeId, ShardId};
 
 impl View {
-    fn weight(&self, node: &NodeId) -> u8 {
+    pub(super) fn weight(&self, node: &NodeId) -> u8 {
         self.nodes
             .get(node)
             .map_or(1, |node| node.weight.clamp(1, 16))
     }
 
-    fn score(&self, shard: &ShardId, node: &NodeId) -> u64 {
+    pub(super) fn score(&self, shard: &ShardId, node: &NodeId) -> u64 {
         weighted_score(shard, node, self.weight(node))
     }
 
@@ -40,15 +39,23 @@ impl View {
             })
     }
 
-    fn active(&self) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn active(&self) -> impl Iterator<Item = &NodeId> {
         self.live.keys().filter(|node| self.is_active(node))
     }
 
-    /// The best active broker that is not among `held`.
+    /// The best active broker that is not among `held`: not full, then in another zone and rack, then with room to spare.
     pub fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
         let free = self.active().filter(|node| !held.contains(node));
-        free.min_by_key(|node| (self.crowding(node, held), Reverse(self.score(shard, node))))
-            .cloned()
+        let rank = |node: &&NodeId| {
+            let (crowding, score) = (self.crowding(node, held), self.score(shard, node));
+            (
+                self.is_full(node, shard),
+                crowding,
+                self.is_tight(node),
+                Reverse(score),
+            )
+        };
+        free.min_by_key(rank).cloned()
     }
 
     /// Adds to `held` until there are `count` or no broker is left.
@@ -98,83 +105,42 @@ impl View {
         kept
     }
 
-    /// The moves that put every shard where the ranking of the active brokers wants it, with no broker
-    /// above 110 % of its share of replicas or leaderships, as far as zones and racks allow.
-    pub fn rebalance(&self) -> Vec<(ShardId, Goal)> {
-        let mut placed: Vec<(&ShardId, Vec<NodeId>)> = Vec::new();
-        for (id, state) in &self.shards {
-            let replicas = self.place(id, Vec::new(), state.target().len());
-            if replicas.len() == state.target().len() {
-                placed.push((id, replicas));
-            }
-        }
-        self.even_out(&mut placed, usize::MAX, |replicas, at, to| {
-            let others = || replicas.iter().filter(|node| **node != replicas[at]);
-            let fits = !replicas.contains(to)
-                && self.crowding(to, others()) <= self.crowding(&replicas[at], others());
-            if fits {
-                replicas[at] = to.clone();
-            }
-            fits
-        });
-        self.even_out(&mut placed, 1, |replicas, at, to| {
-            let found = replicas.iter().position(|node| node == to);
-            found.map(|other| replicas.swap(at, other)).is_some()
-        });
-        placed.retain(|(id, replicas)| {
-            let state = &self.shards[*id];
-            let is_same_set = replicas.iter().all(|node| state.target().contains(node));
-            !is_same_set || replicas[0] != state.target()[0] || replicas[0] != state.leader.node
-        });
-        let goal = |replicas| Goal {
-            replicas,
-            first_leads: true,
-        };
-        placed
-            .into_iter()
-            .map(|(id, replicas)| (id.clone(), goal(replicas)))
-            .collect()
-    }
-
-    /// Counts the first `places` of each list. Overloaded brokers `give` away where they rank lowest.
-    fn even_out(
+    /// If most of `replicas` share a zone or a rack and some broker that `may_take` one would spread them better:
+    /// the replicas with that one exchanged. A follower moves rather than the leader.
+    #[doc(hidden)]
+    pub fn better_spread(
         &self,
-        placed: &mut [(&ShardId, Vec<NodeId>)],
-        places: usize,
-        give: impl Fn(&mut [NodeId], usize, &NodeId) -> bool,
-    ) {
-        let mut load: BTreeMap<NodeId, usize> =
-            self.active().map(|node| (node.clone(), 0)).collect();
-        let mut held = Vec::new();
-        for (index, (id, replicas)) in placed.iter().enumerate() {
-            for (at, node) in replicas.iter().enumerate().take(places) {
-                *load.entry(node.clone()).or_default() += 1;
-                held.push((self.score(id, node), index, at));
+        shard: &ShardId,
+        replicas: &[NodeId],
+        leader: &NodeId,
+        may_take: impl Fn(&NodeId) -> bool,
+    ) -> Option<Vec<NodeId>> {
+        let improved = |at: usize| {
+            let others = || replicas.iter().filter(|node| **node != replicas[at]);
+            let (zone, rack) = self.crowding(&replicas[at], others());
+            let is_majority = |shared: usize| shared > 0 && 2 * (shared + 1) > replicas.len();
+            if !is_majority(zone) && !is_majority(rack) {
+                return None;
             }
-        }
-        held.sort_unstable();
-        let weight = |node: &NodeId| usize::from(self.weight(node));
-        let total: usize = load.keys().map(weight).sum();
-        let limit = |node: &NodeId| {
-            let share = held.len() * weight(node);
-            (share * 11 / (total * 10)).max(share.div_ceil(total))
+            // A broker without a label may stand anywhere.
+            let better = self.nodes.iter().filter_map(|(id, node)| {
+                let there = self.crowding(id, others());
+                let helps = (is_majority(zone) && node.zone.is_some() && there.0 < zone)
+                    || (is_majority(rack)
+                        && node.rack.is_some()
+                        && there.0 <= zone
+                        && there.1 < rack);
+                (helps && !replicas.contains(id) && may_take(id))
+                    .then(|| (there, Reverse(self.score(shard, id)), id))
+            });
+            let mut next = replicas.to_vec();
+            next[at] = better.min()?.2.clone();
+            Some(next)
         };
-        for &(_, index, at) in &held {
-            let replicas = &mut placed[index].1;
-            let from = replicas[at].clone();
-            if load[&from] <= limit(&from) {
-                continue;
-            }
-            let mut free: Vec<_> = self
-                .active()
-                .filter(|node| load[*node] < limit(node))
-                .collect();
-            free.sort_by_key(|node| load[*node] * 16 / weight(node));
-            if let Some(to) = free.into_iter().find(|to| give(replicas, at, to)) {
-                *load.entry(from).or_default() -= 1;
-                *load.entry(to.clone()).or_default() += 1;
-            }
-        }
+        let movable = (0..replicas.len())
+            .rev()
+            .filter(|at| replicas[*at] != *leader);
+        movable.into_iter().find_map(improved)
     }
 }
 
@@ -216,8 +182,9 @@ mod tests {
                 process: Id(1),
                 started_s: 0,
                 stopping: false,
-                suspects: BTreeMap::new(),
+                suspects: Default::default(),
                 rejects: None,
+                disks: Default::default(),
             };
             put(view, Key::Live(id), &live);
         }
@@ -287,5 +254,83 @@ mod tests {
                 .count();
             assert!(holds <= 330 && leads <= 110, "{node}: {holds}, {leads}");
         }
+    }
+
+    fn named(names: &[&str]) -> Vec<NodeId> {
+        names.iter().map(|it| NodeId::new(it).unwrap()).collect()
+    }
+
+    #[test]
+    fn new_replicas_avoid_full_and_nearly_full_brokers() {
+        let mut view = View::default();
+        join(&mut view, &["full", "tight", "a", "b"], 1);
+        let nodes = named(&["full", "tight"]);
+        let mut live = Live::clone(&view.live[&nodes[0]]);
+        live.disks.used_percent = 85;
+        put(&mut view, Key::Live(nodes[1].clone()), &live);
+        (live.disks.cores, live.disks.full_cores) = (1, [0].into());
+        put(&mut view, Key::Live(nodes[0].clone()), &live);
+        for id in shards() {
+            assert_eq!(
+                view.place(&id, Vec::new(), 4)[2..],
+                named(&["tight", "full"])
+            );
+        }
+    }
+
+    #[test]
+    fn a_majority_leaves_its_zone_or_rack_where_that_is_possible() {
+        let mut view = View::default();
+        join(&mut view, &["a-x-1", "a-x-2", "a-y-1", "b-x-1", "plain"], 1);
+        let id = shards().next().unwrap();
+        let spread = |view: &View, from: &[&str]| {
+            let replicas = named(from);
+            view.better_spread(&id, &replicas, &replicas[0], |_| true)
+        };
+        let racks_apart = ["a-x-1", "a-y-1", "b-x-1"];
+        assert_eq!(
+            spread(&view, &["a-x-1", "a-x-2", "b-x-1"]),
+            Some(named(&racks_apart))
+        );
+        // Two zones always leave two of three together.
+        assert_eq!(spread(&view, &racks_apart), None);
+        join(&mut view, &["c-x-1"], 1);
+        assert_eq!(
+            spread(&view, &racks_apart),
+            Some(named(&["a-x-1", "c-x-1", "b-x-1"]))
+        );
+        assert_eq!(spread(&view, &["a-x-1", "c-x-1", "b-x-1"]), None);
+    }
+
+    #[test]
+    fn a_rebalance_evens_out_bytes_within_capacities_and_ends() {
+        use crate::catalog::engine::rebalance::Sizes;
+        const GB: u64 = 1 << 30;
+        let mut view = View::default();
+        join(&mut view, &["a", "b", "c", "d"], 1);
+        let (nodes, mut sizes) = (named(&["a", "b", "c", "d"]), Sizes::default());
+        for id in shards() {
+            let replicas = view.place(&id, Vec::new(), 1);
+            // All large shards rank the same broker first.
+            sizes
+                .shards
+                .insert(id.clone(), if replicas[0] == nodes[0] { GB } else { 1 });
+            assign(&mut view, id, replicas);
+        }
+        sizes.capacities.insert(nodes[3].clone(), 10 * GB);
+        for (id, goal) in view.rebalance_with(&sizes) {
+            assign(&mut view, id, goal.replicas);
+        }
+        assert_eq!(view.rebalance_with(&sizes), []);
+        let stored = |node: &NodeId| -> u64 {
+            let held = view
+                .shards
+                .iter()
+                .filter(|(_, it)| it.replicas.contains(node));
+            held.map(|(id, _)| sizes.shards[id]).sum()
+        };
+        let total: u64 = nodes.iter().map(stored).sum();
+        assert!(stored(&nodes[3]) <= 10 * GB);
+        assert!(nodes.iter().all(|node| stored(node) <= total * 2 / 5));
     }
 }

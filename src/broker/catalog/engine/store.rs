@@ -10,6 +10,10 @@ use super::values::encode;
 
 /// Steps in one transaction; etcd allows 128 operations, those of the longest step included.
 pub const MAX_STEPS: usize = 100;
+/// Bytes of the steps in one transaction, well below the 1.5 MiB that etcd allows.
+const MAX_BYTES: usize = 1 << 20;
+/// Allows for the cluster's prefix and the framing of a key.
+const KEY_OVERHEAD_BYTES: usize = 512;
 /// Keys in one page.
 pub const PAGE_KEYS: usize = 1000;
 
@@ -83,6 +87,33 @@ impl Step {
     pub fn if_unchanged(mut self, key: &Key, read_at: Revision) -> Self {
         self.unchanged.push((key.to_string(), read_at));
         self
+    }
+
+    fn bytes(&self) -> usize {
+        // The first key is also read, and a prefix is sent with the end of its range.
+        let compared = self.unchanged.iter().chain(self.unchanged.first());
+        let changed = self.changes.iter().map(|change| match change {
+            Change::Put { key, value, .. } => key.len() + value.len(),
+            Change::Delete(key) => key.len(),
+            Change::DeletePrefix(key) => 2 * key.len() + KEY_OVERHEAD_BYTES,
+        });
+        let parts = compared.map(|(key, _)| key.len()).chain(changed);
+        parts.map(|bytes| bytes + KEY_OVERHEAD_BYTES).sum()
+    }
+
+    /// How many of the first steps fit one transaction; at least one, if there is one.
+    pub fn fitting<'a>(steps: impl IntoIterator<Item = &'a Self>) -> usize {
+        let mut bytes = 0;
+        let fits = |(at, step): &(usize, &Self)| {
+            bytes += step.bytes();
+            *at == 0 || bytes <= MAX_BYTES
+        };
+        steps
+            .into_iter()
+            .take(MAX_STEPS)
+            .enumerate()
+            .take_while(fits)
+            .count()
     }
 }
 

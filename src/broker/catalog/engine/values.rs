@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::disks::Disks;
 use super::removal::Fence;
 use super::store::Revision;
 use crate::catalog::Consistency;
@@ -19,8 +20,10 @@ const VERSION: u64 = 1;
 const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
 /// The broker confirms removals. No cluster needs it, so older releases can still join.
 pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
+/// The broker's leases as a leader last a quarter of those of older releases.
+pub(crate) const SHORT_LEASES: &str = "short-leases";
 /// What this release knows of [`Cluster::needs`], and registers in [`Node::features`].
-pub(crate) const FEATURES: &[&str] = &[IN_SYNC_REPLICAS, FENCES_REMOVALS];
+pub(crate) const FEATURES: &[&str] = &[IN_SYNC_REPLICAS, FENCES_REMOVALS, SHORT_LEASES];
 /// Shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
 
@@ -196,6 +199,8 @@ pub struct Live {
     pub suspects: BTreeMap<NodeId, Revision>,
     /// The process whose claim to this node id it rejects.
     pub rejects: Option<Id>,
+    #[serde(default, skip_serializing_if = "Disks::is_unremarkable")]
+    pub disks: Disks,
 }
 
 /// The holder of the key `planner`, or of a claim to a node id.

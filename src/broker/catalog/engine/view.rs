@@ -169,7 +169,15 @@ impl View {
             }
             Key::Live(id) => {
                 let live = read::<Live>(entry)?;
-                let role = |live: &Versioned<Live>| (live.process, live.stopping);
+                fn role(live: &Versioned<Live>) -> impl PartialEq + '_ {
+                    let disks = &live.disks;
+                    (
+                        live.process,
+                        live.stopping,
+                        &disks.full_cores,
+                        &disks.damaged,
+                    )
+                }
                 is_news = live.as_ref().map(role) != self.live.get(id).map(role);
                 set(&mut self.live, id, live);
             }
@@ -204,6 +212,18 @@ impl View {
             Key::Gone(name) => of(self.gone.get(name)),
             Key::Shard(id) => of(self.shards.get(id)),
         }
+    }
+
+    /// The revision of the latest write to a key that is still there, leased ones aside. [`Self::revision`] also rises
+    /// with the keys of others in the same store, which no broker hears of.
+    #[doc(hidden)]
+    pub fn last_change(&self) -> Revision {
+        fn newest<K, T>(map: &BTreeMap<K, Versioned<T>>) -> Revision {
+            map.values().map(|it| it.revision).max().unwrap_or(0)
+        }
+        let of_names = newest(&self.specs).max(newest(&self.gone));
+        let others = newest(&self.nodes).max(newest(&self.tenants));
+        (of_names.max(others).max(newest(&self.shards))).max(self.revision_of(&Key::Cluster))
     }
 
     pub fn is_writable(&self, shard: &ShardId) -> bool {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
-    ReadBatch, ReadError, Retention, ScrubStatus, StorageStats, Trim,
+    ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use super::context::{Control, CoreMessage};
@@ -135,6 +135,8 @@ pub(crate) struct Limits {
     pub housekeeping_period: Duration,
     /// How long a follower's answer lets its leader serve alone. A new leader waits a third longer.
     pub lease: Duration,
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    pub delete_unassigned_after: Option<Duration>,
     pub subscriptions: SubscriptionLimits,
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
@@ -171,7 +173,8 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             housekeeping_period: Duration::from_secs(1),
-            lease: Duration::from_secs(6),
+            lease: Duration::from_millis(1500),
+            delete_unassigned_after: None,
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
             groups: GroupLimits::default(),
@@ -252,7 +255,7 @@ pub(crate) trait Storage {
 
     fn append<'a>(
         &self,
-        log: LogRef,
+        log: (LogRef, Option<ReserveUse>),
         generation: u64,
         now_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -283,6 +286,9 @@ pub(crate) trait Storage {
     fn hold_retention(&self, log: LogRef, from: u64);
     fn exempt_from_limit(&self, log: LogRef, bytes: u64);
     fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
+    fn stored_bytes(&self, log: LogRef) -> u64 {
+        self.bytes_from(log, self.base(log))
+    }
     fn take_trim(&self, log: LogRef) -> Option<Trim>;
     fn poll_raised(&self, out: &mut Vec<LogRef>);
 
@@ -297,6 +303,16 @@ pub(crate) trait Storage {
     fn machine_stats(&self) -> MachineStats;
     fn stats(&self) -> StorageStats;
 
+    fn is_out_of_segments(&self) -> bool {
+        false
+    }
+    fn is_full(&self) -> bool;
+
+    fn refuse_if_damaged(&self, _log: LogRef) -> bool {
+        false
+    }
+    /// Starts to find out whose records the scrub has found damaged, unless that was done lately.
+    fn verify_damaged_segments(&self) {}
     fn damage(&self, log: LogRef) -> Option<String>;
     fn damaged_logs(&self) -> Vec<(LogName, String)>;
     fn unattributed_loss(&self) -> Option<String>;

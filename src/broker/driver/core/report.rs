@@ -34,6 +34,11 @@ impl<H: Host> EventLoop<H> {
         if self.cx.state.lag().awaits(self.cx.index, self.cx.now) {
             self.list_lag(followers.clone());
         }
+        self.groups
+            .measure_lag(&mut self.leader.with(&mut self.cx), &mut self.caches);
+        if self.cx.state.sizes().awaits(self.cx.index, self.cx.now) {
+            self.list_sizes();
+        }
         followers.sort_by_key(FollowerLag::rank);
         followers.truncate(MAX_LISTED_SHARDS);
         let snapshot = CoreSnapshot {
@@ -71,6 +76,9 @@ impl<H: Host> EventLoop<H> {
             .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
         let health = state.metrics().health(core);
         let scrub = storage.scrub_status();
+        if !scrub.damaged_segments.is_empty() {
+            storage.verify_damaged_segments();
+        }
         health.storage_scrubbed_bytes.set_total(scrub.bytes);
         health
             .storage_unindexed_segments
@@ -98,6 +106,16 @@ impl<H: Host> EventLoop<H> {
             &mut lag,
         );
         self.cx.state.lag().answer(self.cx.index, lag);
+    }
+
+    fn list_sizes(&self) {
+        let storage = &self.cx.storage;
+        let sizes = self.cx.held_shards().map(|(shard, logs)| {
+            let bytes = logs.iter().map(|log| storage.stored_bytes(*log));
+            (std::sync::Arc::clone(shard), bytes.sum())
+        });
+        let sizes = sizes.filter(|(_, bytes)| *bytes > 0).collect();
+        self.cx.state.sizes().answer(self.cx.index, sizes);
     }
 
     /// Null if this broker has no log of the shard.
@@ -207,7 +225,7 @@ impl<H: Host> EventLoop<H> {
                 let mark = led.and_then(|(mark, _)| mark);
                 let opening = led.map(|(_, opening)| opening.to_owned());
                 ShardSnapshot {
-                    shard: shard.to_string(),
+                    shard: format!("{shard:#}"),
                     role: role.to_owned(),
                     generation: route.map_or(0, |route| route.generation.0),
                     base_offset: self.cx.storage.base(log),
@@ -260,7 +278,7 @@ impl<H: Host> EventLoop<H> {
         let known = damaged
             .take(MAX_LISTED_SHARDS)
             .map(|(log, detail)| ShardFailure {
-                shard: shard_of(&log).map_or_else(|| log.to_string(), |it| it.to_string()),
+                shard: shard_of(&log).map_or_else(|| log.to_string(), |it| format!("{it:#}")),
                 error: format!("its {} log is damaged: {detail}", log.kind.word()),
                 remedy: DAMAGE_REMEDY.to_owned(),
             });

@@ -108,6 +108,7 @@ impl<H: Host> EventLoop<H> {
         self.links.survey(&mut self.cx);
         self.cx.log_trims();
         self.follower.housekeep(&self.cx);
+        self.delete_unassigned();
         self.peers.housekeep(&mut self.cx);
         self.clients.subscriptions_mut().housekeep();
         self.forwards.housekeep();

@@ -27,6 +27,16 @@ const OP_CHECKPOINT: u8 = 1;
 /// Version, operation, one number, key length.
 pub const HEAD_BYTES: usize = 1 + 1 + 8 + 4;
 
+/// Whether a record of the cache log is a delete.
+pub(crate) fn is_delete(record: &[u8]) -> bool {
+    record.starts_with(&[VERSION, OP_DELETE])
+}
+
+/// Whether a record of the cache log is a put that compaction has copied.
+pub(crate) fn is_copy(record: &[u8]) -> bool {
+    record.starts_with(&[VERSION, OP_COPY])
+}
+
 /// A record of the cache log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueRecord<'a> {

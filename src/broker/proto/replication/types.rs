@@ -35,7 +35,8 @@ impl ReplicaLogKey {
 
 impl fmt::Display for ReplicaLogKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.shard, log_word(self.log))
+        self.shard.fmt(f)?;
+        write!(f, "/{}", log_word(self.log))
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: boo
             first_range: 2,
             ..IndexLimits::default()
         },
-        lease: Limits::default().lease / if is_hurried { 8 } else { 1 },
+        lease: Limits::default().lease / if is_hurried { 2 } else { 1 },
         housekeeping_period: Duration::from_millis(choices.between(200, 600)),
         subscriptions: SubscriptionLimits {
             in_flight_bytes: 120,

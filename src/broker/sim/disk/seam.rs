@@ -90,9 +90,13 @@ impl Storage for SimStorage {
         disk.sim.logs.values().map(|log| disk.name(*log)).collect()
     }
 
+    fn is_full(&self) -> bool {
+        self.disk().is_full
+    }
+
     fn append<'a>(
         &self,
-        log: LogRef,
+        (log, _): (LogRef, Option<storage_uring::ReserveUse>),
         generation: u64,
         time_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,

@@ -12,6 +12,7 @@ use crate::catalog::engine::view::View;
 use crate::sim::catalog::node_index;
 use crate::sim::core::logs_of_shard;
 use crate::sim::env::Env;
+use crate::sim::log::LogKey;
 use crate::sim::world::World;
 
 /// A cluster at rest has written nothing for this long.
@@ -347,10 +348,34 @@ impl World {
         let is_done = |shard| {
             self.leads_openly(shard) && env.is_redundant(shard) && env.state(shard).goal.is_none()
         };
-        let shard = (0..env.catalog.shards.len()).find(|shard| !is_done(*shard))?;
+        if let Some(shard) = (0..env.catalog.shards.len()).find(|shard| !is_done(*shard)) {
+            return Some((
+                61,
+                format!("shard {shard} is stuck: {:?}", env.state(shard)),
+            ));
+        }
+        // A suspected broker, too few replicas and a bad placement are among these.
+        if let Some(found) = env.etcd.view.attention().first() {
+            return Some((61, format!("the cluster needs attention: {}", found.line())));
+        }
+        let (shard, node) = self.surplus_replica()?;
         Some((
-            61,
-            format!("shard {shard} is stuck: {:?}", env.state(shard)),
+            70,
+            format!("n{node} keeps shard {shard}: {:?}", env.state(shard)),
         ))
+    }
+
+    /// A shard, and a broker that has records of it without holding a replica.
+    fn surplus_replica(&self) -> Option<(usize, usize)> {
+        let env = Some(&self.env).filter(|env| !env.etcd.reuses_names)?;
+        let mut all = (0..env.catalog.shards.len())
+            .flat_map(|shard| (0..env.plan.nodes).map(move |node| (shard, node)));
+        all.find(|&(shard, node)| {
+            let journal = &self.nodes[node][shard % env.plan.cores].journal;
+            let has_records =
+                |key: LogKey| journal.on_disk(key).is_some_and(|it| it.tail() > it.base);
+            !env.state(shard).holders().any(|it| node_index(it) == node)
+                && logs_of_shard(env, shard).into_iter().any(has_records)
+        })
     }
 }

@@ -17,6 +17,10 @@ const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
 /// A watch that lags this long is asked for its progress, and after as long again opened anew.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
 
+/// A member of etcd that has stood still may answer a read from the past. A store that is still behind after this
+/// long has lost writes.
+const STALE_READS_END: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 enum Stage {
     /// Reading the key `cluster`.
@@ -45,6 +49,8 @@ pub(super) struct Following {
     pub highest: Revision,
     /// Ends only with a new epoch: revisions that catch up again are other writes.
     went_back: bool,
+    /// Since when the store has seemed to be behind. Nothing is written meanwhile.
+    behind_since: Option<MonoTime>,
     must_load: bool,
     watch: u64,
     /// Never watched from: old servers let progress overtake changes.
@@ -58,6 +64,7 @@ impl Following {
             stage: Stage::Checking,
             highest,
             went_back: false,
+            behind_since: None,
             must_load: true,
             watch: 0,
             progress: 0,
@@ -141,15 +148,21 @@ impl Member {
     pub(super) fn on_interrupted(&mut self, error: StoreError) {
         if error == StoreError::Compacted {
             self.following.must_load = true;
-        } else if !self.following.went_back {
+        } else if self.following.behind_since.is_none() {
             self.report(Trouble::Store(error));
         }
         self.check_again();
     }
 
     pub(super) fn went_back(&mut self) {
-        self.following.went_back = true;
-        self.suspend(Trouble::WentBack);
+        let since = *self.following.behind_since.get_or_insert(self.now);
+        self.following.went_back |= self.now >= since + STALE_READS_END;
+        if self.now > since {
+            return self.suspend(Trouble::WentBack);
+        }
+        self.following.must_load = true;
+        self.check_again();
+        self.pause(Task::Read, RETRY);
     }
 
     fn suspend(&mut self, trouble: Trouble) {
@@ -276,6 +289,7 @@ impl Member {
             tracing::error!("the catalog's key {key} {why}");
         }
         (self.following.must_load, self.following.went_back) = (false, false);
+        self.following.behind_since = None;
         (self.view, self.has_news) = (next, true);
         self.distrust_absences();
         self.on_view_changed();

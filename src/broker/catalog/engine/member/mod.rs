@@ -3,24 +3,26 @@
 //! The driver calls [`Member::poll`] until it returns nothing, after every input and at
 //! [`Member::wake_at`]. It answers each request exactly once and never repeats a write.
 
+mod disown;
 mod fences;
 mod follow;
 mod proposals;
 mod registration;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::disks::{CoreDisk, Disks};
 use super::notice::{Notice, ProposalId};
 use super::planner::{Planner, Presence};
 use super::shard::min_in_sync;
-use super::store::{Body, Health, Request, Response, Revision, Step, StoreError, MAX_STEPS};
+use super::store::{Body, Health, Request, Response, Revision, Step, StoreError};
 use super::values::{Id, Node};
 use super::view::{Snapshot, View};
 use crate::catalog::Catalog;
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ShardId};
 use crate::proto::MonoTime;
 use fences::Fences;
 use follow::Following;
@@ -29,8 +31,11 @@ use registration::Registration;
 
 /// Between two catalogs for the cores, and between two rounds of planning.
 const GATHER: Duration = Duration::from_millis(50);
-/// The first pause after a failure; it doubles up to eight times that.
+/// Until the cores get a catalog that differs only in what leaders have reported.
+const GATHER_REPORTS: Duration = Duration::from_secs(2);
+/// The pause after a failure. After so many, which outlast an election in etcd, it doubles up to eight times that.
 const RETRY: Duration = Duration::from_millis(200);
+const QUICK_RETRIES: u32 = 8;
 /// Planning without a change, for what depends on time.
 const PLAN_PERIOD: Duration = Duration::from_millis(500);
 const HEALTH_PERIOD: Duration = Duration::from_secs(5);
@@ -119,7 +124,13 @@ pub struct Member {
     calls: BTreeMap<Task, Call>,
     trouble: Option<(Trouble, MonoTime)>,
     health: Option<Health>,
+    core_disks: BTreeMap<u16, CoreDisk>,
+    disks: Disks,
+    /// Shards whose logs were deleted by hand.
+    disowned: BTreeSet<ShardId>,
     has_news: bool,
+    /// When the cores get the leaders' reports that their catalog lacks.
+    reports_due: Option<MonoTime>,
     publish_from: MonoTime,
     has_failed: bool,
     outputs: VecDeque<Output>,
@@ -146,7 +157,11 @@ impl Member {
             calls: BTreeMap::new(),
             trouble: None,
             health: None,
+            core_disks: BTreeMap::new(),
+            disks: Disks::default(),
+            disowned: BTreeSet::new(),
             has_news: false,
+            reports_due: None,
             publish_from: now,
             has_failed: false,
             outputs: VecDeque::new(),
@@ -169,6 +184,12 @@ impl Member {
         self.view
             .planner()
             .is_some_and(|holder| holder.process == self.config.process)
+    }
+
+    /// Whether the view has a change that routes depend on and the last catalog lacks.
+    #[doc(hidden)]
+    pub fn has_news(&self) -> bool {
+        self.has_news
     }
 
     pub fn wake_at(&self) -> MonoTime {
@@ -206,6 +227,10 @@ impl Member {
         match notice {
             Notice::Proposal(proposal) => self.proposals.insert(proposal),
             Notice::Fenced(fenced) => self.fences.insert(fenced),
+            Notice::Disk(disk) => {
+                self.core_disks.insert(disk.core, disk);
+                self.disks.update(self.core_disks.values());
+            }
             Notice::Peer { node, is_silent } => {
                 match is_silent {
                     true => self.presence.silent.insert(node),
@@ -266,7 +291,7 @@ impl Member {
         let call = self.calls.entry(task).or_default();
         let pause = match error {
             StoreError::Invalid(_) => Duration::from_secs(60),
-            _ => RETRY * (1 << call.failures.min(3)),
+            _ => RETRY * (1 << call.failures.saturating_sub(QUICK_RETRIES).min(3)),
         };
         call.failures = call.failures.saturating_add(1);
         self.pause(task, pause);
@@ -358,13 +383,17 @@ impl Member {
             self.advance_fences();
             self.plan();
         }
+        self.has_news |= self.reports_due.is_some_and(|at| self.is_due(at));
         if self.has_news && self.is_due(self.publish_from) {
+            self.reports_due = None;
             (self.has_news, self.publish_from) = (false, self.now + GATHER * self.view.scale());
             self.outputs.push_back(Output::Catalog(self.catalog()));
         }
     }
 
     fn on_view_changed(&mut self) {
+        self.reports_due
+            .get_or_insert(self.now + GATHER_REPORTS * self.view.scale());
         if self.presence.observe(&self.view, self.now) {
             self.planned.clear();
             self.plan_soon();
@@ -397,10 +426,7 @@ impl Member {
             );
             self.is_due(self.plan_at);
         }
-        let steps = self
-            .planned
-            .drain(..self.planned.len().min(MAX_STEPS))
-            .collect();
+        let steps = self.planned.drain(..Step::fitting(&self.planned)).collect();
         self.write(Task::Plan, steps);
     }
 
@@ -433,7 +459,9 @@ impl Member {
         self.outputs.push_back(Output::Request(task, request));
     }
 
-    fn write(&mut self, task: Task, steps: Vec<Step>) {
+    /// Steps that do not fit the transaction are dropped; the task decides on them again.
+    fn write(&mut self, task: Task, mut steps: Vec<Step>) {
+        steps.truncate(Step::fitting(&steps));
         if let Some(cluster) = self.view.cluster.as_ref().filter(|_| !steps.is_empty()) {
             let cluster = Some(Arc::clone(&cluster.text));
             self.send(task, Request::Write { cluster, steps });

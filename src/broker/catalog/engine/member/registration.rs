@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{Member, Task};
 use crate::catalog::engine::key::Key;
-use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step, MAX_STEPS};
+use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step};
 use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
@@ -139,8 +139,9 @@ impl Member {
         if self.registration.life == Life::Released || !self.is_ready(Task::Register) {
             return;
         }
-        let mut steps = Vec::new();
+        let mut steps = self.withdrawals();
         match self.view.live.get(&self.config.me).cloned() {
+            _ if !steps.is_empty() => {}
             Some(live) if live.process != self.config.process => {
                 steps.extend(self.claim(&live, lease))
             }
@@ -150,7 +151,6 @@ impl Member {
                     steps.push(self.hold(&Key::Planner, lease));
                 }
                 steps.extend(self.confirm_suspicions(&live));
-                steps.truncate(MAX_STEPS);
             }
             Some(_) | None => steps.push(self.enter(lease)),
         }
@@ -184,6 +184,7 @@ impl Member {
             stopping: self.registration.life != Life::Running,
             suspects: BTreeMap::new(),
             rejects: None,
+            disks: self.disks.clone(),
         }
     }
 

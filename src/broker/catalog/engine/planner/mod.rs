@@ -136,6 +136,8 @@ impl Facts<'_> {
                 let place = state.target().iter().position(|node| *node == replica.node);
                 (
                     has_stepped_down(replica),
+                    self.view.is_damaged(&replica.node, id),
+                    self.view.is_full(&replica.node, id),
                     !self.view.is_active(&replica.node),
                     place.unwrap_or(usize::MAX),
                 )

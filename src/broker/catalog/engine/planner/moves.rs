@@ -190,7 +190,10 @@ impl<'a> Moves<'a> {
         let (leader, target) = (&state.leader.node, state.target());
         let preferred = target.first()?;
         let is_active = view.is_active(leader);
-        if (is_active && preferred == leader)
+        let has_room = |node: &NodeId| !view.is_full(node, id);
+        // A full leader still serves everything but publishes, so it stays unless another can do more.
+        let is_full = !has_room(leader);
+        if (is_active && preferred == leader && !is_full)
             || self.has_timer(id, |timer| *timer == Timer::HandOverFailed)
         {
             return None;
@@ -220,7 +223,18 @@ impl<'a> Moves<'a> {
                     .iter()
                     .filter(|node| self.can_take_over(state, node));
                 able.filter(|node| !is_active || target.contains(node))
-                    .min_by_key(|node| (!state.is_in_sync(node), !target.contains(node)))?
+                    .min_by_key(|node| {
+                        (
+                            !has_room(node),
+                            !state.is_in_sync(node),
+                            !target.contains(node),
+                        )
+                    })?
+            } else if is_full {
+                let able = target
+                    .iter()
+                    .filter(|node| has_room(node) && self.can_take_over(state, node));
+                able.min_by_key(|node| !state.is_in_sync(node))?
             } else {
                 let is_steady = is_past(
                     now.since(presence.registered_at(preferred)?),
@@ -230,7 +244,12 @@ impl<'a> Moves<'a> {
                     id,
                     |timer| matches!(timer, Timer::Returned(at) if *at != state.generation),
                 );
-                if !is_ready || !is_steady || has_returned || state.goal.is_some() {
+                if !is_ready
+                    || !has_room(preferred)
+                    || !is_steady
+                    || has_returned
+                    || state.goal.is_some()
+                {
                     return None;
                 }
                 self.elapsed(id, Timer::Returned(state.generation));
@@ -243,7 +262,7 @@ impl<'a> Moves<'a> {
         })
     }
 
-    /// Aims at as many replicas as declared, none of them on an unwanted broker.
+    /// Aims at as many replicas as declared, none of them on an unwanted broker, and no majority in one failure domain.
     fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
         let is_unwanted =
@@ -255,7 +274,16 @@ impl<'a> Moves<'a> {
             usize::from(spec.replicas)
         };
         if target.len() >= count && !target.iter().any(is_unwanted) {
-            return None;
+            let may_take = |node: &NodeId| view.is_active(node) && !view.is_full(node, id);
+            let replicas = view.better_spread(id, target, &state.leader.node, may_take);
+            let replicas = replicas.filter(|_| state.goal.is_none())?;
+            return Some(ShardState {
+                goal: Some(Goal {
+                    replicas,
+                    first_leads: false,
+                }),
+                ..state.clone()
+            });
         }
         let replicas = view.place(id, view.replaced(id, target, is_unwanted), count);
         if replicas

@@ -32,6 +32,8 @@ impl Presence {
     /// Returns whether a broker came or went.
     pub fn observe(&mut self, view: &View, now: MonoTime) -> bool {
         self.seen.retain(|node, _| view.nodes.contains_key(node));
+        // A broker that joins under the name of a forgotten one has yet to miss a ping.
+        self.silent.retain(|node| view.nodes.contains_key(node));
         let mut has_changed = false;
         for node in view.nodes.keys() {
             let live = view.live.get(node);

@@ -131,6 +131,9 @@ mod tests {
 
     #[test]
     fn a_removal_waits_as_long_for_a_lease_as_a_new_leader() {
-        assert_eq!(LEASES_END_AFTER, takeover_wait(Limits::default().lease));
+        assert_eq!(
+            LEASES_END_AFTER,
+            takeover_wait(Limits::default().lease, true)
+        );
     }
 }

@@ -5,6 +5,7 @@
 //! only once its log begins at that use's first offset; followers learn that offset from their leader.
 
 mod fences;
+mod unassigned;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub(super) struct ReusedNames {
     /// For each name, the generation below which this core holds nothing.
     emptied_below: BTreeMap<Name, Generation>,
     fences: fences::Fences,
+    unassigned: unassigned::Unassigned,
     /// The newest catalog from etcd, with what is held back of it.
     whole: Option<Arc<Catalog>>,
     /// Some log has yet to be fenced, emptied or placed.
@@ -81,6 +83,11 @@ impl<H: Host> EventLoop<H> {
         let is_fenced = self.reused.fences.confirm(&mut self.cx, view);
         self.reused.is_waiting = !(hidden.is_empty() && is_placed && is_fenced);
         self.reused.whole = Some(Arc::clone(catalog));
+        if hidden.is_empty() && is_placed {
+            self.cx
+                .state
+                .note_served(self.cx.index.into(), view.revision);
+        }
     }
 
     pub(super) fn retry_catalog(&mut self) {
@@ -140,6 +147,7 @@ impl<H: Host> EventLoop<H> {
 
     fn apply_catalog(&mut self, catalog: &Arc<Catalog>) {
         self.cx.handle_catalog(catalog);
+        self.reused.unassigned.is_current = false;
         if self.cx.is_on_etcd() {
             self.leader
                 .note_followed(self.follower.leaving(&self.cx.routes));

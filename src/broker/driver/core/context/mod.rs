@@ -7,6 +7,7 @@ mod agreement;
 mod event_run;
 mod exchange;
 mod former;
+mod held;
 mod message;
 mod retention;
 mod slots;
@@ -70,6 +71,7 @@ pub(crate) struct Context<H: Host> {
     pub read_again: Vec<(ConnId, StreamId)>,
 
     exchange: exchange::Exchange,
+    held: held::Held,
     io: storage::LogIo,
     retention: retention::State,
 }
@@ -102,6 +104,7 @@ impl<H: Host> Context<H> {
             timers: timers::Timers::default(),
             read_again: Vec::new(),
             exchange: exchange::Exchange::new(settings.cores),
+            held: held::Held::default(),
             io: storage::LogIo::default(),
             settings,
             host,

@@ -181,10 +181,13 @@ impl<H: Host> Context<H> {
         let index = self.index;
         // A log that no core has open keeps its segments, and the number of cores may have changed.
         for name in self.storage.recovered_logs() {
-            if shard_of(&name).is_some_and(|shard| core_of(&shard, self.settings.cores).0 == index)
-            {
-                // Whoever uses it hears why it cannot be opened.
-                let _ = self.storage.open_log(&name);
+            let is_here = |shard: &ShardId| core_of(shard, self.settings.cores).0 == index;
+            let Some(shard) = shard_of(&name).filter(is_here) else {
+                continue;
+            };
+            // Whoever uses it hears why it cannot be opened.
+            if let Ok(log) = self.storage.open_log(&name) {
+                self.note_held(&Arc::new(shard), name.kind, log);
             }
         }
         self.open_routed_streams();

@@ -46,7 +46,7 @@ pub(crate) enum Writer {
     },
     /// The generation record of a log without followers.
     Generation(Generation),
-    /// A log of a removed stream or cache is fenced, emptied, or placed for the next use of its name.
+    /// A log that this broker no longer needs is fenced, emptied, or placed for the next use of its name.
     Emptied,
 }
 
@@ -139,7 +139,9 @@ impl<H: Host> Context<H> {
     /// A log that cannot be opened fails its shard.
     pub fn open_log(&mut self, shard: &Arc<ShardId>, kind: LogKind) -> Result<LogRef, Failure> {
         let log = self.storage.open_log(&log_name(shard, kind));
-        log.map_err(|error| self.fail_shard(shard, &error))
+        let log = log.map_err(|error| self.fail_shard(shard, &error))?;
+        self.note_held(shard, kind, log);
+        Ok(log)
     }
 
     pub fn find_main_log(&self, shard: &ShardId) -> Option<LogRef> {
@@ -158,7 +160,7 @@ impl<H: Host> Context<H> {
     pub fn fail_shard(&mut self, shard: &Arc<ShardId>, error: &LogError) -> Failure {
         tracing::error!(%shard, %error, "a shard cannot be served; the others go on");
         let failure = ShardFailure {
-            shard: shard.to_string(),
+            shard: format!("{shard:#}"),
             error: error.to_string(),
             remedy: "run `felix-uring log verify` on the data directory, then restore a backup, let a replica lead, or run `felix-uring log accept-loss`".to_owned(),
         };
@@ -195,10 +197,14 @@ impl<H: Host> Context<H> {
         labels: &[(usize, &[u8])],
         writer: Writer,
     ) -> Result<Range<u64>, AppendError> {
+        let reserve = match self.storage.is_out_of_segments() {
+            true => self.reserve_use(log, records.clone(), &writer),
+            false => None,
+        };
         let token = self.io.writes.insert(writer);
-        let queued = self
-            .storage
-            .append(log, generation, now_us, records, labels, token);
+        let queued =
+            self.storage
+                .append((log, reserve), generation, now_us, records, labels, token);
         queued.inspect_err(|_| _ = self.take_writer(token))
     }
 

@@ -39,6 +39,8 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Groups {
+    /// When the gauge of the largest lag is updated next.
+    lag_due: crate::proto::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     running: usize,
     last_serial: u64,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use storage_uring::LogKind;
 
@@ -15,7 +16,23 @@ use crate::proto::group::entry::of_position_value;
 /// Logs of positions that one listing starts to read.
 const MAX_LOADS: usize = 256;
 
+/// Between two updates of the gauge of the largest lag.
+const LAG_PERIOD: Duration = Duration::from_secs(5);
+
 impl Groups {
+    /// Keeps the gauge of the largest lag current. Call it for each report.
+    pub fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+        if cx.mono < self.lag_due {
+            return;
+        }
+        self.lag_due = cx.mono + LAG_PERIOD;
+        let mut lag = CoreLag::default();
+        self.list_lag(cx, caches, &mut lag);
+        let largest = lag.groups.iter().map(|it| it.lag_records).max();
+        let health = cx.state.metrics().health(cx.index.into());
+        health.group_lag_records.set(largest.unwrap_or(0));
+    }
+
     /// Adds the groups and the ends of the streams that this core serves.
     pub fn list_lag(&self, cx: &mut Leading<impl Host>, caches: &mut Caches, lag: &mut CoreLag) {
         for route in Arc::clone(&cx.routes).shards() {

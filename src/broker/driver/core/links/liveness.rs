@@ -19,6 +19,8 @@ pub(super) struct Liveness {
     /// The peer's storage id and process as last registered.
     registered: Option<(Id, Id)>,
     is_given_up: bool,
+    /// What the member was last told. A new link tells it in any case, since an earlier one may have ended in silence.
+    told_silent: Option<bool>,
 }
 
 impl Links {
@@ -61,11 +63,11 @@ impl Link {
             .conn_id()
             .filter(|_| self.machine.phase() == LinkPhase::Up);
         let heartbeat = &mut self.liveness.heartbeat;
-        if heartbeat.on_ping(conn.and_then(|conn| cx.pump.ping(conn))) && cx.index == 0 {
-            cx.host.notify(Notice::Peer {
-                node: node.clone(),
-                is_silent: heartbeat.is_silent(),
-            });
+        heartbeat.on_ping(conn.and_then(|conn| cx.pump.ping(conn)));
+        let is_silent = heartbeat.is_silent();
+        if cx.index == 0 && self.liveness.told_silent.replace(is_silent) != Some(is_silent) {
+            let node = node.clone();
+            cx.host.notify(Notice::Peer { node, is_silent });
         }
         if heartbeat.is_redial_due() && !view.is_absent(&node) {
             self.machine.end_backoff();
@@ -85,6 +87,7 @@ impl Link {
             .and_then(|node| node.storage.zip(node.process));
         let before = std::mem::replace(&mut liveness.registered, registered);
         if before != registered {
+            liveness.told_silent = None;
             let is_other_disk = before
                 .zip(registered)
                 .is_some_and(|(old, new)| old.0 != new.0);

@@ -17,6 +17,8 @@ pub struct Launch {
     pub groups: GroupLimits,
     /// See [`Storage::regroup_after`].
     pub regroup_after: Option<Duration>,
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    pub delete_unassigned_after: Option<Duration>,
     /// Told once whether the core has opened its storage and sockets.
     pub ready: Sender<Result<(), String>>,
     /// Told the core's index when it ends.
@@ -59,6 +61,7 @@ impl Launch {
             .send(opened.as_ref().map(drop).map_err(String::clone));
         let mut core = opened?;
         core.inner.cx.limits.groups = self.groups;
+        core.inner.cx.limits.delete_unassigned_after = self.delete_unassigned_after;
         Ok(core.run().await)
     }
 }

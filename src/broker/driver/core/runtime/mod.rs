@@ -6,7 +6,6 @@ mod storage;
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
-use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::Arc;
@@ -123,10 +122,7 @@ impl Core {
             agreement: Arc::clone(&parts.state.agreement),
             state: parts.state,
         };
-        let disk = Disk {
-            logs: storage,
-            finished_reads: Rc::default(),
-        };
+        let disk = Disk::new(storage);
         let host = System {
             inbox: parts.inbox,
             state: Arc::clone(&setup.state),

@@ -1,22 +1,38 @@
 //! The storage of a real core: io_uring, with a task for each read from disk.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
-    ReadBatch, ReadError, Retention, ScrubStatus, StorageStats, Trim,
+    ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use crate::driver::core::host::Storage;
+
+/// Verifying damaged segments rests for so many times as long as it took, and at least this long.
+const VERIFY_PAUSE: (u32, Duration) = (20, Duration::from_secs(5));
 
 type FinishedRead = (u64, Result<ReadBatch, ReadError>);
 
 pub(super) struct Disk {
     pub logs: storage_uring::Storage,
-    pub finished_reads: Rc<RefCell<VecDeque<FinishedRead>>>,
+    finished_reads: Rc<RefCell<VecDeque<FinishedRead>>>,
+    /// When damaged segments may be verified again; `None` while they are.
+    verify_from: Rc<Cell<Option<Instant>>>,
+}
+
+impl Disk {
+    pub fn new(logs: storage_uring::Storage) -> Self {
+        Self {
+            logs,
+            finished_reads: Rc::default(),
+            verify_from: Rc::new(Cell::new(Some(Instant::now()))),
+        }
+    }
 }
 
 impl Storage for Disk {
@@ -30,13 +46,28 @@ impl Storage for Disk {
         .detach();
     }
 
+    fn verify_damaged_segments(&self) {
+        let started = Instant::now();
+        if self.verify_from.get().is_none_or(|from| started < from) {
+            return;
+        }
+        self.verify_from.set(None);
+        let (logs, from) = (self.logs.clone(), Rc::clone(&self.verify_from));
+        shard_executor::rt::spawn_local(async move {
+            logs.verify_damaged_segments().await;
+            let pause = (started.elapsed() * VERIFY_PAUSE.0).max(VERIFY_PAUSE.1);
+            from.set(Some(Instant::now() + pause));
+        })
+        .detach();
+    }
+
     fn poll_read(&self) -> Option<FinishedRead> {
         self.finished_reads.borrow_mut().pop_front()
     }
 
     fn append<'a>(
         &self,
-        log: LogRef,
+        log: (LogRef, Option<ReserveUse>),
         generation: u64,
         now_us: u64,
         payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -44,7 +75,7 @@ impl Storage for Disk {
         token: u64,
     ) -> Result<Range<u64>, AppendError> {
         self.logs
-            .append_labelled(log, generation, now_us, payloads, labels, token)
+            .append_with_reserve(log, generation, now_us, payloads, labels, token)
     }
 
     delegate! {
@@ -67,6 +98,10 @@ impl Storage for Disk {
         fn hold_retention(&self, log: LogRef, from: u64);
         fn exempt_from_limit(&self, log: LogRef, bytes: u64);
         fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
+        fn stored_bytes(&self, log: LogRef) -> u64;
+        fn is_out_of_segments(&self) -> bool;
+        fn is_full(&self) -> bool;
+        fn refuse_if_damaged(&self, log: LogRef) -> bool;
         fn take_trim(&self, log: LogRef) -> Option<Trim>;
         fn poll_raised(&self, out: &mut Vec<LogRef>);
         fn base(&self, log: LogRef) -> u64;

@@ -335,7 +335,11 @@ impl Cursor {
                 && log.may_place();
             return if may { Want::Rebuild } else { Want::Nothing };
         }
-        if self.pause.is_some_and(|pause| now < pause.until) || self.fetching.is_some() {
+        // A follower that has no room for records still grants leases.
+        let may_ask = self.exchange.must_ask && self.is_paused_for_storage();
+        if (self.pause.is_some_and(|pause| now < pause.until) && !may_ask)
+            || self.fetching.is_some()
+        {
             return Want::Nothing;
         }
         let is_alone = self.window.is_empty();
@@ -386,6 +390,12 @@ impl Cursor {
             None if is_alone && !self.probe_refused => Want::Probe { at: self.next },
             None | Some(_) => Want::Nothing,
         }
+    }
+
+    /// Whether shipping waits because the follower, which has answered at this generation, could not store a batch.
+    pub(super) fn is_paused_for_storage(&self) -> bool {
+        let is_for_storage = |pause: Pause| pause.cause == PauseCause::StorageFailed;
+        self.position.is_some() && self.storage_failed && self.pause.is_some_and(is_for_storage)
     }
 
     /// Whether the follower, which holds all that stands for what was given up, is to be told.

@@ -227,7 +227,9 @@ impl Cursor {
         leading: Generation,
         news: &mut News,
     ) {
-        self.forget_faults();
+        if !self.is_paused_for_storage() {
+            self.forget_faults();
+        }
         news.moved = true;
         let is_ours = status.generation == Some(leading);
         if status.commit > self.shipped || (is_ours && status.tail > self.shipped) {

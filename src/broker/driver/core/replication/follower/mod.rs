@@ -83,6 +83,11 @@ impl Follower {
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
         let id = known.unwrap_or_else(|| self.open(cx, key));
+        // Only while a leader runs and asks: it takes the replica out of the in-sync set at once.
+        let asked = self.replicas.get_mut(id);
+        if let Some(replica) = asked.filter(|_| matches!(body, ReplicateBody::Status { .. })) {
+            replica.refuse_if_damaged(cx);
+        }
         if let Some(Replica {
             key,
             machine,
@@ -259,6 +264,12 @@ impl Follower {
         }
     }
 
+    /// Whether a replica of the shard is being closed.
+    pub fn is_closing(&self, shard: &Arc<ShardId>) -> bool {
+        let has_closing = self.replicas.len() > self.by_key.len();
+        has_closing && self.replicas.values().any(|it| it.key.shard == *shard)
+    }
+
     pub fn pending_requests(&self) -> usize {
         self.requests.len()
     }
@@ -336,6 +347,14 @@ impl Replica {
             .map(|it| it.mark)
             .collect();
         self.machine.on_marked_read(work, stored, &marks);
+    }
+
+    /// A replica in which a read has met damage asks to be rebuilt.
+    fn refuse_if_damaged(&mut self, cx: &Context<impl Host>) {
+        let log = self.log.filter(|_| self.machine.is_at_rest());
+        if log.is_some_and(|log| cx.storage.refuse_if_damaged(log)) {
+            self.load_state(cx);
+        }
     }
 
     fn load_state(&mut self, cx: &Context<impl Host>) {

@@ -42,7 +42,7 @@ impl Follower {
         open.map(|replica| {
             let state = replica.machine.state();
             ShardSnapshot {
-                shard: replica.key.to_string(),
+                shard: format!("{:#}", replica.key),
                 role: "follower".to_owned(),
                 generation: state.accepted.0,
                 // The machine hears of retention only with its next request.

@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
+use crate::catalog::engine::values::SHORT_LEASES;
 use crate::catalog::{Consistency, NameMap};
 use crate::driver::core::context::{
     Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work,
 };
 use crate::driver::core::host::Host;
-use crate::ids::ShardId;
+use crate::ids::{NodeId, ShardId};
+use crate::proto::cache::Operation;
 use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
 use crate::proto::MonoTime;
 
@@ -73,12 +75,32 @@ fn is_write(work: &Work) -> bool {
     }
 }
 
+/// Whether a full disk refuses it.
+fn takes_space(work: &Work) -> bool {
+    match work {
+        Work::Append(..) | Work::Stream(..) => is_write(work),
+        Work::Cache(op) => matches!(
+            op.operation,
+            Operation::Put { .. } | Operation::PutIf { .. } | Operation::CounterAdd { .. }
+        ),
+        _ => false,
+    }
+}
+
 fn is_conditional_write(work: &Work) -> bool {
     match work {
         Work::Stream(op, _) => matches!(op, StreamOp::Append { .. }),
         Work::Cache(op) => op.condition().is_some(),
         _ => false,
     }
+}
+
+/// The brokers that may hold the long leases of an older release.
+#[derive(Default)]
+pub(super) struct OlderReleases {
+    nodes: Vec<NodeId>,
+    /// Until then one that has left the catalog may.
+    forgotten_until: MonoTime,
 }
 
 /// The requests of one shard with one [`Need`].
@@ -193,7 +215,8 @@ impl<H: Host> LedShard<H> {
                 machine.takes_requests()
                     && is_readable()
                     && cx.mono >= self.serves_from
-                    && machine.has_lease(cx.lease_time())
+                    // With a margin, so that the lease outlasts a read from the disk.
+                    && machine.has_lease(cx.lease_time() + cx.limits.lease / 8)
             }
         }
     }
@@ -263,6 +286,11 @@ impl<H: Host> Leader<H> {
                 && led.machine.as_ref().is_some_and(|it| it.lacks_majority())
             {
                 cx.reply(ticket, Err(Failure::NotReady));
+                return None;
+            }
+            if led.machine.as_ref().is_some_and(|it| it.lacks_room()) && takes_space(&request.work)
+            {
+                cx.reply(ticket, Err(Failure::DiskFull));
                 return None;
             }
             let leased = led.machine.as_mut().filter(|_| need == Need::Lease);
@@ -350,6 +378,29 @@ impl<H: Host> Leader<H> {
         if state_of(&cx.routes, shard).is_none_or(|state| state.clean_start) {
             return MonoTime::ZERO;
         }
-        self.followed_at.get(shard).copied().unwrap_or_default() + takeover_wait(cx.limits.lease)
+        let may_be_older = !self.older.nodes.is_empty() || cx.mono < self.older.forgotten_until;
+        self.followed_at.get(shard).copied().unwrap_or_default()
+            + takeover_wait(cx.limits.lease, may_be_older)
+    }
+
+    /// Call it for each catalog, before a shard is led by it.
+    pub(super) fn note_older_releases(&mut self, cx: &Context<H>) {
+        let Some(view) = cx.routes.catalog().view() else {
+            return;
+        };
+        // A process has ended when another registers in its place, but perhaps not when its broker is forgotten.
+        if self
+            .older
+            .nodes
+            .iter()
+            .any(|id| !view.nodes.contains_key(id))
+        {
+            self.older.forgotten_until = cx.mono + takeover_wait(cx.limits.lease, true);
+        }
+        let older = view
+            .nodes
+            .iter()
+            .filter(|(_, it)| !it.features.iter().any(|it| it == SHORT_LEASES));
+        self.older.nodes = older.map(|(id, _)| id.clone()).collect();
     }
 }

@@ -67,6 +67,7 @@ impl<H: Host> Leader<H> {
 
     /// Takes up every replicated shard the catalog gives this core.
     pub fn lead_assigned(&mut self, cx: &mut Context<H>) {
+        self.note_older_releases(cx);
         self.has_quorum_shards = false;
         for route in Arc::clone(&cx.routes).shards() {
             if route.core.0 != cx.index || route.replicas.len() == 1 {
@@ -260,7 +261,7 @@ impl<H: Host> Leader<H> {
             None => "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest",
         };
         let failure = ShardFailure {
-            shard: shard.to_string(),
+            shard: format!("{shard:#}"),
             error,
             remedy: remedy.to_owned(),
         };
@@ -287,11 +288,12 @@ impl<H: Host> Leader<H> {
     /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
     /// a new connection shows that the follower of an idle shard came back with less than it had.
     pub fn housekeep(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+        let is_full = cx.watch_space();
         if cx.is_on_etcd() {
-            self.check_storage(cx);
+            self.check_storage(cx, is_full);
             self.expire_writes_to_one_disk(cx);
             self.log_changes();
-            let wait = takeover_wait(cx.limits.lease);
+            let wait = takeover_wait(cx.limits.lease, true);
             self.followed_at.retain(|_, at| cx.mono < *at + wait);
         }
         if cx.is_draining || cx.storage.failure().is_some() {

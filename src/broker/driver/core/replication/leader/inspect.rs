@@ -34,7 +34,9 @@ impl<H: Host> Leader<H> {
             return;
         }
         let refused = self.refused.get(shard).map(|(_, it)| it.error.clone());
-        let unopened = cx.shard_failures().find(|it| it.shard == shard.to_string());
+        let unopened = cx
+            .shard_failures()
+            .find(|it| it.shard == format!("{shard:#}"));
         view.detail = (cx.storage.failure().or(refused))
             .or(unopened.map(|it| it.error.clone()))
             .or(led.and_then(LedShard::dispute).map(ToString::to_string));

@@ -23,11 +23,13 @@ mod report;
 mod shard_state;
 mod ship;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use storage_uring::LogRef;
 
 use crate::admin::ShardFailure;
+use crate::catalog::engine::disks::CoreDisk;
 use crate::catalog::{NameMap, NameSet, RouteTable, ShardRoute};
 use crate::driver::core::context::{Context, Slots, Timer};
 use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
@@ -68,7 +70,11 @@ pub(crate) struct Leader<H: Host> {
     /// Shards closed for a hand-over that had an input in this turn.
     draining: NameSet<u64>,
     numbers: shard_state::ProposalNumbers,
-    disk: shard_state::DiskWatch,
+    older: admission::OlderReleases,
+    /// What the member was last told of this core's storage.
+    disk: CoreDisk,
+    /// The led shards that were given up for damage.
+    damaged: BTreeSet<ShardId>,
     fault: Option<String>,
     /// Shards opened, and given up, since the last log line about that.
     changes: (u64, u64),
@@ -164,7 +170,9 @@ impl<H: Host> Leader<H> {
             unreachable: NameSet::default(),
             draining: NameSet::default(),
             numbers: shard_state::ProposalNumbers::default(),
-            disk: shard_state::DiskWatch::default(),
+            older: admission::OlderReleases::default(),
+            disk: CoreDisk::default(),
+            damaged: BTreeSet::new(),
             fault: None,
             changes: (0, 0),
         }

@@ -112,7 +112,7 @@ impl<H: Host> Leader<H> {
                 halted_count += 1;
                 if halted.len() < MAX_LISTED_HALTS {
                     halted.push(HaltedSnapshot {
-                        shard: shard.shard.to_string(),
+                        shard: format!("{:#}", shard.shard),
                         log: log_word(replica.log).to_owned(),
                         node: replica.follower.to_string(),
                         generation: replica.generation.0,
@@ -133,7 +133,7 @@ impl<H: Host> Leader<H> {
         let behind = self.shards.values().flat_map(|led| {
             let nodes = led.machine.iter().flat_map(|it| it.behind(cx.mono));
             nodes.map(|node| BehindSnapshot {
-                shard: led.shard.to_string(),
+                shard: format!("{:#}", led.shard),
                 node: node.to_string(),
             })
         });
@@ -157,7 +157,7 @@ impl<H: Host> Leader<H> {
         let disputed = self.shards.values().filter_map(|led| {
             let dispute = led.dispute()?;
             Some(ShardFailure {
-                shard: led.shard.to_string(),
+                shard: format!("{:#}", led.shard),
                 error: dispute.to_string(),
                 remedy: led.remedy(dispute.reason).to_owned(),
             })

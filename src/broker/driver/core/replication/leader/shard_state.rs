@@ -1,53 +1,18 @@
 //! A leader's dealings with its shard state on etcd: what it reads there, and what it proposes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Leader, LedShard};
+use crate::catalog::engine::disks::{CoreDisk, MAX_DAMAGED};
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::notice::{Notice, Proposal, ProposalId, Proposed};
 use crate::catalog::engine::shard::ShardState;
 use crate::catalog::{NameSet, RouteTable};
-use crate::driver::core::context::Context;
+use crate::driver::core::context::{shard_of, Context};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{FollowerFacts, InSyncSpec};
-
-/// Housekeeping rounds with refused writes and no stored one after which a disk counts as full.
-const FULL_AFTER: u32 = 3;
-/// Rounds without a refused write after which it no longer does.
-const FULL_FOR: u32 = 10;
-
-/// Tells a disk that stays full from one where retention is about to make room.
-#[derive(Default)]
-pub(super) struct DiskWatch {
-    stored: u64,
-    refused: u64,
-    full_rounds: u32,
-    quiet_rounds: u32,
-}
-
-impl DiskWatch {
-    /// Why the core's storage is unfit to lead. Call it once in each round.
-    pub fn fault(&mut self, storage: &impl Storage) -> Option<String> {
-        let stats = storage.stats().machine;
-        let has_stored = std::mem::replace(&mut self.stored, stats.records) < self.stored;
-        let has_refused =
-            std::mem::replace(&mut self.refused, stats.refused_disk_full) < self.refused;
-        self.quiet_rounds = if has_refused {
-            0
-        } else {
-            self.quiet_rounds.saturating_add(1)
-        };
-        self.full_rounds = match has_stored || self.quiet_rounds >= FULL_FOR {
-            true => 0,
-            false => self.full_rounds + u32::from(has_refused),
-        };
-        let failure = storage
-            .failure()
-            .map(|why| format!("its storage has failed: {why}"));
-        failure.or_else(|| (self.full_rounds >= FULL_AFTER).then(|| "its disk is full".to_owned()))
-    }
-}
 
 /// `None` with a catalog file.
 pub(in super::super) fn state_of<'a>(
@@ -62,7 +27,8 @@ pub(super) fn facts_of<'a>(
     unreachable: &'a NameSet<NodeId>,
     shard: &ShardId,
 ) -> Option<impl Fn(&NodeId) -> FollowerFacts + 'a> {
-    let (view, state) = (routes.catalog().view()?, state_of(routes, shard)?);
+    let view = routes.catalog().view()?;
+    let (shard, state) = view.shards.get_key_value(shard)?;
     let spec = view.specs.get(&Name::of(shard))?;
     Some(move |node: &NodeId| FollowerFacts {
         storage: view.nodes.get(node).and_then(|node| node.storage),
@@ -70,6 +36,8 @@ pub(super) fn facts_of<'a>(
         is_absent: view.is_absent(node),
         is_unreachable: unreachable.contains(node),
         is_inactive: !view.is_active(node),
+        is_full: view.is_full(node, shard),
+        is_damaged: view.is_damaged(node, shard),
         is_leaving: !state.target().contains(node),
         is_successor: view.is_running() && state.successor.as_ref() == Some(node),
         is_always_wanted: spec.all_in_sync,
@@ -180,9 +148,34 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    /// Gives up the shards that this core's storage cannot serve.
-    pub(super) fn check_storage(&mut self, cx: &mut Context<H>) {
-        let fault = self.disk.fault(&cx.storage);
+    /// Tells the member how this core's storage stands, and gives up the shards that it cannot serve. A full disk
+    /// is no reason for that: the planner hands those shards over if another replica has room.
+    pub(super) fn check_storage(&mut self, cx: &mut Context<H>, is_full: bool) {
+        let damaged = cx.storage.damaged_logs();
+        let damaged: BTreeSet<_> = damaged
+            .iter()
+            .filter_map(|(log, _)| shard_of(log))
+            .collect();
+        let stats = cx.storage.stats();
+        let disk = CoreDisk {
+            core: cx.index,
+            cores: cx.settings.cores,
+            is_full,
+            stored_bytes: stats.segment_bytes,
+            headroom_bytes: cx.state.headroom(stats.free_bytes),
+            damaged: damaged
+                .iter()
+                .take(MAX_DAMAGED)
+                .map(ShardId::to_string)
+                .collect(),
+        };
+        if !disk.is_like(&self.disk) {
+            self.disk = disk.clone();
+            cx.host.notify(Notice::Disk(disk));
+        }
+        let fault = stats
+            .failure
+            .map(|why| format!("its storage has failed: {why}"));
         if let (Some(why), None) = (&fault, &self.fault) {
             tracing::error!(
                 why,
@@ -191,12 +184,22 @@ impl<H: Host> Leader<H> {
         }
         let is_news = fault != self.fault;
         self.fault = fault;
+        let before = std::mem::take(&mut self.damaged);
         for id in self.shards.tokens() {
-            let is_damaged = self
-                .shards
-                .get(id)
-                .is_some_and(|led| cx.has_failed(&led.shard));
-            if is_news || is_damaged {
+            let Some(led) = self.shards.get(id) else {
+                continue;
+            };
+            // Without a successor it is better to serve the other records.
+            let has_successor = || {
+                let named = led.machine.as_ref().and_then(|it| it.in_sync_replicas());
+                named.is_some_and(|mut it| it.next().is_some())
+            };
+            let is_damaged =
+                cx.has_failed(&led.shard) || (damaged.contains(&led.shard) && has_successor());
+            if is_damaged {
+                self.damaged.insert(ShardId::clone(&led.shard));
+            }
+            if is_news || is_damaged || before.contains(&led.shard) {
                 let damage = is_damaged.then(|| "one of its logs is damaged".to_owned());
                 let fault = damage.or_else(|| self.fault.clone());
                 self.drive(cx, id, |machine| machine.on_fault(fault));

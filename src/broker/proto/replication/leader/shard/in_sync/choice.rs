@@ -18,6 +18,7 @@ pub(super) struct Rank {
     is_slow: bool,
     is_absent: bool,
     is_not_successor: bool,
+    is_full: bool,
     is_leaving: bool,
     is_inactive: bool,
     is_on_probation: bool,
@@ -29,7 +30,12 @@ pub(super) struct Rank {
 
 impl Rank {
     fn is_healthy(&self) -> bool {
-        !(self.is_down || self.is_slow || self.is_absent || self.is_leaving || self.is_inactive)
+        !(self.is_down
+            || self.is_slow
+            || self.is_absent
+            || self.is_full
+            || self.is_leaving
+            || self.is_inactive)
     }
 }
 
@@ -50,6 +56,7 @@ impl Follower {
             is_slow: progress.is_slow,
             is_absent: facts.is_absent,
             is_not_successor: !facts.is_successor,
+            is_full: facts.is_full,
             is_leaving: facts.is_leaving,
             is_inactive: facts.is_inactive,
             is_on_probation: is_new && progress.slow_at.is_some(),

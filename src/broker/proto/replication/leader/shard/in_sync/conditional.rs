@@ -37,6 +37,24 @@ impl<G: ReportGate> ShardLeader<G> {
         !self.spec.is_quorum && set.is_some_and(|set| set.counted().count() == 1)
     }
 
+    /// Whether so many followers are out of space that a `quorum` publish could not be committed. It would only
+    /// lengthen the tail that every later leader has to replicate before the shard can be read.
+    pub(crate) fn lacks_room(&self) -> bool {
+        let Some(set) = self.in_sync.as_ref().filter(|_| self.spec.is_quorum) else {
+            return false;
+        };
+        let (mut full, mut able) = (0, 0);
+        for (follower, cursor) in set.followers.iter().zip(&self.logs[0].cursors) {
+            let facts = &follower.facts;
+            match facts.is_full || cursor.storage_failed {
+                _ if facts.is_joining || facts.is_absent => {}
+                true => full += 1,
+                false => able += 1,
+            }
+        }
+        full > 0 && able < set.minimum
+    }
+
     /// Whether so many followers are gone that a conditional write could only time out.
     pub(crate) fn lacks_majority(&self) -> bool {
         let is_able = |it: &&Follower| !it.facts.is_absent && !it.progress.is_failing;

@@ -10,8 +10,12 @@ use super::super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::proto::replication::leader::status::Heard;
 use crate::proto::MonoTime;
 
-pub(crate) fn takeover_wait(lease: Duration) -> Duration {
-    lease * 4 / 3
+/// The leases of older releases last so many times as long.
+const OLDER_LEASES: u32 = 4;
+
+/// How long a promoted follower waits for the leases of earlier leaders, which may have run an older release.
+pub(crate) fn takeover_wait(lease: Duration, may_be_older: bool) -> Duration {
+    lease * if may_be_older { OLDER_LEASES } else { 1 } * 4 / 3
 }
 
 impl<G: ReportGate> ShardLeader<G> {

@@ -41,6 +41,10 @@ pub(crate) struct FollowerFacts {
     pub is_unreachable: bool,
     /// Draining, stopping or not registered.
     pub is_inactive: bool,
+    /// Its disk refuses publishes.
+    pub is_full: bool,
+    /// It has found damage in a log of the shard.
+    pub is_damaged: bool,
     /// A move takes its replica away.
     pub is_leaving: bool,
     pub is_successor: bool,
@@ -251,6 +255,9 @@ impl<G: ReportGate> ShardLeader<G> {
                 for log in &mut self.logs {
                     log.cursors[place].forget_answers();
                 }
+                self.ask_again(place);
+            } else if follower.facts.is_damaged && !old.is_damaged {
+                // Its answer starts the rebuild, also of a shard that nobody writes to.
                 self.ask_again(place);
             }
         }

@@ -1,0 +1,100 @@
+//! What needs attention at one broker. `status --check`, `cluster status --check` and `felix_problems` go by it.
+
+use serde_json::Value;
+
+/// Of the cluster's problems, `/status` lists this many.
+const MAX_LISTED: usize = 20;
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// `/status`, with what needs attention in the cluster.
+pub(super) fn status(state: &super::SharedState) -> Value {
+    let mut status = state.status();
+    if let Some(all) = state.attention() {
+        status["catalog"]["attention"] = serde_json::json!(all[..all.len().min(MAX_LISTED)]);
+        status["catalog"]["attention_total"] = all.len().into();
+    }
+    status["problems"] = problems(&status).into();
+    status
+}
+
+/// The broker's own problems, then those of its cluster.
+pub(crate) fn problems(status: &Value) -> Vec<String> {
+    let mut problems = own_problems(status);
+    let listed = items(&status["catalog"]["attention"]);
+    problems.extend(listed.iter().map(|it| {
+        let text = |key: &str| it[key].as_str().unwrap_or_default();
+        let colon = if text("shard").is_empty() { "" } else { ": " };
+        format!(
+            "{}{colon}{}; {}",
+            text("shard"),
+            text("detail"),
+            text("remedy")
+        )
+    }));
+    let total = status["catalog"]["attention_total"].as_u64().unwrap_or(0);
+    if let more @ 1.. = total.saturating_sub(listed.len() as u64) {
+        problems.push(format!("and {more} more: see `felix-uring cluster status`"));
+    }
+    problems
+}
+
+/// What is wrong with the broker itself, or with the shards that it leads. Shards are counted by the gauges, because the lists are cut.
+pub(crate) fn own_problems(status: &Value) -> Vec<String> {
+    let metrics = &status["metrics"];
+    let gauge = |key: &str| metrics[key].as_u64().unwrap_or(0);
+    let counts = [
+        (items(&status["failures"]).len() as u64, "failures"),
+        (gauge("shards_without_quorum"), "shards without a quorum"),
+        (gauge("shards_under_replicated"), "under-replicated shards"),
+        (
+            gauge("replicated_shards_led").saturating_sub(gauge("replicated_shards_open")),
+            "shards not open",
+        ),
+        (gauge("data_dir_lost"), "lost data directories"),
+        (
+            gauge("replicas_halted"),
+            "halted replicas (see /replication/halted)",
+        ),
+    ];
+    let counted = counts.iter().filter(|(count, _)| *count > 0);
+    let mut problems: Vec<_> = counted
+        .map(|(count, what)| format!("{what}: {count}"))
+        .collect();
+    let faults = [
+        (
+            status["state"] != "ready"
+                || items(&status["cores"])
+                    .iter()
+                    .any(|core| core["phase"] != "serving"),
+            "the broker is not ready",
+        ),
+        (
+            status["catalog"]["error"].is_string(),
+            "the catalog is not in force",
+        ),
+        (
+            status["catalog"]["trouble"].is_string(),
+            "etcd is not usable",
+        ),
+        (
+            items(&status["data_dirs"])
+                .iter()
+                .any(|dir| dir["state"] == "full"),
+            "a data directory is full",
+        ),
+        (
+            metrics["shards_without_quorum"].is_null(),
+            "this release does not report on its followers",
+        ),
+    ];
+    problems.extend(
+        faults
+            .iter()
+            .filter(|(holds, _)| *holds)
+            .map(|(_, what)| what.to_string()),
+    );
+    problems
+}

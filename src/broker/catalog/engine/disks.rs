@@ -1,0 +1,120 @@
+//! What a broker's registration says of its disks. It is written only when something of note changes.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::view::View;
+use crate::catalog::core_of;
+use crate::ids::{NodeId, ShardId};
+
+/// Damaged shards that one registration names. The others follow as these are rebuilt.
+pub(crate) const MAX_DAMAGED: usize = 32;
+/// From here on a broker gets new replicas only if no other fits as well.
+const TIGHT_PERCENT: u8 = 80;
+/// A smaller change of the used share is not worth a write.
+const PERCENT_STEP: u8 = 5;
+
+/// The storage of one core, as it tells the member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CoreDisk {
+    pub(crate) core: u16,
+    pub(crate) cores: u16,
+    /// It has refused publishes for some seconds.
+    pub(crate) is_full: bool,
+    pub(crate) stored_bytes: u64,
+    /// What its disk has left before publishes are refused.
+    pub(crate) headroom_bytes: u64,
+    pub(crate) damaged: BTreeSet<String>,
+}
+
+impl CoreDisk {
+    /// Whether the member need not hear of the change from `self` to `other`.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        let slack = (self.stored_bytes + self.headroom_bytes) / 64;
+        (self.cores, self.is_full, &self.damaged) == (other.cores, other.is_full, &other.damaged)
+            && self.stored_bytes.abs_diff(other.stored_bytes) <= slack / u64::from(self.cores)
+            && self.headroom_bytes.abs_diff(other.headroom_bytes) <= slack
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Disks {
+    /// Of the space that the broker can use, to within five.
+    pub used_percent: u8,
+    /// The cores that refuse publishes.
+    pub full_cores: BTreeSet<u16>,
+    /// How many cores share the shards; 0 unless one is full.
+    pub cores: u16,
+    /// Shards of which it has a damaged log.
+    pub damaged: BTreeSet<String>,
+}
+
+impl Disks {
+    pub(super) fn is_unremarkable(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Takes in the latest report of each core.
+    pub(super) fn update<'a>(&mut self, cores: impl Iterator<Item = &'a CoreDisk> + Clone) {
+        let stored: u64 = cores.clone().map(|it| it.stored_bytes).sum();
+        let headroom = cores.clone().map(|it| it.headroom_bytes).min();
+        let percent = (stored * 100 / (stored + headroom.unwrap_or(0)).max(1)) as u8;
+        if percent.abs_diff(self.used_percent) >= PERCENT_STEP {
+            self.used_percent = percent;
+        }
+        let full = cores.clone().filter(|it| it.is_full);
+        self.cores = full.clone().next().map_or(0, |it| it.cores);
+        self.full_cores = full.map(|it| it.core).collect();
+        let damaged = cores.flat_map(|it| &it.damaged);
+        self.damaged = damaged.take(MAX_DAMAGED).cloned().collect();
+    }
+}
+
+impl View {
+    /// Whether the disk that holds, or would hold, the broker's replica of the shard refuses publishes.
+    #[doc(hidden)]
+    pub fn is_full(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.live.get(node).is_some_and(|live| {
+            let disks = &live.disks;
+            disks.cores > 0 && disks.full_cores.contains(&core_of(shard, disks.cores).0)
+        })
+    }
+
+    pub(super) fn is_tight(&self, node: &NodeId) -> bool {
+        let live = self.live.get(node);
+        live.is_some_and(|live| live.disks.used_percent >= TIGHT_PERCENT)
+    }
+
+    pub(crate) fn is_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.live.get(node).is_some_and(|live| {
+            !live.disks.damaged.is_empty() && live.disks.damaged.contains(&shard.to_string())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_changes_of_the_used_share_are_not_written() {
+        let core = |core, stored_bytes, is_full| CoreDisk {
+            core,
+            cores: 2,
+            is_full,
+            stored_bytes,
+            headroom_bytes: 100,
+            damaged: BTreeSet::new(),
+        };
+        let mut disks = Disks::default();
+        disks.update([core(0, 1, false), core(1, 2, false)].iter());
+        assert!(disks.is_unremarkable());
+        disks.update([core(0, 200, false), core(1, 200, true)].iter());
+        assert_eq!((disks.used_percent, disks.cores), (80, 2));
+        assert_eq!(disks.full_cores, [1].into());
+        disks.update([core(0, 200, false), core(1, 150, false)].iter());
+        assert_eq!((disks.used_percent, disks.cores), (80, 0));
+    }
+}

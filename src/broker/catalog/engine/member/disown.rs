@@ -1,0 +1,44 @@
+//! Withdrawing replicas whose logs were deleted by hand, before the broker registers.
+//!
+//! The catalog vouches for a replica by the storage id of its directory. A deleted log must neither lead nor be
+//! promoted, so its shard state is made to name another id, as if that one shard had been on a replaced disk.
+
+use std::collections::BTreeSet;
+
+use super::Member;
+use crate::catalog::engine::key::Key;
+use crate::catalog::engine::shard::{Replica, ShardState};
+use crate::catalog::engine::store::Step;
+use crate::catalog::engine::values::Id;
+use crate::ids::ShardId;
+
+impl Member {
+    /// Call it before the first poll. The shards may be forgotten once the broker has registered.
+    #[doc(hidden)]
+    pub fn disown(&mut self, shards: BTreeSet<ShardId>) {
+        self.disowned = shards;
+    }
+
+    /// Empty once no shard state relies on a deleted log.
+    pub(super) fn withdrawals(&self) -> Vec<Step> {
+        let is_mine = |it: &Replica| {
+            it.node == self.config.me && it.storage.is_none_or(|id| id == self.config.storage)
+        };
+        let withdraw = |id: &ShardId| {
+            let state = self.view.shards.get(id)?;
+            let is_relied_on = is_mine(&state.leader) || state.in_sync.iter().any(is_mine);
+            if !is_relied_on || state.holders().count() == 1 {
+                return None;
+            }
+            // A new generation also voids the reports in flight, which may name this replica.
+            let mut next: ShardState = state.next_generation();
+            next.in_sync.retain(|it| !is_mine(it));
+            if is_mine(&next.leader) {
+                next.leader.storage = Some(Id(!self.config.storage.0));
+            }
+            Some(Step::put(&Key::Shard(id.clone()), state.revision, &next))
+        };
+        let pending = self.disowned.iter().filter(|_| !self.has_registered());
+        pending.filter_map(withdraw).collect()
+    }
+}

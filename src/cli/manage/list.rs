@@ -1,0 +1,90 @@
+//! `list`: the tenants, streams and caches that the cluster serves.
+
+use std::io::Write;
+
+use bytesize::ByteSize;
+use clap::Args;
+use serde_json::{json, Value};
+
+use super::brokers::Admins;
+use super::session::{cluster_of, names, Access};
+use super::Result;
+use crate::cli::status::table;
+use crate::ids::ShardKind;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct List {
+    #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl List {
+    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let view = self.access.open()?.load()?;
+        cluster_of(&view)?;
+        let sizes = self.admins.sizes(&view);
+        let (mut tenants, mut tenant_rows) = (Vec::new(), Vec::new());
+        for (id, tenant) in &view.tenants {
+            let key_ids: Vec<_> = tenant.keys.iter().map(|key| &key.kid).collect();
+            tenant_rows.push(json!({ "tenant": id.as_str(), "key_ids": names(&key_ids) }));
+            tenants.push(json!({ "tenant": id.as_str(), "key_ids": key_ids }));
+        }
+        let (mut declared, mut rows) = (Vec::new(), Vec::new());
+        for (name, spec) in &view.specs {
+            let is_heard = |node| sizes.capacities.contains_key(node);
+            let shards = view.shards_of(name).map(|(id, state)| {
+                let bytes = sizes.shards.get(id).copied().unwrap_or(0);
+                state.replicas.iter().any(is_heard).then_some(bytes)
+            });
+            let bytes: Option<u64> = shards.sum();
+            let mut row = json!({
+                "name": name.to_string(), "shards": spec.shards, "replicas": spec.replicas,
+                "consistency": spec.consistency.as_str(), "retention_bytes": spec.retention_bytes,
+                "retention_age_s": spec.retention_age_s, "stored_bytes": bytes,
+            });
+            declared.push(row.clone());
+            row["size"] = bytes.map(|it| ByteSize(it).to_string()).into();
+            if name.kind == ShardKind::Stream {
+                row["retention"] = retention(spec.retention_bytes, spec.retention_age_s);
+            }
+            rows.push(row);
+        }
+        let columns = [
+            "name",
+            "shards",
+            "replicas",
+            "consistency",
+            "retention",
+            "size",
+        ];
+        let text = [
+            table(&["tenant", "key_ids"], &tenant_rows),
+            table(&columns, &rows),
+        ];
+        let json = json!({ "tenants": tenants, "declared": declared });
+        self.access.print(out, &json, &text.join("\n\n"))
+    }
+}
+
+/// A limit that is not declared is that of the brokers.
+fn retention(bytes: Option<u64>, age_s: Option<u64>) -> Value {
+    let age = age_s.filter(|it| *it > 0).map(|seconds| {
+        let units = [(86_400, "d"), (3600, "h"), (60, "m")];
+        let (size, unit) = units
+            .into_iter()
+            .find(|(size, _)| seconds % size == 0)
+            .unwrap_or((1, "s"));
+        format!("{}{unit}", seconds / size)
+    });
+    let size = bytes
+        .filter(|it| *it > 0)
+        .map(|it| format!("{} a shard", ByteSize(it)));
+    let limits = names(age.into_iter().chain(size));
+    match (limits.is_empty(), bytes.and(age_s)) {
+        (false, _) => limits.into(),
+        (true, Some(_)) => "for ever".into(),
+        (true, None) => "default".into(),
+    }
+}
