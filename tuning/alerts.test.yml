@@ -8,6 +8,10 @@ tests:
       - {series: felix_replicated_shards_open, values: 0x20}
       - {series: 'up{job="felix-uring"}', values: 1x10 0x9}
       - {series: 'felix_ready', values: 1x10 0x9}
+      - {series: 'felix_problems', values: 0x10 1x9}
+      - {series: 'felix_cluster_problems{cause="no_majority"}', values: 0x10 1x9}
+      - {series: 'felix_cluster_problems{cause="disk_full"}', values: 0x10 1x9}
+      - {series: 'felix_group_lag_records', values: 0x10 200000x9}
       - {series: 'felix_shards_without_quorum', values: 0x10 1x9}
       - {series: 'felix_shards_under_replicated', values: 0x10 1x9}
       - {series: 'felix_replicated_shards_led', values: 0x10 1x9}
@@ -30,7 +34,16 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 20}]
+        exp_samples: [{labels: "{}", value: 24}]
+  - name: a lag that grows fires, and one that shrinks does not
+    interval: 1m
+    input_series:
+      - {series: 'felix_group_lag_records{core="0"}', values: 2000+10x70}
+      - {series: 'felix_group_lag_records{core="1"}', values: 9000-10x70}
+    promql_expr_test:
+      - expr: count by (alertname, core) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples: [{labels: '{alertname="FelixGroupFallingBehind", core="0"}', value: 1}]
   - name: the quick restart of a follower fires nothing
     interval: 15s
     input_series:

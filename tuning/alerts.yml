@@ -14,6 +14,35 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The broker takes no work; /ready says why.
+      - alert: FelixNeedsAttention
+        expr: felix_problems > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The broker fails `felix-uring status --check`, which lists each problem.
+      - alert: FelixShardsUnavailable
+        expr: max by (job, cause) (felix_cluster_problems{cause=~"no_.*|failing_over|opening"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shards have no leader or no majority; `felix-uring cluster status` gives the remedy.
+      - alert: FelixDiskFull
+        expr: max by (job) (felix_cluster_problems{cause="disk_full"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A disk refuses publishes; see "Emptying a full cluster" in the runbooks.
+      - alert: FelixGroupLagging
+        expr: felix_group_lag_records > 100000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A consumer group is over 100,000 records behind on a shard; `felix-uring status --lag` names it.
+      - alert: FelixGroupFallingBehind
+        expr: min_over_time(felix_group_lag_records[30m]) > 1000 and deriv(felix_group_lag_records[30m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few.
       - alert: FelixShardsWithoutQuorum
         expr: felix_shards_without_quorum > 0
         for: 15s

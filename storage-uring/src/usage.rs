@@ -97,6 +97,8 @@ pub struct SegmentUse {
     pub is_damaged: bool,
     /// The damage may hide anything, so `logs` is not known to be complete and the segment is never given back.
     pub(crate) hides_unknown: bool,
+    /// A rewrite has met damage in what is needed. It is tried again once a log has been replaced.
+    pub(crate) has_failed_rewrite: bool,
     /// Logs in it; sorted once the next segment was begun.
     pub logs: Vec<LogUse>,
 }
@@ -277,7 +279,7 @@ impl SegmentTable {
             return;
         };
         segment.file_bytes = totals.file_bytes;
-        segment.tried_at = 0;
+        (segment.tried_at, segment.is_damaged) = (0, false);
         let mut dropped = 0;
         segment.logs.retain_mut(|entry| {
             let kept = totals.kept.get(&entry.log).copied();
@@ -414,6 +416,10 @@ impl SegmentTable {
 
     /// The log was emptied: nothing of it is needed.
     pub fn on_place(&mut self, log: LogId) {
+        // The damage that stopped a rewrite may have been in this log.
+        for segment in self.segments.values_mut() {
+            segment.has_failed_rewrite = false;
+        }
         let mut given_up = 0;
         self.each_of(log, |entry| {
             given_up += std::mem::take(&mut entry.bytes);

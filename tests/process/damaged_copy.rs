@@ -32,7 +32,7 @@ fn start() -> Brokers {
 }
 
 /// The segment of a stopped broker that holds these bytes, and where.
-fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
+pub fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
     let core = brokers.cluster.node(node).data_dir().join("core-log/0");
     for entry in std::fs::read_dir(core).expect("a core log") {
         let file = entry.expect("an entry").path();

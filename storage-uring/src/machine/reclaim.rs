@@ -237,7 +237,7 @@ impl CommitMachine {
         let (newest_us, from) = (found.newest_time_us, self.reclaim.cursor.entry);
         let end = found.end;
         self.reclaim.cursor.is_needed |= found.hides_unknown;
-        self.reclaim.cursor.is_unsure |= found.is_damaged;
+        self.reclaim.cursor.is_unsure |= found.hides_unknown || found.has_failed_rewrite;
         let until = found.logs.len().min(from + self.step_entries);
         let mut restated = 0;
         for at in from..until {

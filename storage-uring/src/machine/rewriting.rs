@@ -129,7 +129,12 @@ impl CommitMachine {
             return;
         };
         match fault {
-            Some(RewriteFault::Source(_)) => self.segments.mark_damage(segment, false),
+            Some(RewriteFault::Source(_)) => {
+                self.segments.mark_damage(segment, false);
+                if let Some(found) = self.segments.get_mut(segment) {
+                    found.has_failed_rewrite = true;
+                }
+            }
             Some(RewriteFault::NotWorth) => {
                 if let Some(found) = self.segments.get_mut(segment) {
                     found.tried_at = noted.kept_bytes;
@@ -230,7 +235,7 @@ impl CommitMachine {
         let is_as_noted = found.file_bytes == noted.file_bytes
             && !(noted.regroups && self.segments.is_regrouped(segment));
         let is_written = segment >= self.durable_segment || self.writes_out.reach(segment);
-        if found.is_damaged || is_written || !is_as_noted {
+        if found.hides_unknown || found.has_failed_rewrite || is_written || !is_as_noted {
             return None;
         }
         let mut logs = Vec::with_capacity(found.logs.len());

@@ -4,8 +4,9 @@ use super::log_state::{Plain, World};
 use super::reclaim::sweep;
 use super::rewriting::{is_rewritten, rewrite, rewrite_all, rewritten, slow_beside_busy};
 use super::{payload, recover, Images, Recovered, Rng, SimOptions, FREED, UUID};
+use crate::format::extent::ExtentHeader;
 use crate::format::freed::FreedRuns;
-use crate::format::group::GroupHeader;
+use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::segment::SegmentHeader;
 use crate::machine::ControlEvent;
 use crate::recovery::scan::{scan_core, ScanOptions, Since};
@@ -266,7 +267,39 @@ fn last_group(images: &Images) -> (u64, usize, u64) {
     last
 }
 
-/// A segment whose bytes are not what they should be stays as it is, and is not tried again.
+/// A position inside the last record of the first such extent of a segment.
+fn inside_a_record(image: &[u8], is_wanted: impl Fn(&ExtentHeader) -> bool) -> usize {
+    let mut group = 4096;
+    loop {
+        let header = GroupHeader::decode(&UUID, &image[group..]).expect("such a record");
+        let mut at = group + GROUP_HEADER_BYTES;
+        for _ in 0..header.extents {
+            let extent = ExtentHeader::decode(&image[at..]).expect("an extent");
+            at += extent.total_len();
+            if extent.record_count > 0 && is_wanted(&extent) {
+                return at - 50;
+            }
+        }
+        group += header.total_len as usize;
+    }
+}
+
+/// As after a replica was rebuilt: the damage goes with the records.
+#[test]
+fn damage_in_records_that_are_dropped_does_not_stop_a_rewrite() {
+    let mut world = slow_beside_busy(&mut Rng(76));
+    sweep(&mut world, 10);
+    world.sim.pump();
+    let plan = world.sim.rewriting.pop_front().expect("one is due");
+    let mut images = world.sim.durable.clone();
+    let image = images.get_mut(&plan.segment).expect("exists");
+    let at = inside_a_record(image, |it| plan.keeps(it) == Some(false));
+    image[at] ^= 1;
+    let whole = rewritten(&world.sim.durable, &plan).expect("is whole");
+    assert!(rewritten(&images, &plan).expect("is usable").0 == whole.0);
+}
+
+/// A segment with damage in what is needed stays as it is, and is not tried again.
 #[test]
 fn a_segment_with_damage_is_not_rewritten() {
     let mut rng = Rng(76);
@@ -275,7 +308,9 @@ fn a_segment_with_damage_is_not_rewritten() {
     world.sim.pump();
     let plan = world.sim.rewriting.pop_front().expect("one is due");
     let mut images = world.sim.durable.clone();
-    images.get_mut(&plan.segment).expect("exists")[4096 + 300] ^= 1;
+    let image = images.get_mut(&plan.segment).expect("exists");
+    let at = inside_a_record(image, |it| plan.keeps(it) == Some(true));
+    image[at] ^= 1;
     let fault = rewritten(&images, &plan).expect_err("is noticed");
     assert!(matches!(fault, RewriteFault::Source(_)), "{fault:?}");
     world

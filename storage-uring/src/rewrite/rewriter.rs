@@ -11,7 +11,7 @@ use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HE
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
 use crate::name::LogId;
-use crate::recovery::Window;
+use crate::recovery::{records_are_good, Window};
 
 /// Bytes that one step reads or writes, about.
 const STEP_BYTES: usize = 256 << 10;
@@ -208,17 +208,20 @@ impl Rewriter {
             && header.group == self.expected
             && (header.group != whole.first_group || header.link() == whole.link);
         let group = source.get(position, header.used_len as usize).to_vec();
-        if !is_here || !header.body_matches(&group) {
+        if !is_here {
             return Err(unreadable);
         }
+        let mut body = Body::checked(header.body_matches(&group));
         let mut at = GROUP_HEADER_BYTES;
         for _ in 0..header.extents {
             let bytes = group.get(at..).unwrap_or(&[]);
             let extent = ExtentHeader::decode(bytes).map_err(|_| unreadable)?;
             let extent_bytes = bytes.get(..extent.total_len()).ok_or(unreadable)?;
+            body.note(&self.plan, &extent, extent_bytes);
             self.take_extent((position + at as u64) as u32, &extent, extent_bytes)?;
             at += extent.total_len();
         }
+        body.is_usable().then_some(()).ok_or(unreadable)?;
         let end = position + header.total_len;
         self.expected += 1;
         self.position = (header.group < whole.last_group).then_some(end);
@@ -237,9 +240,10 @@ impl Rewriter {
             && Some(header.whole) == self.header.rewritten
             && u64::from(header.index) == self.expected;
         let frame = source.get(position, header.used_len as usize).to_vec();
-        if !is_here || !header.body_matches(&frame) {
+        if !is_here {
             return Err(unreadable);
         }
+        let mut body = Body::checked(header.body_matches(&frame));
         let mut at = FRAME_HEADER_BYTES;
         for _ in 0..header.pieces {
             let (piece, next) =
@@ -254,8 +258,10 @@ impl Rewriter {
             if extent.total_len() != piece.bytes.len() {
                 return Err(unreadable);
             }
+            body.note(&self.plan, &extent, piece.bytes);
             self.take_extent(piece.position, &extent, piece.bytes)?;
         }
+        body.is_usable().then_some(()).ok_or(unreadable)?;
         self.expected += 1;
         self.position = (!header.is_last).then_some(position + header.total_len());
         Ok(header.total_len())
@@ -288,5 +294,43 @@ impl Rewriter {
             .push(extent.log, extent.record_count, &name, piece);
         self.totals.note(extent);
         Ok(())
+    }
+}
+
+/// The body of a group or frame. One that fails its checksum is used only if the damage is found in records that are
+/// dropped anyway, as those of a rebuilt replica are, and everything else matches its own checksum.
+#[derive(PartialEq)]
+enum Body {
+    Whole,
+    Unexplained,
+    DamageIsDropped,
+    DamageIsNeeded,
+}
+
+impl Body {
+    fn checked(matches: bool) -> Self {
+        match matches {
+            true => Self::Whole,
+            false => Self::Unexplained,
+        }
+    }
+
+    fn note(&mut self, plan: &RewritePlan, extent: &ExtentHeader, bytes: &[u8]) {
+        if matches!(self, Self::Whole | Self::DamageIsNeeded) {
+            return;
+        }
+        let name = bytes.get(EXTENT_HEADER_BYTES..extent.records_at());
+        if extent.name_len > 0 && name.map(LogId::of_encoded) != Some(extent.log) {
+            *self = Self::DamageIsNeeded;
+        } else if !records_are_good(bytes, extent) {
+            *self = match extent.kind == ExtentKind::Records && plan.keeps(extent) == Some(false) {
+                true => Self::DamageIsDropped,
+                false => Self::DamageIsNeeded,
+            };
+        }
+    }
+
+    fn is_usable(&self) -> bool {
+        matches!(self, Self::Whole | Self::DamageIsDropped)
     }
 }

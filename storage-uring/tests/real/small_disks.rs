@@ -6,7 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use storage_uring::{
-    AppendError, CommitError, ControlEvent, LogRef, ReadError, Storage, StorageConfig, StorageError,
+    AppendError, CommitError, ControlEvent, LogRef, ReadError, ReserveUse, Storage, StorageConfig,
+    StorageError,
 };
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, read_all};
@@ -399,4 +400,55 @@ fn more_segments_than_descriptors_are_recovered_and_running_out_heals() {
         "{}",
         String::from_utf8_lossy(&ran.stderr)
     );
+}
+
+#[test]
+fn a_full_disk_takes_essential_records_for_as_long_as_old_ones_are_trimmed() {
+    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
+        return;
+    };
+    let settings = StorageConfig {
+        reserve_bytes: 8 << 20,
+        ..small_settings(&disk.at.join("data"))
+    };
+    on_core(settings.clone(), |storage| async move {
+        let [log, positions] = [0, 1].map(|it| storage.open_log(&name(it)).expect("opens"));
+        fill(&storage, log).await;
+        // Each commit takes a block, so together they are twice the reserve.
+        for at in 0..4096 {
+            let (asked, position) = (Instant::now(), (positions, Some(ReserveUse::Essential)));
+            loop {
+                let record = std::iter::once(&b"position"[..]);
+                if storage
+                    .append_with_reserve(position, 1, 1, record, &[], 0)
+                    .is_ok()
+                {
+                    storage.kick();
+                    if outcomes(&storage, 1).await[0].result.is_ok() {
+                        break;
+                    }
+                }
+                assert!(asked.elapsed() < Duration::from_secs(20), "refused at {at}");
+                shard_executor::rt::sleep(Duration::from_millis(20)).await;
+            }
+            if at % 256 == 255 {
+                let trim = ControlEvent::Base(at);
+                storage.control(positions, trim, 1, 0).expect("is taken");
+                storage.kick();
+                assert_eq!(outcomes(&storage, 1).await[0].result, Ok(()));
+            }
+        }
+        assert!(storage.is_full() && !appended(&storage, log, storage.tail(log)).await);
+        storage.close().await.expect("closes");
+    });
+    on_core(settings, |storage| async move {
+        assert!(storage.recovery_report().damages.is_empty());
+        let [log, positions] = [0, 1].map(|it| storage.open_log(&name(it)).expect("opens"));
+        assert_eq!(
+            (storage.base(positions), storage.tail(positions)),
+            (4095, 4096)
+        );
+        drain(&storage, log).await;
+        storage.close().await.expect("closes");
+    });
 }

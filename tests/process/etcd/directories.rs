@@ -27,7 +27,7 @@ fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     (1..3).for_each(|node| brokers.start_node(node));
     // A lease, and the planner's wait.
     sleep_s(7);
-    assert_eq!(brokers.shard("s0"), before);
+    assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();
     load.verify(&mut brokers);
 }

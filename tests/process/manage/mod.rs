@@ -1,5 +1,7 @@
 //! The `cluster` commands, against real brokers and a real etcd.
 
+mod checks;
+mod mending;
 mod migration;
 mod moves;
 mod nesting;

@@ -332,3 +332,58 @@ impl Member {
         self.on_view_changed();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::MemberConfig;
+    use super::*;
+    use crate::catalog::engine::store::{Body, Response};
+    use crate::catalog::engine::values::{encode, Cluster, Id};
+    use crate::catalog::engine::view::Snapshot;
+    use crate::ids::NodeId;
+
+    /// Whether a broker that has seen revision 9 follows a store that answers with revision 5 for so long.
+    fn follows_after(stale_ms: u64) -> bool {
+        let entries = vec![Entry {
+            key: Key::Cluster.to_string(),
+            value: Some(encode(&Cluster::new(Id(1), None, ClusterState::Running))),
+            revision: 2,
+        }];
+        let config = MemberConfig {
+            me: NodeId::new("a").unwrap(),
+            storage: Id(2),
+            process: Id(3),
+            node: Default::default(),
+            started_s: 0,
+            lease: Duration::from_secs(10),
+            confirm_after: Duration::from_secs(1),
+            source: "etcd".into(),
+        };
+        let remembered = Snapshot {
+            revision: 9,
+            entries: entries.clone(),
+        };
+        let mut member = Member::new(config, Some(&remembered), MonoTime::ZERO);
+        for ms in (0..20_000).step_by(100) {
+            let now = MonoTime::from_micros(ms * 1000);
+            while let Some(output) = member.poll(now) {
+                if let Output::Request(Task::Read, _) = output {
+                    let body = Body::Entries {
+                        entries: entries.clone(),
+                        has_more: false,
+                    };
+                    let revision = if ms < stale_ms { 5 } else { 9 };
+                    member.handle_response(Task::Read, Ok(Response { revision, body }), now);
+                }
+            }
+        }
+        assert_eq!(member.trouble().is_none(), member.is_current());
+        member.is_current()
+    }
+
+    #[test]
+    fn stale_reads_pass_but_a_store_that_stays_behind_is_left_for_good() {
+        assert!(follows_after(1) && follows_after(3_000));
+        assert!(!follows_after(8_000));
+    }
+}

@@ -1,6 +1,6 @@
 //! Deleting the replicas that the catalog has taken away from this broker.
 //!
-//! Invariant I70: a log is deleted only by a catalog that is newer than everything the log has accepted. With etcd,
+//! Invariant: a log is deleted only by a catalog that is newer than everything the log has accepted. With etcd,
 //! that catalog also shows the shard open, protected and with all its replicas on running brokers.
 
 use std::collections::BTreeMap;

@@ -1,0 +1,152 @@
+//! What "healthy" and "done" mean: the same to every check, and true for clients.
+
+use felix_uring::wire::client::PublishOutcome;
+use tokio::runtime::Runtime;
+
+use super::{node, Operator, S0};
+use crate::etcd::harness::{eventually, start};
+use crate::support::brokers::Brokers;
+use crate::support::command::{felix, run};
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{client, replicated, LATER};
+
+/// Whether `status --check`, `cluster status --check` and the gauge of each broker find all well.
+fn verdicts(brokers: &Brokers) -> Vec<bool> {
+    let nodes = brokers.cluster.nodes();
+    let admins = nodes.iter().map(|it| it.admin_addr().to_string());
+    let mut found = vec![
+        run(felix(&["status", "--check"]).args(admins), LATER).code() == 0,
+        Operator::of(brokers).run("status --check").code() == 0,
+    ];
+    found.extend((0..nodes.len()).map(|it| brokers.metric(it, "felix_problems") == 0.0));
+    found
+}
+
+fn publish(brokers: &Brokers, name: &str, bytes: usize, count: usize) {
+    Runtime::new().unwrap().block_on(async {
+        let (_client, mut stream) = client(brokers, 0).await;
+        for _ in 0..count {
+            let outcome = stream.publish(name, vec![0; bytes]).await;
+            assert!(
+                matches!(outcome, PublishOutcome::Accepted { .. }),
+                "{outcome:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn a_shard_without_a_leader_fails_every_check() {
+    let Some(mut brokers) = start(2, |spec| spec.streams = vec![replicated("s0", 1, "leader")])
+    else {
+        return;
+    };
+    eventually("health", || verdicts(&brokers) == [true; 4]);
+    brokers.cluster.node_mut(0).stop().unwrap();
+    std::fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
+    brokers.start_node(0);
+    let cause = r#"felix_cluster_problems{cause="no_live_in_sync_replica"} 1"#;
+    eventually("the gauge", || {
+        let metrics =
+            felix_uring::admin::get(brokers.cluster.node(1).admin_addr(), "/metrics", LATER);
+        let all = brokers.metric(1, "felix_problems");
+        metrics.unwrap().body.contains(cause) && all == 1.0
+    });
+    assert_eq!(verdicts(&brokers), [false; 4]);
+    Operator::of(&brokers).change(&format!("promote {S0}/0 --to {} --accept-loss", node(0)));
+    eventually("health", || verdicts(&brokers) == [true; 4]);
+}
+
+#[test]
+fn a_second_drain_names_its_danger_and_does_not_end() {
+    let Some(brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    operator.change("drain node-1");
+    operator.is_refused(
+        "drain node-2 --dry-run",
+        0,
+        "has no majority without node-2 and node-1",
+    );
+    operator.is_refused("drain node-2 --yes --wait --timeout 4s", 1, "not finished");
+    operator.change("undrain node-1");
+    operator.change("drain node-2");
+}
+
+#[test]
+fn a_move_that_the_planner_gives_up_fails_its_command() {
+    let Some(brokers) = start(4, |_| {}) else {
+        return;
+    };
+    publish(&brokers, "s0", 1 << 20, 8);
+    let (operator, replicas) = (Operator::of(&brokers), brokers.shard("s0").replicas);
+    operator.change("set cluster --move-bytes-per-second 100KB --move-timeout 2s");
+    let free = (0..4).find(|it| !replicas.contains(it)).unwrap();
+    let line = format!(
+        "move {S0}/0 --from {} --to {} --yes --wait",
+        node(replicas[2]),
+        node(free)
+    );
+    operator.is_refused(&line, 1, "has given these moves up");
+    // What was copied is deleted.
+    eventually("the deletion", || brokers.durable_offset(free, "s0") == 0);
+    let line = format!("move {S0}/0 --leader {} --dry-run", node(replicas[1]));
+    operator.is_refused(
+        &line,
+        0,
+        &format!("{S0}/0: leader node-1 -> {}", node(replicas[1])),
+    );
+}
+
+#[test]
+fn a_wait_ends_only_when_every_broker_serves_the_change() {
+    let Some(brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    for number in 0..12 {
+        operator.change(&format!("create stream/t1/default/new{number}"));
+        let led: u64 = (0..3)
+            .map(|it| brokers.catalog_status(it)["streams"].as_u64().unwrap())
+            .sum();
+        assert_eq!(led, 3 * (4 + number));
+        publish(&brokers, &format!("new{number}"), 1, 1);
+    }
+}
+
+#[test]
+fn the_list_shows_keys_retention_and_sizes_and_lag_has_a_gauge() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let (operator, create) = (
+        Operator::of(&brokers),
+        "create stream/t1/default/a --retention-age 2h",
+    );
+    operator.change(create);
+    operator.change(create);
+    operator.is_refused(
+        &format!("{create} --shards 2 --yes"),
+        2,
+        "with other settings",
+    );
+    publish(&brokers, "a", 1 << 20, 3);
+    let list = operator.json("list");
+    assert_eq!(list["tenants"][0]["key_ids"][0], "k1");
+    let stream = &list["declared"].as_array().unwrap()[0];
+    assert_eq!(
+        (&stream["name"], &stream["retention_age_s"]),
+        (&"stream/t1/default/a".into(), &7200.into())
+    );
+    assert_eq!(stream["stored_bytes"].as_u64().unwrap() >> 20, 3);
+    operator.is_refused("list", 0, "2h");
+    Runtime::new().unwrap().block_on(async {
+        let mut group = GroupClient::connect(&brokers, 0, "a").await;
+        group.poll(1, 1000).await;
+        group.ack(0).await.unwrap();
+    });
+    eventually("the lag", || {
+        brokers.metric(0, "felix_group_lag_records") == 2.0
+    });
+}
