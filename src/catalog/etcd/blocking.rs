@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::connection::Connection;
 use super::{Client, Settings};
 use crate::catalog::engine::key::Key;
 use crate::catalog::engine::nesting::inner_prefix;
@@ -24,26 +23,31 @@ pub(crate) struct BlockingClient {
 impl BlockingClient {
     /// Connects at the first call.
     pub fn new(settings: Settings) -> std::io::Result<Self> {
+        Self::around(Client::new(settings))
+    }
+
+    fn around(client: Client) -> std::io::Result<Self> {
         Ok(Self {
-            client: Client::new(settings),
+            client,
             runtime: Builder::new_current_thread().enable_all().build()?,
         })
     }
 
     /// A write is sent once. All else is tried on every endpoint, and for a few seconds.
     pub fn call(&self, request: Request) -> Result<Response, StoreError> {
-        let once = || self.runtime.block_on(self.client.call(&request));
         if matches!(request, Request::Write { .. }) {
             if !self.client.is_connected() {
                 self.call(Request::Get(Key::Cluster.to_string()))?;
             }
-            return once();
+            return self
+                .runtime
+                .block_on(self.client.call_without_probe(&request));
         }
         let deadline = Instant::now() + PATIENCE;
         let mut untried = self.client.settings.url.endpoints.len() - 1;
         let mut denied = None;
         loop {
-            match once() {
+            match self.runtime.block_on(self.client.call(&request)) {
                 Err(error @ StoreError::Denied(_)) if untried > 0 => denied = Some(error),
                 Err(StoreError::Unavailable(_)) if untried > 0 => {}
                 Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
@@ -71,10 +75,8 @@ impl BlockingClient {
         })?;
         let path = prefix.trim_end_matches('/');
         for outer in path.match_indices('/').skip(1).map(|(at, _)| &path[..at]) {
-            let mut settings = Settings::clone(&self.client.settings);
-            settings.url.prefix = format!("{outer}/");
-            let client =
-                Self::new(settings).map_err(|error| StoreError::Unavailable(error.to_string()))?;
+            let client = Self::around(self.client.with_prefix(format!("{outer}/")))
+                .map_err(|error| StoreError::Unavailable(error.to_string()))?;
             match client.call(Request::Get(Key::Cluster.to_string())) {
                 Ok(Response {
                     body: Body::Entries { entries, .. },
@@ -121,7 +123,7 @@ impl BlockingClient {
     pub fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
         let settings = &self.client.settings;
         let ask = |endpoint| async move {
-            let connection = Connection::new(settings, endpoint)?;
+            let connection = self.client.connect(endpoint)?;
             match self
                 .client
                 .call_on(&connection, &Request::Health)

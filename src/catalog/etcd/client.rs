@@ -2,33 +2,77 @@
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::StreamExt;
 
-use super::connection::Connection;
+use super::connection::{Connection, Login};
 use super::Settings;
 use crate::catalog::engine::etcd::{progress_request, Call, Keyspace};
 use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
+use crate::catalog::HostPort;
+
+/// How long an endpoint that hung is passed over.
+const AVOID_FOR: Duration = Duration::from_secs(5);
+const HUNG: &str = "the member does not answer";
 
 pub(crate) struct Client {
     pub(super) settings: Arc<Settings>,
+    login: Arc<Login>,
     rotation: Mutex<Rotation>,
 }
 
-#[derive(Default)]
 struct Rotation {
     index: usize,
     connection: Option<Arc<Connection>>,
+    /// By endpoint.
+    avoided_until: Vec<Instant>,
+}
+
+impl Rotation {
+    /// To the next endpoint that is not avoided, or else to the one that hung longest ago.
+    fn advance(&mut self, now: Instant) {
+        let count = self.avoided_until.len();
+        let others = (1..count).map(|step| (self.index + step) % count);
+        let next = others.min_by_key(|index| self.avoided_until[*index].max(now));
+        (self.index, self.connection) = (next.unwrap_or(self.index), None);
+    }
+
+    /// An avoided endpoint is in use only as the last resort. It gets the request's whole timeout, so that
+    /// members that are all slow are still reached.
+    fn may_probe(&self, now: Instant) -> bool {
+        self.avoided_until.len() > 1 && self.avoided_until[self.index] <= now
+    }
 }
 
 impl Client {
     pub fn new(settings: Settings) -> Self {
+        let rotation = Rotation {
+            index: 0,
+            connection: None,
+            avoided_until: vec![Instant::now(); settings.url.endpoints.len()],
+        };
         Self {
             settings: Arc::new(settings),
-            rotation: Mutex::default(),
+            login: Arc::default(),
+            rotation: Mutex::new(rotation),
         }
+    }
+
+    /// A client for other keys of the same etcd, with the same token.
+    pub(super) fn with_prefix(&self, prefix: String) -> Self {
+        let mut settings = Settings::clone(&self.settings);
+        settings.url.prefix = prefix;
+        Self {
+            login: Arc::clone(&self.login),
+            ..Self::new(settings)
+        }
+    }
+
+    pub(super) fn connect(&self, endpoint: &HostPort) -> Result<Connection, StoreError> {
+        Connection::new(&self.settings, &self.login, endpoint)
     }
 
     fn rotation(&self) -> MutexGuard<'_, Rotation> {
@@ -44,8 +88,7 @@ impl Client {
         if let Some(connection) = &rotation.connection {
             return Ok(Arc::clone(connection));
         }
-        let connection =
-            Connection::new(&self.settings, &self.settings.url.endpoints[rotation.index])?;
+        let connection = self.connect(&self.settings.url.endpoints[rotation.index])?;
         Ok(Arc::clone(rotation.connection.insert(Arc::new(connection))))
     }
 
@@ -57,14 +100,42 @@ impl Client {
             .as_ref()
             .is_some_and(|now| Arc::ptr_eq(now, used));
         if is_current && matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_)) {
-            rotation.index = (rotation.index + 1) % self.settings.url.endpoints.len();
-            rotation.connection = None;
+            let (index, now) = (rotation.index, Instant::now());
+            if used.liveness.is_hung() {
+                rotation.avoided_until[index] = now + AVOID_FOR;
+            }
+            rotation.advance(now);
         }
     }
 
+    /// Fails before the request's timeout if the member hangs and there is another.
     pub async fn call(&self, request: &Request) -> Result<Response, StoreError> {
+        let may_probe = self.rotation().may_probe(Instant::now());
+        self.call_current(request, may_probe).await
+    }
+
+    /// For a request that will not be repeated, so that failing early gains nothing.
+    pub(super) async fn call_without_probe(
+        &self,
+        request: &Request,
+    ) -> Result<Response, StoreError> {
+        self.call_current(request, false).await
+    }
+
+    async fn call_current(
+        &self,
+        request: &Request,
+        may_probe: bool,
+    ) -> Result<Response, StoreError> {
         let connection = self.connection()?;
-        let result = self.call_on(&connection, request).await;
+        let result = tokio::select! {
+            biased;
+            result = self.call_on(&connection, request) => result,
+            () = connection.liveness.hung() => Err(connection.unavailable(HUNG)),
+            () = connection.monitor(self.keyspace().probe()), if may_probe => {
+                Err(connection.unavailable(HUNG))
+            }
+        };
         match &result {
             // It may need rights that brokers lack.
             Err(StoreError::Denied(_)) if *request == Request::Health => {}
@@ -79,9 +150,8 @@ impl Client {
         connection: &Connection,
         request: &Request,
     ) -> Result<Response, StoreError> {
-        let call = connection.call(self.keyspace().call(request));
-        let answer = tokio::time::timeout(request.timeout(), call).await;
-        let answer = answer.map_err(|_| connection.unavailable("timed out"))??;
+        let call = self.keyspace().call(request);
+        let answer = connection.call(call, request.timeout()).await?;
         let response = self.keyspace().response(request, answer);
         response.map_err(|error| connection.answer_error(error))
     }
@@ -100,7 +170,10 @@ impl Client {
     ) {
         let error = match self.connection() {
             Ok(connection) => {
-                let Err(error) = self.watch_on(&connection, from, progress, &events).await;
+                let error = tokio::select! {
+                    Err(error) = self.watch_on(&connection, from, progress, &events) => error,
+                    () = connection.liveness.hung() => connection.unavailable(HUNG),
+                };
                 self.on_error(&connection, &error);
                 error
             }
@@ -130,5 +203,26 @@ impl Client {
                 events.send(event).await.map_err(|_| ended())?;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_that_hung_is_the_last_resort() {
+        let now = Instant::now();
+        let mut rotation = Rotation {
+            index: 2,
+            connection: None,
+            avoided_until: vec![now + AVOID_FOR, now, now],
+        };
+        rotation.advance(now);
+        assert_eq!((rotation.index, rotation.may_probe(now)), (1, true));
+        rotation.avoided_until[2] = now + 2 * AVOID_FOR;
+        rotation.advance(now);
+        assert_eq!((rotation.index, rotation.may_probe(now)), (0, false));
+        assert!(rotation.may_probe(now + AVOID_FOR));
     }
 }

@@ -1,11 +1,11 @@
 //! gRPC to one member of etcd: TLS, the password, and what each error means.
 
 use std::error::Error;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
-use tokio::sync::Mutex;
+use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -14,6 +14,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status, Streaming};
 
+use super::liveness::Liveness;
 use super::Settings;
 use crate::catalog::engine::etcd::{self, AnswerError, Call};
 use crate::catalog::engine::store::StoreError;
@@ -23,17 +24,38 @@ use crate::tls::EtcdTls;
 /// A watch that catches up gets a thousand transactions in one message.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// etcd hashes the password, which takes seconds with a high bcrypt cost or on a busy member.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Shared by the connections of a client, because every member accepts the token.
+#[derive(Default)]
+pub(super) struct Login {
+    token: Mutex<Option<AsciiMetadataValue>>,
+    /// Calls that are refused together share one login.
+    in_flight: tokio::sync::Mutex<()>,
+}
+
+impl Login {
+    fn token(&self) -> MutexGuard<'_, Option<AsciiMetadataValue>> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 pub(super) struct Connection {
     pub endpoint: HostPort,
     settings: Arc<Settings>,
     channel: Channel,
-    token: Mutex<Option<AsciiMetadataValue>>,
+    login: Arc<Login>,
+    pub liveness: Liveness,
 }
 
 impl Connection {
     /// Connects at the first call.
-    pub fn new(settings: &Arc<Settings>, endpoint: &HostPort) -> Result<Self, StoreError> {
+    pub fn new(
+        settings: &Arc<Settings>,
+        login: &Arc<Login>,
+        endpoint: &HostPort,
+    ) -> Result<Self, StoreError> {
         let unusable = |error| StoreError::Denied(root_cause(&error));
         let scheme = if settings.url.has_tls {
             "https"
@@ -62,7 +84,8 @@ impl Connection {
             endpoint: endpoint.clone(),
             settings: Arc::clone(settings),
             channel: target.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
-            token: Mutex::default(),
+            login: Arc::clone(login),
+            liveness: Liveness::default(),
         })
     }
 
@@ -103,16 +126,43 @@ impl Connection {
         response.ok_or_else(|| Status::unavailable("the call ended without an answer"))
     }
 
+    async fn exchange_within(
+        &self,
+        limit: Duration,
+        call: Call,
+        token: Option<AsciiMetadataValue>,
+    ) -> Result<Bytes, Status> {
+        let sent = Instant::now();
+        let answer = timeout(limit, self.exchange(call, token)).await;
+        let answer = answer.map_err(|_| Status::unavailable("timed out"))??;
+        self.liveness.on_answer(sent.elapsed());
+        Ok(answer)
+    }
+
     /// Authenticates when etcd asks for it, so that it can be switched on and off while brokers run.
-    pub async fn call(&self, call: Call) -> Result<Bytes, StoreError> {
-        let token = self.token.lock().await.clone();
-        let mut result = self.exchange(call.clone(), token.clone()).await;
+    /// A login does not count towards `limit`.
+    pub async fn call(&self, call: Call, limit: Duration) -> Result<Bytes, StoreError> {
+        let token = self.login.token().clone();
+        let mut result = self
+            .exchange_within(limit, call.clone(), token.clone())
+            .await;
         let has_user = self.settings.user_and_password_file.is_some();
-        if has_user && result.as_ref().is_err_and(is_about_credentials) {
-            let token = self.renew(token).await?;
-            result = self.exchange(call, token).await;
+        if has_user
+            && result
+                .as_ref()
+                .is_err_and(|it| needs_login(it, token.is_some()))
+        {
+            let token = timeout(LOGIN_TIMEOUT, self.renew(token)).await;
+            let token = token.map_err(|_| self.unavailable("the login timed out"))??;
+            result = self.exchange_within(limit, call, token).await;
         }
         result.map_err(|status| self.error(&status))
+    }
+
+    /// Ends when the member hangs. A refusal of the probe is an answer too, so it needs no token.
+    pub async fn monitor(&self, probe: Call) {
+        let send = || self.exchange(probe.clone(), None);
+        self.liveness.monitor(send).await;
     }
 
     /// Uses the token of an earlier [`call`](Self::call).
@@ -121,7 +171,7 @@ impl Connection {
         method: &'static str,
         messages: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<Streaming<Bytes>, StoreError> {
-        let token = self.token.lock().await.clone();
+        let token = self.login.token().clone();
         self.send(method, token, messages)
             .await
             .map_err(|status| self.error(&status))
@@ -131,19 +181,24 @@ impl Connection {
         &self,
         refused: Option<AsciiMetadataValue>,
     ) -> Result<Option<AsciiMetadataValue>, StoreError> {
-        let mut token = self.token.lock().await;
-        let user = self
-            .settings
-            .user_and_password()
-            .map_err(StoreError::Denied)?;
-        if let Some((name, password)) = user.filter(|_| *token == refused) {
-            let answer = self
-                .exchange(Call::authenticate(name, password), None)
-                .await;
-            let text = etcd::token(answer.map_err(|status| self.error(&status))?);
-            *token = text.map_err(|error| self.answer_error(error))?.parse().ok();
+        let _in_flight = self.login.in_flight.lock().await;
+        self.login
+            .token()
+            .take_if(|it| Some(&*it) == refused.as_ref());
+        if let Some(newer) = self.login.token().clone() {
+            return Ok(Some(newer));
         }
-        Ok(token.clone())
+        let user = self.settings.user_and_password();
+        let Some((name, password)) = user.map_err(StoreError::Denied)? else {
+            return Ok(None);
+        };
+        let answer = self
+            .exchange(Call::authenticate(name, password), None)
+            .await;
+        let text = etcd::token(answer.map_err(|status| self.error(&status))?);
+        let token = text.map_err(|error| self.answer_error(error))?.parse().ok();
+        self.login.token().clone_from(&token);
+        Ok(token)
     }
 
     pub fn error(&self, status: &Status) -> StoreError {
@@ -211,12 +266,21 @@ fn is_about_credentials(status: &Status) -> bool {
         "authentication failed",
         "revision of auth store is old",
         "invalid auth token",
-        "etcdserver: permission denied",
     ];
-    matches!(
-        status.code(),
-        Code::Unauthenticated | Code::PermissionDenied
-    ) || texts.iter().any(|text| status.message().contains(text))
+    status.code() == Code::Unauthenticated
+        || lacks_permission(status)
+        || texts.iter().any(|text| status.message().contains(text))
+}
+
+fn lacks_permission(status: &Status) -> bool {
+    let texts = ["etcdserver: permission denied", "auth: permission denied"];
+    status.code() == Code::PermissionDenied
+        || texts.iter().any(|text| status.message().contains(text))
+}
+
+/// etcd looks up the user's permissions at each call, so a new token would be denied as well.
+fn needs_login(status: &Status, has_token: bool) -> bool {
+    is_about_credentials(status) && !(has_token && lacks_permission(status))
 }
 
 fn classify(endpoint: &HostPort, status: &Status) -> StoreError {

@@ -8,6 +8,8 @@ mod blocking;
 mod client;
 #[cfg(feature = "runtime")]
 mod connection;
+#[cfg(feature = "runtime")]
+mod liveness;
 mod settings;
 
 pub(crate) use settings::{Settings, Url};

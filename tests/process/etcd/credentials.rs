@@ -2,11 +2,13 @@
 
 use std::fs::write;
 
-use felix_uring::cluster::free_ports;
+use felix_uring::cluster::{free_ports, EtcdMember, EtcdSpec};
 use felix_uring::tls::{DevCa, IssueRequest};
 
 use super::harness::{eventually, prepare, refused_start};
 use crate::support::brokers::Brokers;
+use crate::support::command::{felix, run};
+use crate::support::replica_set::LATER;
 
 fn restart_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().members[0].kill();
@@ -104,4 +106,79 @@ fn a_password_is_read_again_and_a_lost_token_replaced() {
     });
     let shown = brokers.log(0) + &brokers.cluster.node(0).status().unwrap().to_string();
     assert!(!shown.contains("-secret"), "{shown}");
+}
+
+/// Switches authentication on, with a user `felix` for the broker that has no permissions yet.
+fn require_password(brokers: &mut Brokers) {
+    for line in [
+        "user add root:r",
+        "user add felix:secret",
+        "role add felix",
+        "user grant-role felix felix",
+    ] {
+        brokers.etcdctl(&format!("--command-timeout=30s {line}"));
+    }
+    let file = brokers.file(0, "password");
+    write(&file, "secret").unwrap();
+    let node = brokers.cluster.node_mut(0);
+    node.set_flag("--catalog-user", "felix");
+    node.set_flag("--catalog-password-file", &file);
+}
+
+const GRANT: &str = "role grant-permission felix --prefix readwrite /felix-uring/";
+
+#[test]
+fn a_login_may_take_longer_than_a_request() {
+    // About two seconds for each hash.
+    let Some(mut brokers) = prepare(1, |spec| {
+        let etcd = spec.etcd.as_mut().unwrap();
+        etcd.extra_args.push("--bcrypt-cost=15".into());
+    }) else {
+        return;
+    };
+    require_password(&mut brokers);
+    brokers.etcdctl(GRANT);
+    brokers.etcdctl("auth enable");
+    brokers.start_node(0);
+    let mut status = felix(&[
+        "cluster",
+        "status",
+        "--catalog-user=felix",
+        "--catalog-password-file",
+    ]);
+    status.arg(brokers.file(0, "password"));
+    let ran = run(status.env("FELIX_CATALOG", brokers.etcd().url()), LATER);
+    assert_eq!(ran.code(), 0, "{}", ran.text());
+}
+
+#[test]
+fn one_login_serves_all_members_and_outlasts_denied_requests() {
+    let Some(mut brokers) = prepare(1, |spec| spec.etcd = Some(EtcdSpec::new(3))) else {
+        return;
+    };
+    require_password(&mut brokers);
+    brokers.etcdctl("auth enable");
+    brokers.cluster.node_mut(0).start().unwrap();
+    let count = |member: &EtcdMember, code: &str, method: &str| -> u32 {
+        let metrics = felix_uring::admin::get(member.client_addr, "/metrics", LATER)
+            .unwrap()
+            .body;
+        let counter =
+            format!(r#"grpc_server_handled_total{{grpc_code="{code}",grpc_method="{method}""#);
+        let line = metrics.lines().find(|line| line.starts_with(&counter));
+        line.map_or(0, |line| line.rsplit(' ').next().unwrap().parse().unwrap())
+    };
+    // Each denied request makes the broker turn to the next member.
+    let members = || brokers.etcd().members.iter();
+    eventually("a denied read on every member", || {
+        members().all(|it| count(it, "PermissionDenied", "Range") > 0)
+    });
+    assert_eq!(
+        members()
+            .map(|it| count(it, "OK", "Authenticate"))
+            .sum::<u32>(),
+        1
+    );
+    brokers.etcdctl(&format!("--user root:r {GRANT}"));
+    brokers.start_node(0);
 }

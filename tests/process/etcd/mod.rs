@@ -6,6 +6,7 @@ mod credentials;
 mod directories;
 mod failover;
 pub mod harness;
+mod hosts;
 pub mod load;
 mod outages;
 mod up;

@@ -34,6 +34,8 @@ pub struct RangeRequest {
     pub limit: u64,
     #[prost(uint64, tag = "4")]
     pub revision: u64,
+    #[prost(bool, tag = "7")]
+    pub serializable: bool,
 }
 
 #[derive(Clone, Message)]

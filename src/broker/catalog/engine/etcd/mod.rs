@@ -15,6 +15,7 @@ use messages as pb;
 
 /// Servers before 3.6 do not tell their quota.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A gRPC method and the message that it is called with.
 #[derive(Clone)]
@@ -71,7 +72,6 @@ pub struct Keyspace<'a> {
 
 impl Keyspace<'_> {
     pub fn call(&self, request: &Request) -> Call {
-        const RANGE: &str = "/etcdserverpb.KV/Range";
         match *request {
             Request::Get(ref key) => Call::new(RANGE, self.get(key)),
             Request::Page { ref from, revision } => {
@@ -80,6 +80,7 @@ impl Keyspace<'_> {
                     range_end: self.end_of(""),
                     limit: PAGE_KEYS as u64,
                     revision,
+                    serializable: false,
                 };
                 Call::new(RANGE, page)
             }
@@ -103,6 +104,15 @@ impl Keyspace<'_> {
             }
             Request::Health => Call::new("/etcdserverpb.Maintenance/Status", ()),
         }
+    }
+
+    /// A read that a member answers by itself, so also during an election.
+    pub fn probe(&self) -> Call {
+        let read = pb::RangeRequest {
+            serializable: true,
+            ..self.get(&Key::Cluster.to_string())
+        };
+        Call::new(RANGE, read)
     }
 
     /// Reads the answer to [`Self::call`] with that request.

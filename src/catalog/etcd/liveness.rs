@@ -1,0 +1,105 @@
+//! Telling a member that hangs, such as one on a lost host, from one that waits for its cluster.
+
+use std::future::Future;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// How long a call is pending before its member is probed.
+const PROBE_AFTER: Duration = Duration::from_millis(250);
+const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// A distant member gets this many round trips for a probe.
+const PROBE_ROUND_TRIPS: u32 = 4;
+/// The timeout passes in steps, so that a stall of this thread uses up only one of them.
+const TIMEOUT_STEPS: u32 = 4;
+
+/// Of one connection.
+#[derive(Default)]
+pub(super) struct Liveness {
+    answers: Mutex<Option<Answers>>,
+    /// Pending calls share one probe.
+    probing: tokio::sync::Mutex<()>,
+    is_hung: watch::Sender<bool>,
+}
+
+#[derive(Clone, Copy)]
+struct Answers {
+    last_at: Instant,
+    round_trip: Duration,
+}
+
+impl Liveness {
+    fn answers(&self) -> MutexGuard<'_, Option<Answers>> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The estimate falls at once and rises slowly, because calls also wait for disks and elections.
+    pub fn on_answer(&self, took: Duration) {
+        let mut answers = self.answers();
+        let usual = answers.map_or(took, |it| it.round_trip);
+        *answers = Some(Answers {
+            last_at: Instant::now(),
+            round_trip: took.min((usual * 7 + took) / 8),
+        });
+    }
+
+    fn has_answered_within(&self, time: Duration) -> bool {
+        self.answers().is_some_and(|it| it.last_at.elapsed() < time)
+    }
+
+    fn probe_timeout(&self) -> Duration {
+        let round_trip = self.answers().map_or(Duration::ZERO, |it| it.round_trip);
+        MIN_PROBE_TIMEOUT.max(round_trip * PROBE_ROUND_TRIPS)
+    }
+
+    pub fn is_hung(&self) -> bool {
+        *self.is_hung.borrow()
+    }
+
+    /// Ends once a probe has gone unanswered.
+    pub async fn hung(&self) {
+        // The sender is a field, so it outlives the wait.
+        let _ = self.is_hung.subscribe().wait_for(|it| *it).await;
+    }
+
+    /// Runs beside a pending call, and ends once a probe has gone unanswered.
+    pub async fn monitor<F: Future>(&self, probe: impl Fn() -> F) {
+        while !self.is_hung() {
+            sleep(PROBE_AFTER).await;
+            let _probing = self.probing.lock().await;
+            if self.has_answered_within(PROBE_AFTER) {
+                continue;
+            }
+            let (sent, step) = (Instant::now(), self.probe_timeout() / TIMEOUT_STEPS);
+            let timeout = async {
+                for _ in 0..TIMEOUT_STEPS {
+                    sleep(step).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = probe() => self.on_answer(sent.elapsed()),
+                () = timeout => if !self.has_answered_within(sent.elapsed()) {
+                    self.is_hung.send_replace(true);
+                },
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_distant_member_gets_more_time_and_one_slow_call_changes_little() {
+        let (liveness, ms) = (Liveness::default(), Duration::from_millis);
+        liveness.on_answer(ms(300));
+        assert_eq!(liveness.probe_timeout(), ms(1200));
+        liveness.on_answer(ms(1));
+        liveness.on_answer(ms(700));
+        assert_eq!(liveness.probe_timeout(), MIN_PROBE_TIMEOUT);
+    }
+}

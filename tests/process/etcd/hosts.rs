@@ -1,0 +1,36 @@
+//! A host is lost, with its broker and its member of etcd.
+
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::EtcdSpec;
+
+use super::harness::{eventually, start};
+
+#[test]
+fn a_member_that_hangs_is_left_before_requests_time_out() {
+    let Some(mut brokers) = start(3, |spec| spec.etcd = Some(EtcdSpec::new(3))) else {
+        return;
+    };
+    // All brokers use the first endpoint. As a follower it causes no election, whose length is random.
+    if brokers.etcd_leader() == 0 {
+        let status = brokers.etcdctl("endpoint status");
+        let next = status[1]["Status"]["header"]["member_id"].as_u64().unwrap();
+        brokers.etcdctl(&format!("move-leader {next:x}"));
+    }
+    let member = brokers.etcd_mut().members[0].process().unwrap();
+    member.signal(libc::SIGSTOP).unwrap();
+    brokers.kill(0);
+    let lost = Instant::now();
+    for node in [1, 2] {
+        eventually("the probe's verdict", || {
+            brokers.log(node).contains("the member does not answer")
+        });
+    }
+    eventually("another leader", || brokers.shard("s0").leader != 0);
+    // Each look at the catalog meets the hung member too.
+    assert!(
+        lost.elapsed() < Duration::from_secs(10),
+        "{:?}",
+        lost.elapsed()
+    );
+}
