@@ -136,6 +136,11 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         let serve = ["felix-uring", "serve"].map(OsString::from);
         return felix_uring::cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
+    // So is `felix-uring cluster`, with which `failover` moves shards.
+    if args.get(1).is_some_and(|arg| arg == "broker-cluster") {
+        let cluster = ["felix-uring", "cluster"].map(OsString::from);
+        return felix_uring::cli::run(cluster.into_iter().chain(args.into_iter().skip(2)));
+    }
     let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {
         Ok(cli) => cli,

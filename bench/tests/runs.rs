@@ -606,3 +606,25 @@ fn the_tail_of_a_fixed_schedule_stands_beside_raw_writes() {
         assert!(p99_us > Some(0.0), "{stage}: {report}");
     }
 }
+
+#[test]
+fn failover_reports_the_pause_of_every_operation() {
+    if Command::new("etcd").arg("--version").output().is_err() {
+        assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
+        return eprintln!("SKIPPED: etcd is not on the path");
+    }
+    let report = command_to_json(
+        "failover --kills 1 --rate 1000 -- --segment-bytes=12MiB --prewritten-segments=1",
+    );
+    let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
+    for name in operations.split(' ') {
+        let pause = &report["kills"][0]["operation_pause_s"][name];
+        // Shorter than a failover if the victim did not lead the shard.
+        assert!(
+            pause.as_f64().is_some_and(|it| it > 0.7),
+            "{name}: {report}"
+        );
+        assert_eq!(&report["operation_pause_s"][name]["max"], pause);
+    }
+    assert_eq!(report["verify"]["missing"], 0);
+}

@@ -7,7 +7,7 @@ mod load;
 mod passes;
 mod puts;
 mod report;
-mod session;
+pub(crate) mod session;
 mod watchers;
 
 pub use args::{CacheArgs, Mix};

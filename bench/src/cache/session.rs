@@ -100,6 +100,14 @@ macro_rules! request {
 
 impl Session {
     pub async fn open(plan: &CachePlan, connection: &quinn::Connection) -> Result<Self> {
+        Self::open_with(plan, connection, Features::ERROR_CODES).await
+    }
+
+    pub async fn open_with(
+        plan: &CachePlan,
+        connection: &quinn::Connection,
+        features: Features,
+    ) -> Result<Self> {
         let (send, recv) = connection.open_bi().await?;
         let mut session = Self {
             send,
@@ -108,16 +116,13 @@ impl Session {
             plan: plan.clone(),
             next_request: 0,
         };
-        match session
-            .ask(&auth_message(&plan.names, Features::ERROR_CODES))
-            .await?
-        {
+        match session.ask(&auth_message(&plan.names, features)).await? {
             Answer::AuthOk(_) | Answer::PlainOk(_) => Ok(session),
             other => bail!("the token was not taken: {other:?}"),
         }
     }
 
-    async fn ask<M: Message>(&mut self, message: &M) -> Result<Answer> {
+    pub async fn ask<M: Message>(&mut self, message: &M) -> Result<Answer> {
         let frame = encode_message(message).context("a request cannot be encoded")?;
         self.send.write_chunk(frame).await?;
         tokio::time::timeout(PATIENCE, self.answer())

@@ -218,7 +218,7 @@ impl Progress {
         self.is_ending.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_ending(&self) -> bool {
+    pub(crate) fn is_ending(&self) -> bool {
         self.is_ending.load(Ordering::Relaxed)
     }
 

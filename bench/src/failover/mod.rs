@@ -1,5 +1,8 @@
 //! `failover`: kills brokers of a cluster on etcd under load, and measures the pause that clients see.
 
+mod operations;
+
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +13,7 @@ use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::Cluster;
 use serde::Serialize;
 
+use crate::cache::session::CachePlan;
 use crate::client::{ask_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{read_back, Destination, ForwardArgs, Verify};
@@ -20,6 +24,7 @@ use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::schedule::Pace;
 use crate::units::parse_rate;
 use crate::verify::{Ledger, VerifyCounts};
+use operations::{Operation, Pauses};
 
 const BATCH: u32 = 10;
 const PAYLOAD_BYTES: usize = 100;
@@ -38,7 +43,9 @@ const AFTERMATH: Duration = Duration::from_millis(300);
     felix-bench failover --shards 10000 --kills 1\n\n\
     Each kill hits the broker that leads the most shards of a quorum stream with three replicas.\n\
     Publishers use another broker; their pause is the longest time a shard acknowledged nothing.\n\
-    A subscriber reads from the victim, and asks for the leader again after 250 ms of silence.")]
+    A subscriber reads from the victim, and asks for the leader again after 250 ms of silence.\n\
+    Cache requests, commits, a group and new subscriptions each have a client that does the same,\n\
+    on a shard that the victim leads; their pause is the longest time between two successes.")]
 pub(crate) struct FailoverArgs {
     /// How often a broker is killed and started again
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = value_parser!(u32).range(1..=10_000))]
@@ -64,6 +71,7 @@ struct Kill {
     shards_led: usize,
     publisher_pause_s: f64,
     subscriber_pause_s: f64,
+    operation_pause_s: BTreeMap<Operation, f64>,
     /// Until every shard was seen open and with an in-sync replica.
     all_open_s: f64,
 }
@@ -74,6 +82,7 @@ struct Report {
     kills: Vec<Kill>,
     publisher_pause_s: Spread,
     subscriber_pause_s: Spread,
+    operation_pause_s: BTreeMap<Operation, Spread>,
     acknowledged: u64,
     batches: Tally,
     verify: VerifyCounts,
@@ -113,9 +122,8 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
         .take(args.brokers.into())
         .map(|cpu| vec![*cpu])
         .collect();
-    let everybody = (0..args.brokers.into()).collect();
     let mut run = Run {
-        destination: Destination::start_led_by(&cluster, dir, &plan, Some(everybody))?,
+        destination: Destination::start_beside(&cluster, dir, &plan, operations::sharded_spec())?,
         plan,
         pace: Pace::Open {
             batches_per_s: args.rate / f64::from(BATCH),
@@ -127,17 +135,25 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
     let mut kills = Vec::new();
     for _ in 0..args.kills {
         let kill = run.kill_once()?;
-        writeln!(out, "killed {}, leader of {} shards: publishers paused {:.2} s, subscriber {:.2} s; all open after {:.2} s",
-            kill.node, kill.shards_led, kill.publisher_pause_s, kill.subscriber_pause_s, kill.all_open_s)?;
+        let others = Spread::of(kill.operation_pause_s.values().copied());
+        writeln!(out, "killed {}, leader of {} shards: publishers paused {:.2} s, subscriber {:.2} s, other operations {:.2} to {:.2} s; all open after {:.2} s",
+            kill.node, kill.shards_led, kill.publisher_pause_s, kill.subscriber_pause_s, others.min, others.max, kill.all_open_s)?;
         kills.push(kill);
     }
     let acknowledged = run.ledger.acked_records();
     let verify = read_back(&run.destination, run.ledger, Verify::Subscribe)?;
     run.destination.stop()?;
+    let spread_of = |operation: &Operation| {
+        (
+            *operation,
+            Spread::of(kills.iter().map(|kill| kill.operation_pause_s[operation])),
+        )
+    };
     Ok(Report {
         schema: "felix-bench-failover/1",
         publisher_pause_s: Spread::of(kills.iter().map(|kill| kill.publisher_pause_s)),
         subscriber_pause_s: Spread::of(kills.iter().map(|kill| kill.subscriber_pause_s)),
+        operation_pause_s: kills[0].operation_pause_s.keys().map(spread_of).collect(),
         kills,
         acknowledged,
         batches: run.tally,
@@ -172,11 +188,14 @@ impl Run {
             .max_by_key(|node| led_by(*node).len())
             .context("no broker")?;
         let led = led_by(victim);
+        let survivor = (victim + 1) % addrs.len();
+        operations::move_to(self.cluster()?, victim)?;
+        let (pauses, entry) = (Pauses::new(), CachePlan::of(self.cluster()?, survivor)?);
         // The last is also the last to be promoted.
         let watched = *led.last().context("no shard has a leader")?;
         let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
         let target = &mut self.destination.targets[0];
-        target.addr = addrs[(victim + 1) % addrs.len()];
+        target.addr = addrs[survivor];
         target.shards = spaced
             .filter(|shard| *shard != watched)
             .chain([watched])
@@ -200,7 +219,7 @@ impl Run {
             self.destination.read_plan(),
             self.ledger.shards()[watched as usize].end_offset,
         );
-        let (kill, load, followed) = std::thread::scope(|scope| {
+        let (kill, load, followed, measured) = std::thread::scope(|scope| {
             let load = scope.spawn(|| run_load(spec, Arc::clone(&progress), Arc::default()));
             let follow = scope.spawn(|| {
                 follow_shard(
@@ -211,7 +230,8 @@ impl Run {
                     Arc::clone(&progress),
                 )
             });
-            let kill = self.kill_and_restart(victim, |since| {
+            let others = scope.spawn(|| pauses.measure(&entry, &progress));
+            let kill = self.kill_and_restart(victim, &pauses, |since| {
                 wait_until("progress on every shard", || {
                     ensure!(
                         !load.is_finished() && !follow.is_finished(),
@@ -221,8 +241,9 @@ impl Run {
                 })
             });
             progress.end_soon();
-            (kill, load.join(), follow.join())
+            (kill, load.join(), follow.join(), others.join())
         });
+        measured.map_err(|_| anyhow!("the clients of the other operations panicked"))??;
         followed.map_err(|_| anyhow!("the subscriber panicked"))??;
         let load = load.map_err(|_| anyhow!("the load generator panicked"))??;
         self.next_writer = load.next_writer;
@@ -234,6 +255,7 @@ impl Run {
             shards_led: led.len(),
             publisher_pause_s: acked.longest().as_secs_f64(),
             subscriber_pause_s: read.longest().as_secs_f64(),
+            operation_pause_s: pauses.longest_s(),
         })
     }
 
@@ -241,16 +263,28 @@ impl Run {
     fn kill_and_restart(
         &mut self,
         victim: usize,
+        pauses: &Pauses,
         await_progress: impl Fn(Instant) -> Result<()>,
     ) -> Result<Duration> {
         let cluster = self.cluster()?;
+        let await_operations = |since| {
+            wait_until("progress", || Ok(pauses.waiting_since(since).is_none())).with_context(
+                || {
+                    let waiting = pauses.waiting_since(since).map(Operation::label);
+                    format!("no {} succeeded", waiting.unwrap_or("operation"))
+                },
+            )
+        };
         await_progress(Instant::now())?;
+        await_operations(Instant::now())?;
         std::thread::sleep(LEAD + LEAD * (random_u64() % 100) as u32 / 100);
         let killed = Instant::now();
         cluster.node_mut(victim).kill()?;
-        await_progress(Instant::now() + AFTERMATH)?;
+        let settled = Instant::now() + AFTERMATH;
+        await_progress(settled)?;
         cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?;
         let all_open = killed.elapsed();
+        await_operations(settled)?;
         cluster.node_mut(victim).start()?;
         cluster.node_mut(victim).wait_ready()?;
         await_progress(Instant::now() + LEAD)?;
@@ -259,13 +293,20 @@ impl Run {
 }
 
 fn print(report: &Report, out: &mut dyn Write) -> std::io::Result<()> {
+    let others = report
+        .operation_pause_s
+        .iter()
+        .map(|(it, pause)| (it.label(), pause));
     for (who, pause) in [
         ("publishers", &report.publisher_pause_s),
         ("subscriber", &report.subscriber_pause_s),
-    ] {
+    ]
+    .into_iter()
+    .chain(others)
+    {
         writeln!(
             out,
-            "{who}    pause: median {:.2} s, worst {:.2} s",
+            "{who:<16} pause: median {:.2} s, worst {:.2} s",
             pause.median, pause.max
         )?;
     }

@@ -104,17 +104,20 @@ pub(crate) fn own_names(cluster: &Cluster) -> Result<FelixNames> {
 impl Destination {
     /// Starts brokers: the shards live on all but the first, which forwards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
-        Self::start_led_by(args, dir, plan, None)
+        let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
+        Self::launch(args, spec, owners)
     }
 
-    pub(crate) fn start_led_by(
+    /// Starts brokers that all lead shards, with `beside` as one more stream and as a cache.
+    pub(crate) fn start_beside(
         args: &ForwardArgs,
         dir: &Path,
         plan: &CpuPlan,
-        leaders: Option<Vec<usize>>,
+        beside: ShardedSpec,
     ) -> Result<Self> {
-        let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
-        Self::launch(args, spec, leaders.unwrap_or(owners))
+        let (mut spec, _) = spec_of_own(dir, plan, args.brokers.into())?;
+        (spec.streams, spec.caches) = (vec![beside.clone()], vec![beside]);
+        Self::launch(args, spec, (0..args.brokers.into()).collect())
     }
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
@@ -143,7 +146,7 @@ impl Destination {
             Ack::Leader => "leader".to_string(),
             Ack::Quorum => "quorum".to_string(),
         });
-        spec.streams = vec![stream];
+        spec.streams.insert(0, stream);
         let cluster = Cluster::start(&spec)?;
         if let Some(etcd) = cluster.etcd() {
             etcd.wait_in_sync(Duration::from_secs(60))?;
