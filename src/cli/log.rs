@@ -80,10 +80,11 @@ enum LogCommand {
         felix-uring log disown /var/lib/felix-uring --yes\n\n\
         The records stay. The broker follows, catches up, and may then lead again.")]
     Disown(give_up::Target),
-    /// Add data directories to a stopped broker, and spread its cores' logs evenly over all of them
+    /// Add or remove data directories of a stopped broker, and spread its cores' logs evenly over all of them
     #[command(after_help = "Examples:\n  \
         felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --dry-run\n  \
-        felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --yes\n\n\
+        felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --yes\n  \
+        felix-uring log spread /var/lib/felix-uring /mnt/nvme1/felix --remove /mnt/nvme1/felix --yes\n\n\
         Run it as root or as the broker's user. It can be run again after an interruption.")]
     Spread(spread::SpreadArgs),
 }

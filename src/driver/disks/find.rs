@@ -60,6 +60,9 @@ impl Disks {
         let (mut members, mut others) = (Vec::new(), Vec::new());
         for dir in resolve(dirs)? {
             match Record::read(&dir)? {
+                Some((id, record)) if !record.paths.contains_key(&id) => {
+                    return refuse(format!("{} was removed from its broker by `felix-uring log spread --remove`; leave it out, or empty it to use it as a new directory", dir.display()));
+                }
                 Some((id, record)) => members.push((dir, id, record)),
                 None => others.push(dir),
             }

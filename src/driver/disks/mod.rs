@@ -6,6 +6,7 @@
 
 mod find;
 mod record;
+mod remove;
 mod spread;
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The file `disks`: a line with a CRC-32, then as JSON the directory's id and the record of its set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{failed, Result, ServeError};
 use crate::driver::identity::files::{read_if_present, replace};
 
-const FILE: &str = "disks";
+pub(super) const FILE: &str = "disks";
 
 pub(super) type Id = u64;
 
@@ -26,6 +26,9 @@ pub(super) struct Record {
     pub cores: Vec<Id>,
     /// While set, a core's directory in any other place is left over from a move.
     pub is_spreading: bool,
+    /// Directories that are being removed. They get no cores.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub leaving: BTreeSet<Id>,
 }
 
 fn header(body: &str) -> String {
@@ -69,15 +72,23 @@ impl Record {
         for agreed in [self.agreed, self.serial] {
             self.agreed = agreed;
             for id in self.ids() {
-                let path = self.paths[&id].join(FILE);
-                let body = serde_json::to_string(&(id, &*self)).map_err(std::io::Error::from);
-                body.and_then(|body| {
-                    replace(&path, format!("{}\n{body}", header(&body)).as_bytes())
-                })
-                .map_err(failed(&path))?;
+                self.write(id, &self.paths[&id])?;
             }
         }
         Ok(())
+    }
+
+    /// A directory whose own record does not list its id has been removed from the set.
+    pub fn write(&self, id: Id, dir: &Path) -> Result<()> {
+        let path = dir.join(FILE);
+        let body = serde_json::to_string(&(id, self)).map_err(std::io::Error::from);
+        body.and_then(|body| replace(&path, format!("{}\n{body}", header(&body)).as_bytes()))
+            .map_err(failed(&path))
+    }
+
+    /// Those of [`Self::ids`] that are not being removed.
+    pub fn staying(&self) -> impl Iterator<Item = Id> + '_ {
+        self.ids().filter(|id| !self.leaving.contains(id))
     }
 
     /// The main directory first, the others by path.
@@ -94,8 +105,8 @@ impl Record {
         let mut placed: Vec<_> = (0..cores.max(self.cores.len()))
             .map(|core| self.cores.get(core).copied())
             .collect();
-        for run in placed.chunks_mut(self.paths.len()) {
-            let mut free: Vec<Id> = self.ids().collect();
+        for run in placed.chunks_mut(self.staying().count()) {
+            let mut free: Vec<Id> = self.staying().collect();
             for place in run.iter_mut() {
                 place.take_if(|id| may_move && !free.contains(id));
                 free.retain(|id| Some(*id) != *place);

@@ -1,20 +1,25 @@
-//! Adding directories, giving lost ones up and moving cores, while the broker is stopped.
+//! Adding and removing directories, giving lost ones up and moving cores, while the broker is stopped.
 //!
 //! A core's log is copied and synced, then entered in the record, and only then removed from its old place. So
 //! the record always names a whole log, and an interrupted run can be repeated.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
 
+use super::remove::main_files;
 use super::{failed, refuse, sync, Disks, Id, Result, META_COPY};
 use crate::driver::identity::{files, membership};
 
 impl Disks {
     /// What [`Self::spread`] will do, a line a step.
-    pub fn plan_spread(&mut self, gives_up_missing: bool) -> Result<Vec<String>> {
+    pub fn plan_spread(
+        &mut self,
+        gives_up_missing: bool,
+        removed: &[PathBuf],
+    ) -> Result<Vec<String>> {
         if self.is_single() {
             return refuse("name every data directory, old and new".to_owned());
         }
@@ -34,7 +39,11 @@ impl Disks {
             ));
         }
         self.adopt()?;
-        self.check_space()?;
+        let is_new_removal = self.mark_leaving(removed)?;
+        // A run that is repeated may have copies to remove first.
+        if is_new_removal || !self.record.is_spreading {
+            self.check_space()?;
+        }
         let paths = &self.record.paths;
         for (core, (from, to)) in self
             .record
@@ -50,34 +59,34 @@ impl Disks {
                 None => format!("core {core}: its log is LOST; the broker starts only after `felix-uring log accept-loss {target} --yes`"),
             });
         }
-        if self.record.cores.len() < paths.len() {
+        plan.extend(self.plan_removal()?);
+        let staying = self.record.staying().count();
+        if self.record.cores.len() < staying {
             plan.push(format!(
-                "raise cores to {} or more to use every directory",
-                paths.len()
+                "raise cores to {staying} or more to use every directory"
             ));
         }
         Ok(plan)
     }
 
-    /// A run that cannot finish would keep the broker from starting. One that is repeated may have copies to remove.
+    /// A run that cannot finish would keep the broker from starting.
     fn check_space(&self) -> Result<()> {
         let targets = self.record.placement(0, true);
-        for (id, dir) in self
-            .record
-            .paths
-            .iter()
-            .filter(|_| !self.record.is_spreading)
-        {
+        for (id, dir) in &self.record.paths {
             let arriving = self.record.cores.iter().enumerate().filter(|(core, from)| {
                 targets[*core] == *id && *from != id && self.record.paths.contains_key(from)
             });
-            let mut needed = 0;
-            for source in arriving.map(|(core, from)| self.core_dir(*from, core)) {
-                let files = fs::read_dir(&source).map_err(failed(&source))?;
-                needed += files
-                    .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
-                    .sum::<u64>();
+            let mut sources: Vec<_> = arriving
+                .map(|(core, from)| entries(&self.core_dir(*from, core)))
+                .collect::<Result<Vec<_>>>()?
+                .concat();
+            if self.next_main() == Some(*id) {
+                sources.extend(main_files(self.main())?);
             }
+            let needed = sources
+                .iter()
+                .map(|it| size_of_tree(it))
+                .sum::<Result<u64>>()?;
             let free = storage_uring::segment_pool::free_bytes(dir).map_err(failed(dir))?;
             if needed > free {
                 return refuse(format!(
@@ -129,12 +138,18 @@ impl Disks {
             self.move_core(core, target)?;
         }
         self.remove_strays()?;
+        self.move_main()?;
         self.link()?;
         if self.main().join("meta").exists() {
             self.copy_meta()?;
         }
+        let is_removal = !self.record.leaving.is_empty();
+        self.remove_leaving()?;
         self.record.is_spreading = false;
-        self.record.store()
+        match is_removal && self.record.paths.len() == 1 {
+            true => self.remove_record(),
+            false => self.record.store(),
+        }
     }
 
     fn replace_main(&mut self) -> Result<()> {
@@ -155,7 +170,7 @@ impl Disks {
     }
 
     /// Core directories that the record does not name.
-    fn strays(&self) -> Vec<std::path::PathBuf> {
+    fn strays(&self) -> Vec<PathBuf> {
         let places = self
             .record
             .cores
@@ -192,6 +207,19 @@ impl Disks {
             copy_dir(&self.core_dir(from, core), &self.core_dir(to, core))?;
         }
         self.record.store()
+    }
+}
+
+pub(super) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir).and_then(|all| all.map(|it| Ok(it?.path())).collect());
+    paths.map_err(failed(dir))
+}
+
+fn size_of_tree(path: &Path) -> Result<u64> {
+    let found = path.symlink_metadata().map_err(failed(path))?;
+    match found.is_dir() {
+        true => entries(path)?.iter().map(|it| size_of_tree(it)).sum(),
+        false => Ok(found.len()),
     }
 }
 

@@ -10,8 +10,9 @@ use felix_uring::wire::client::PublishOutcome;
 
 use super::lag::{status, HEALTHY};
 use super::{eventually, fetch, serve, Running, PATIENCE};
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{has_strace, Brokers};
 use crate::support::command::{felix, run};
+use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
 
 const STREAMS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
@@ -172,4 +173,111 @@ async fn a_lost_disk_takes_only_its_own_logs_along() {
             .collect();
         assert_eq!(host.publish().await, next);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn working_disks_are_taken_out() {
+    let host = Host::new();
+    let broker = host.start("a b");
+    assert_eq!(host.publish().await, [Some(0); 8]);
+    host.log("spread a b --remove b --yes", 1, "in use");
+    broker.stop_in_order();
+    host.log("disown a --yes", 0, "");
+    host.shell("mkdir c a/notes; echo x >a/notes/x; echo y >b/notes; cp -a a old");
+    host.log("spread a b --remove c --yes", 2, "not among");
+    host.log(
+        "spread a b --remove a --remove b --yes",
+        2,
+        "no directory would remain",
+    );
+    host.log("spread a b --remove a --yes", 2, "would replace");
+    host.shell("rm b/notes");
+    host.log(
+        "spread a b c --remove a --dry-run",
+        0,
+        "/b becomes the main",
+    );
+    host.shell("diff -r a old; test ! -e c/disks");
+
+    for _ in 0..2 {
+        host.log("spread a b c --remove a --yes", 0, "done");
+    }
+    host.shell(
+        r#"test "$(echo a/*)" = "a/disks a/lock"; test "$(stat -c %a b/quic-secret)" = 600
+        for file in meta identity disowned quic-secret notes/x; do cmp old/$file b/$file; done"#,
+    );
+    for (dirs, told) in [
+        ("a", "was removed"),
+        ("a b c", "was removed"),
+        ("old b c", "given up"),
+    ] {
+        host.expect(&mut host.serve(dirs), 2, told);
+    }
+    let broker = host.start("b c");
+    assert_eq!(host.publish().await, [Some(1); 8]);
+    drop(broker);
+
+    host.log("spread b c --remove c --yes", 0, "done");
+    host.log("spread b c --remove c --yes", 0, "nothing to do");
+    host.shell("test ! -e b/disks; test ! -e c/meta.copy");
+    host.expect(&mut host.serve("c"), 2, "was removed");
+    let _broker = host.start("b");
+    assert_eq!(host.publish().await, [Some(2); 8]);
+}
+
+#[test]
+fn a_removal_needs_space_for_the_logs() {
+    let Some(disk) = small_disk(4 << 20) else {
+        return;
+    };
+    let host = Host::new();
+    drop(host.start("a"));
+    let line = format!("spread a {} --remove a --yes", disk.at.display());
+    host.log(&line, 2, "use a larger disk");
+    drop(host.start("a"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_that_is_killed_at_any_step_can_be_repeated() {
+    if !has_strace() {
+        return;
+    }
+    let host = Host::new();
+    let broker = host.start("a b");
+    assert_eq!(host.publish().await, [Some(0); 8]);
+    broker.stop_in_order();
+    host.shell("mkdir saved; cp -a --sparse=always a b saved");
+    let line = "spread a b --remove a --yes";
+    for step in 1.. {
+        host.shell("rm -r a b; cp -a saved/a saved/b .");
+        let mut killed = Command::new("strace");
+        killed
+            .args([
+                "-fo",
+                "trace",
+                "-e",
+                &format!("inject=fsync:signal=KILL:when={step}"),
+            ])
+            .args([env!("CARGO_BIN_EXE_felix-uring"), "log"])
+            .args(line.split(' '));
+        if killed
+            .current_dir(host.path(""))
+            .output()
+            .unwrap()
+            .status
+            .success()
+        {
+            assert!(step > 20, "{step}");
+            break;
+        }
+        host.expect(host.serve("a").arg("--check-config"), 2, "");
+        host.log(line, 0, "");
+        host.log("verify b", 0, "8 records");
+        host.shell(
+            r#"test "$(echo a/*)" = "a/disks a/lock"; test ! -e b/disks
+            for file in meta identity quic-secret; do cmp saved/a/$file b/$file; done"#,
+        );
+    }
+    let _broker = host.start("b");
+    assert_eq!(host.publish().await, [Some(1); 8]);
 }
