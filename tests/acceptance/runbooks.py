@@ -38,7 +38,7 @@ STAND_INS = {
         # The process holds the lock until it ends.
         exec 9>$unit.lock; flock 9
         ulimit -l unlimited 2>/dev/null || true
-        from=$(cat $unit.log 2>/dev/null | wc -c)
+        touch $unit.log; from=$(wc -c <$unit.log)
         case $unit in
             etcd) set -a; . /etc/default/etcd; etcd >>$unit.log 2>&1 </dev/null & ;;
             felix-uring) felix-uring serve --config /etc/felix-uring/broker.toml >>$unit.log 2>&1 </dev/null & ;;
