@@ -213,11 +213,19 @@ def fill():
 
 
 def consume():
+    """Disks do not fill at the same instant, so a leadership may still be moving."""
+    deadline, shards = time.monotonic() + LONGEST_PAUSE_S, list(range(8))
     with connect() as client:
-        for shard in range(8):
-            group = (*LOGS, shard, "readers")
-            (record,) = client.group_poll(*group, max_records=1, wait=5)
-            client.group_ack(*group, record.offset)
+        while shards:
+            group = (*LOGS, shards[-1], "readers")
+            try:
+                (record,) = client.group_poll(*group, max_records=1, wait=5)
+                client.group_ack(*group, record.offset)
+                shards.pop()
+            except felix.FelixError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.1)
         with client.subscribe(*EVENTS, start="earliest") as events:
             assert events.next_event(timeout=PATIENCE_S).offset == 0
 
