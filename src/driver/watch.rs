@@ -14,6 +14,8 @@ use crate::tls::CertEvent;
 
 /// How often the control thread looks around.
 const CONTROL_PERIOD: Duration = Duration::from_millis(50);
+/// How long connected clients get to learn the new owners after a hand-over.
+const REDIRECT_LINGER: Duration = Duration::from_secs(2);
 /// How long a cut core may take to end.
 const CUT_LINGER: Duration = Duration::from_secs(2);
 
@@ -139,10 +141,23 @@ has_news = true; why });
         }
     }
 
+    /// A client learns that a shard has moved only from an answer of its old owner.
+    fn linger(&self, signals: &Signals) {
+        let until = Instant::now() + REDIRECT_LINGER.min(self.shutdown_deadline / 4);
+        let cores = self.state.metrics().cores();
+        let has_clients = || cores.iter().any(|it| it.client_connections.get() > 0);
+        while has_clients() && Instant::now() < until && signals.received() < 2 {
+            std::thread::sleep(CONTROL_PERIOD);
+        }
+    }
+
     fn stop(mut self, signals: &Signals) -> Result<(), ServeError> {
         let deadline = Instant::now() + self.shutdown_deadline;
         if let CatalogSource::Etcd(membership) = &self.catalog {
             membership.hand_over(self.shutdown_deadline / 2, signals);
+            if membership.peers().nodes().len() > 1 {
+                self.linger(signals);
+            }
         }
         self.state.start_draining();
         self.tell_all(|| Control::Drain);

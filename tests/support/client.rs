@@ -27,7 +27,7 @@ const PUBLISH_PIPELINE: u32 = 0x8000;
 /// A connection to one broker.
 pub struct Client {
     pub conn: quinn::Connection,
-    _endpoint: quinn::Endpoint,
+    endpoint: quinn::Endpoint,
 }
 
 impl Client {
@@ -53,10 +53,16 @@ impl Client {
             identity: None,
         })
         .await?;
-        Ok(Self {
-            conn,
-            _endpoint: endpoint,
-        })
+        Ok(Self { conn, endpoint })
+    }
+
+    /// Connects again from the same socket.
+    pub async fn redial(&mut self) {
+        let connecting = self
+            .endpoint
+            .connect(self.conn.remote_address(), "localhost");
+        let connected = within(SOON, "a client connection", connecting.expect("a dial")).await;
+        self.conn = connected.unwrap_or_else(|e| panic!("{e}"));
     }
 
     /// A bidirectional stream without authentication.

@@ -89,9 +89,10 @@ pub async fn dial(
         true => Ipv4Addr::LOCALHOST.into(),
         false => Ipv4Addr::UNSPECIFIED.into(),
     };
-    let endpoint = quinn::Endpoint::client((own, 0).into()).expect("a socket");
+    let mut endpoint = quinn::Endpoint::client((own, 0).into()).expect("a socket");
+    endpoint.set_default_client_config(config);
     let connecting = endpoint
-        .connect_with(config, dial.addr, dial.server_name)
+        .connect(dial.addr, dial.server_name)
         .expect("a name that can be dialled");
     Ok((endpoint.clone(), connecting.await?))
 }

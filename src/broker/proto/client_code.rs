@@ -148,6 +148,12 @@ pub fn draining() -> Refusal {
     Refusal::new(ErrorCode::Draining, "the broker is shutting down")
 }
 
+/// What a client is told by a broker that is cut off. With this code it tries the next broker.
+pub(crate) fn isolated() -> Refusal {
+    let why = "the broker is cut off from its cluster";
+    Refusal::new(ErrorCode::Draining, why)
+}
+
 /// What a client is told about something that cannot be done as sent.
 pub fn invalid(message: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
     Refusal::new(ErrorCode::InvalidRequest, message)

@@ -2,6 +2,7 @@
 
 mod applications;
 mod chaos;
+mod clients;
 mod credentials;
 mod directories;
 mod failover;

@@ -17,6 +17,7 @@ mod forwarding;
 mod groups;
 pub(crate) mod host;
 mod inspect;
+mod isolation;
 mod links;
 mod logs;
 mod peers;
@@ -33,6 +34,7 @@ use std::time::Instant;
 use storage_uring::{Completion, LogRef};
 
 use crate::ids::ShardId;
+use crate::proto::client_session::IsolationDetector;
 use crate::proto::replication::leader::ShardLeader;
 use context::Context;
 use host::Host;
@@ -66,6 +68,8 @@ pub(crate) struct EventLoop<H: Host> {
     peers: peers::Peers,
     clients: clients::Clients,
     reused: catalog::ReusedNames,
+    /// On core 0.
+    isolation: IsolationDetector,
     must_cut: bool,
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
@@ -94,6 +98,7 @@ impl<H: Host> EventLoop<H> {
             peers: peers::Peers::new(cx.settings.max_peer_connections_per_node),
             clients: clients::Clients::default(),
             reused: catalog::ReusedNames::default(),
+            isolation: IsolationDetector::default(),
             must_cut: false,
             completions: Vec::new(),
             moved_logs: Vec::new(),

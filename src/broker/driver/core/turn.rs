@@ -106,6 +106,7 @@ impl<H: Host> EventLoop<H> {
     fn housekeep(&mut self) {
         self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
         self.links.survey(&mut self.cx);
+        self.check_isolation();
         self.cx.log_trims();
         self.follower.housekeep(&self.cx);
         self.peers.housekeep(&mut self.cx);
@@ -198,7 +199,8 @@ impl<H: Host> EventLoop<H> {
             Control::EndLog(why) => self.cx.storage.fail(why),
             Control::Drain => {
                 self.cx.is_draining = true;
-                self.clients.drain(&self.cx);
+                let patience = self.cx.settings.drain_patience;
+                self.clients.drain(&mut self.cx, patience);
                 self.groups.drain(&mut self.cx);
             }
             Control::Cut => self.must_cut = true,

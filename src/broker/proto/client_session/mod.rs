@@ -6,20 +6,26 @@
 //! [`classify`] turns typed frames into what the stream machine has to know of them. Tokens are
 //! verified, shards looked up and bytes written elsewhere.
 
+mod cache_routes;
 mod classify;
 mod connection;
+mod isolation;
 mod stream;
 mod subscribe_frames;
+mod watch_resumes;
 mod widths;
 
+pub(crate) use cache_routes::CacheRoutes;
 pub use classify::{
     classify, classify_error, classify_oversize, Incoming, PublishReply, Requested,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
+pub(crate) use isolation::{Isolation, IsolationDetector};
 pub use stream::{
     OwedId, RefusedFrame, Reply, StreamAction, StreamDirection, StreamLimits, StreamSession,
     Verdict, Written,
 };
 pub(crate) use subscribe_frames::watch_end;
 pub use subscribe_frames::{cursor_error, event_stream_end, subscribed, EventStreamEnd};
+pub(crate) use watch_resumes::WatchResumes;
 pub use widths::{DeclaredWidths, TooManyWidths, Width, MAX_DECLARED_WIDTHS};

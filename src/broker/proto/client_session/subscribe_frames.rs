@@ -120,6 +120,14 @@ pub(crate) fn watch_end(
     let resume_from = ended.resume_from.0;
     EventStreamEnd::Message(match ended.reason {
         EndReason::Lagged => CacheWatchLagged { resume_from }.into(),
+        // The published clients neither resume a watch whose connection closes, nor report its end.
+        EndReason::Draining => {
+            let moved = Ended {
+                reason: EndReason::ShardMoved { owner: None },
+                resume_from: ended.resume_from,
+            };
+            return event_stream_end(subscription_id, &moved, None, generation, offer);
+        }
         EndReason::StreamDeleted => error(ErrorCode::NotFound, "the cache was deleted", offer),
         _ => return event_stream_end(subscription_id, ended, owner, generation, offer),
     })

@@ -137,8 +137,7 @@ impl<H: Host> Stream<'_, H> {
             _ => return Err(invalid("not a request for a stream")),
         };
         let shard = address.resolve(routes, identity, action)?;
-        if !shard.is_local {
-            self.redirect(Requested::OneShotAtLeader, shard);
+        if self.redirect(Requested::OneShotAtLeader, shard) {
             return Ok(());
         }
         let indexed = |op| Work::Stream(op, Arc::clone(&identity.grant));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::stream::Stream;
 use crate::auth::{Action, Grant, Resource};
 use crate::driver::core::host::Host;
+use crate::metrics::ClientCode;
 use crate::proto::client_code::of_route_refusal;
 use crate::proto::ownership::RouteRefusal;
 use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
@@ -44,6 +45,11 @@ impl<H: Host> Stream<'_, H> {
         let Request::Auth(auth) = request else {
             return self.cx.metrics.internal_faults.inc();
         };
+        if let Err(refusal) = self.check_takes_clients() {
+            self.cx.metrics.requests_refused.inc(ClientCode::Draining);
+            let offer = server_offer(self.cx.settings.stream_limits.publishes);
+            return self.state.session.on_verified(&offer, Err(refusal));
+        }
         let (cx, last) = (&mut *self.cx, self.conn.last_identity.clone());
         let now_s = cx.wall_us / 1_000_000;
         // A token that was read from a file ends in a newline.

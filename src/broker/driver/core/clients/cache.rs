@@ -57,6 +57,10 @@ impl<H: Host> Stream<'_, H> {
         let (key, shards) = (request.key.as_bytes(), route.shards.len() as u32);
         let shard = shard_at(route, shard_for_key(Some(key), shards, Routing::Modulo))?;
         let owner = self.remote_owner(router, shard)?;
+        if !shard.is_local && self.is_stopping() {
+            let cache = &route.shards[0].shard_id;
+            self.conn.cache_routes.on_misrouted(cache)?;
+        }
         self.conn.in_flight_bytes += bytes;
         let taken = Box::new(ClientCache {
             origin: self.id,

@@ -148,8 +148,7 @@ impl<H: Host> Stream<'_, H> {
             let why = format!("a group's name has 1 to {MAX_GROUP_NAME_BYTES} bytes");
             return Err(invalid(why));
         }
-        if !shard.is_local {
-            self.redirect(class, shard);
+        if self.redirect(class, shard) {
             return Ok(());
         }
         let features = self.state.session.offer().features();

@@ -12,6 +12,7 @@ mod batch;
 mod cache;
 mod group;
 mod inspect;
+mod isolation;
 mod publish;
 mod requests;
 mod stream;
@@ -21,6 +22,7 @@ mod watch;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::context::{Context, Timer, Waiter};
 use super::forwarding::{ForwardWork, Forwards};
@@ -30,7 +32,7 @@ use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
-use crate::proto::client_session::{ConnectionClose, ConnectionSession};
+use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::Outcome;
 use crate::wire::client::messages::GroupRecords;
@@ -55,6 +57,7 @@ struct Shared {
     buffered_bytes: usize,
     /// Streams that are not read until their answers have left.
     backlogged: NameSet<(ConnId, StreamId)>,
+    isolated: Option<isolation::Isolated>,
 }
 
 struct Connection {
@@ -71,6 +74,8 @@ struct Connection {
     /// Streams that are not read until something is answered.
     paused: Vec<StreamId>,
     last_subscription_id: u64,
+    cache_routes: CacheRoutes,
+    watch_resumes: WatchResumes,
 }
 
 /// The parts that a request needs to reach the owner of its shard.
@@ -104,9 +109,12 @@ impl Clients {
             buffered_bytes: 0,
             paused: Vec::new(),
             last_subscription_id: 0,
+            cache_routes: CacheRoutes::default(),
+            watch_resumes: WatchResumes::default(),
         };
         self.accepted += 1;
         self.conns.insert(conn, (client, StreamMap::default()));
+        cx.metrics.client_connections.set(self.conns.len() as u64);
     }
 
     pub fn handle_stream_opened(
@@ -180,12 +188,16 @@ impl Clients {
             ConnectionClose::ShuttingDown => ClosedBy::ClientDraining,
         });
         self.handle_closed(cx, conn);
-        cx.pump
-            .close(conn, close.code(), close.reason().as_bytes(), cx.now);
+        let reason = match close {
+            ConnectionClose::ShuttingDown if !cx.is_draining => "cut off from the cluster",
+            _ => close.reason(),
+        };
+        cx.pump.close(conn, close.code(), reason.as_bytes(), cx.now);
     }
 
     pub fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
         if let Some((client, streams)) = self.conns.remove(&conn) {
+            cx.metrics.client_connections.set(self.conns.len() as u64);
             self.shared.buffered_bytes -= client.buffered_bytes;
             self.shared.subscriptions.handle_closed(cx, conn);
             for poll in streams.values().filter_map(|it| it.poll) {
@@ -195,8 +207,8 @@ impl Clients {
     }
 
     /// From now on no new work is taken; what is owed is answered.
-    pub fn drain(&mut self, cx: &Context<impl Host>) {
-        let patience = cx.settings.drain_patience;
+    pub fn drain(&mut self, cx: &mut Context<impl Host>, patience: Duration) {
+        self.shared.subscriptions.end_watches(cx);
         for (client, streams) in self.conns.values_mut() {
             client.session.begin_drain(cx.mono, patience);
             streams.values_mut().for_each(|it| it.session.begin_drain());

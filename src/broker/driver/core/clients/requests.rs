@@ -38,6 +38,7 @@ impl<H: Host> Stream<'_, H> {
         let routes = &*Arc::clone(&self.cx.routes);
         match request {
             Request::Topology(_) => {
+                self.conn.cache_routes.on_topology();
                 let (view, nodes) = (routes.catalog().view(), routes.catalog().nodes().iter());
                 // Clients take seconds to give up on a dead address.
                 let present = nodes.filter(|node| {
@@ -72,6 +73,10 @@ impl<H: Host> Stream<'_, H> {
                     OwnedKind::Cache => routes.cache(&m.tenant_id, &m.namespace, &m.name),
                 };
                 let shards = route.map_or(&[][..], |route| &route.shards);
+                if let (OwnedKind::Cache, Some(first)) = (m.kind, shards.first()) {
+                    let has_left = self.is_stopping() && !shards.iter().any(|it| it.is_local);
+                    self.conn.cache_routes.on_owners(&first.shard_id, has_left);
+                }
                 self.answer(ShardOwnersView {
                     owners: shards.iter().map(|it| owner_view(routes, it)).collect(),
                     request_id: m.request_id,
@@ -118,12 +123,20 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
+    /// Whether the catalog shows that this broker hands its shards over in order to stop.
+    pub fn is_stopping(&self) -> bool {
+        let view = self.cx.routes.catalog().view();
+        view.and_then(|view| view.live.get(&self.cx.me))
+            .is_some_and(|live| live.stopping)
+    }
+
     /// The broker to forward to; `None` if this one serves the shard.
     pub fn remote_owner(
         &self,
         router: &Router<'_, H>,
         shard: &ShardRoute,
     ) -> Result<Option<Target>, Refusal> {
+        self.check_reachable(shard)?;
         if shard.is_local && router.forwards.is_unsettled(&shard.shard_id) {
             let (node, generation) = (self.cx.me.clone(), shard.generation);
             return Ok(Some(Target { node, generation }));
@@ -166,10 +179,15 @@ impl<H: Host> Stream<'_, H> {
             .start(self.cx, router.links, router.leader, owner, body);
     }
 
-    /// Names the owner, for requests that are never forwarded.
-    pub fn redirect(&mut self, class: Requested, shard: &ShardRoute) {
-        let owner = owner_of(&self.cx.routes, shard);
+    /// Names the owner, for requests that are never forwarded. False if the request is to be served here.
+    pub fn redirect(&mut self, class: Requested, shard: &ShardRoute) -> bool {
+        let owner = match self.replica_beyond(shard) {
+            Some(replica) => replica,
+            None if shard.is_local => return false,
+            None => owner_of(&self.cx.routes, shard),
+        };
         self.state.session.redirect(class, owner);
+        true
     }
 }
 

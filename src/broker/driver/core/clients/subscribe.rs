@@ -86,8 +86,7 @@ impl<H: Host> Stream<'_, H> {
         start: StartPosition,
         capacity: Option<u32>,
     ) -> Result<Option<ClientSubscribe>, Refusal> {
-        if !shard.is_local {
-            self.redirect(class, shard);
+        if self.redirect(class, shard) {
             return Ok(None);
         }
         if self.shared.subscriptions.len() >= self.cx.settings.max_subscriptions {

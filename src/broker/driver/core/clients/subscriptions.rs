@@ -211,6 +211,17 @@ impl Subscriptions {
         }
     }
 
+    /// Tells the watchers where to resume, before their connections are closed.
+    pub(super) fn end_watches(&mut self, cx: &mut Context<impl Host>) {
+        let tokens = self.by_stream.values().flat_map(|it| it.values());
+        for token in tokens.copied().collect::<Vec<_>>() {
+            if let Some(it) = self.running.get_mut(token).filter(|it| it.watch.is_some()) {
+                it.cursor.end(EndReason::Draining);
+                self.step(cx, token);
+            }
+        }
+    }
+
     /// Room can appear without an event, as when a connection closes.
     pub fn housekeep(&mut self) {
         self.may_have_room = true;

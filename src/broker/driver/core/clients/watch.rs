@@ -77,15 +77,33 @@ impl<H: Host> Stream<'_, H> {
         Ok(())
     }
 
+    fn must_lag(&mut self, request: &ClientSubscribe, filter: &WatchFilter) -> bool {
+        let (StartPosition::At(from), Some(route)) =
+            (request.start, self.cx.routes.shard(&request.shard))
+        else {
+            return false;
+        };
+        let (stream, shard) = (self.id.1.index(), (&*request.shard, route.generation));
+        self.conn
+            .watch_resumes
+            .must_lag(stream, shard, filter, from.0)
+    }
+
     fn open_watch(
         &mut self,
         request: &ClientSubscribe,
         filter: WatchFilter,
         reply: Result<CacheReply, Failure>,
     ) -> Result<(), Refusal> {
-        let CacheReply::Watch(opened) = reply.map_err(|failure| failure.to_client(false))? else {
+        let CacheReply::Watch(mut opened) = reply.map_err(|failure| failure.to_client(false))?
+        else {
             return Err(Failure::NotReady.to_client(false));
         };
+        let mut start = request.start;
+        if opened.snapshot.is_some() && self.must_lag(request, &filter) {
+            // Its first read finds offset 0 trimmed.
+            (start, opened.snapshot) = (StartPosition::At(Offset(0)), None);
+        }
         let values = opened.snapshot.as_ref().map(|it| it.len());
         if self.shared.subscriptions.snapshot_keys() + values.unwrap_or(0) > SNAPSHOT_KEYS_PER_CORE
         {
@@ -98,7 +116,7 @@ impl<H: Host> Stream<'_, H> {
             end,
             held_end: end,
         };
-        let start = values.map_or(request.start, |_| StartPosition::Latest);
+        let start = values.map_or(start, |_| StartPosition::Latest);
         let watch = Watch::new(filter, opened.snapshot);
         self.start_subscriber(request, (start, log), Some(watch), |subscription_id, _| {
             CacheWatchStarted {

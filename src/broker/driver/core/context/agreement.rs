@@ -2,6 +2,8 @@
 //!
 //! A turn reads one counter. The lock is taken only when that has changed, about once a second.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::Context;
 use crate::driver::core::host::{Host, Storage};
 use crate::proto::agreement::{Agreement, Time};
+use crate::proto::client_session::Isolation;
 use crate::proto::MonoTime;
 
 /// One for the cores of a broker.
@@ -21,6 +24,10 @@ pub struct SharedAgreement {
     start: OnceLock<(Instant, u64)>,
     version: AtomicU64,
     latest: Mutex<Agreement>,
+    /// Written by core 0, and read by each core when it does its housekeeping.
+    isolation: Mutex<Option<Isolation>>,
+    /// The clients that the isolation has disconnected. One that dials again may reach another core.
+    disconnected: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl SharedAgreement {
@@ -61,6 +68,24 @@ impl Agreed {
 
     pub fn grace(&self) -> Duration {
         self.shared.grace.get().copied().unwrap_or_default()
+    }
+
+    pub fn isolation(&self) -> Option<Isolation> {
+        let isolation = self.shared.isolation.lock();
+        isolation.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn publish_isolation(&self, latest: Option<Isolation>) {
+        if latest.is_none() {
+            self.disconnected().clear();
+        }
+        let isolation = self.shared.isolation.lock();
+        *isolation.unwrap_or_else(PoisonError::into_inner) = latest;
+    }
+
+    pub fn disconnected(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+        let disconnected = self.shared.disconnected.lock();
+        disconnected.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The steady clock, in microseconds since 1970.

@@ -1,0 +1,50 @@
+//! Makes a client forget that a stopping broker owned a cache.
+//!
+//! The published clients keep a cache's owners until one refuses a request; a forwarded answer cannot name the new
+//! one. Left alone, they would dial the stopped broker until their handshake times out. After a retryable refusal
+//! from an owner they repeat the request at their entry broker and ask it for the owners again.
+
+use std::collections::BTreeSet;
+
+use crate::ids::ShardId;
+use crate::proto::client_code;
+use crate::proto::ownership::{RouteRefusal, Serving};
+use crate::wire::client::Refusal;
+
+/// What one connection's client knows of the owners of caches.
+#[derive(Debug, Default)]
+pub(crate) struct CacheRoutes {
+    is_entry: bool,
+    /// Caches that the client no longer routes here, by their first shard.
+    corrected: BTreeSet<ShardId>,
+}
+
+impl CacheRoutes {
+    /// Only a client's entry broker is asked about the cluster.
+    pub fn on_topology(&mut self) {
+        self.is_entry = true;
+    }
+
+    /// The client was told a cache's owners. `has_left`: this broker is stopping and is none of them.
+    pub fn on_owners(&mut self, cache: &ShardId, has_left: bool) {
+        self.is_entry = true;
+        match has_left {
+            true => self.corrected.insert(cache.clone()),
+            false => self.corrected.remove(cache),
+        };
+    }
+
+    /// A stopping broker got a request that it would have to forward.
+    pub fn on_misrouted(&mut self, cache: &ShardId) -> Result<(), Refusal> {
+        if !self.is_entry {
+            return Err(client_code::draining());
+        }
+        // The repeated request comes here too, and a second refusal would reach the application. So would `draining`.
+        match self.corrected.insert(cache.clone()) {
+            true => Err(client_code::of_route_refusal(RouteRefusal::NotServing(
+                Serving::Fenced,
+            ))),
+            false => Ok(()),
+        }
+    }
+}

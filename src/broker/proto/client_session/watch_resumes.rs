@@ -1,0 +1,51 @@
+//! Tells a watcher that changes were compacted away while it followed its shard to a new leader.
+//!
+//! The published cluster client resumes such a watch by itself and drops the answer's `resnapshot`, so its application
+//! would keep deleted keys. That request cannot be told from the application's own. So the first one ends as lagged,
+//! which does reach the application, and the next gets the current values.
+
+use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use crate::ids::{Generation, ShardId};
+use crate::proto::cache::watch::WatchFilter;
+
+/// That client opens this many streams on a connection before its first request. Others read `resnapshot`, and one
+/// that reconnects for each attempt would be told for ever that it lags.
+const CLUSTER_CLIENT_STREAMS: u64 = 40;
+const MAX_REMEMBERED: usize = 1024;
+
+/// The watches of one connection that were ended as lagged when they resumed.
+#[derive(Debug, Default)]
+pub(crate) struct WatchResumes {
+    lagged: VecDeque<u64>,
+}
+
+impl WatchResumes {
+    /// For a watch from below the log start offset, requested on the connection's stream number `stream`.
+    /// Offset 0 always gets the current values: a watcher that starts there has nothing to forget.
+    pub fn must_lag(
+        &mut self,
+        stream: u64,
+        (shard, generation): (&ShardId, Generation),
+        filter: &WatchFilter,
+        from: u64,
+    ) -> bool {
+        let may_have_moved = generation > Generation(1);
+        if from == 0 || !may_have_moved || stream < CLUSTER_CLIENT_STREAMS {
+            return false;
+        }
+        let mut hasher = DefaultHasher::new();
+        (shard, &filter.key, filter.is_prefix, from).hash(&mut hasher);
+        let watch = hasher.finish();
+        if let Some(at) = self.lagged.iter().position(|it| *it == watch) {
+            self.lagged.remove(at);
+            return false;
+        }
+        if self.lagged.len() == MAX_REMEMBERED {
+            self.lagged.pop_front();
+        }
+        self.lagged.push_back(watch);
+        true
+    }
+}

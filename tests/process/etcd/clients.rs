@@ -1,0 +1,227 @@
+//! What clients are told by a broker that is cut off or stops, and after a cache has moved.
+
+use std::time::Duration;
+
+use felix_uring::cluster::{ClusterSpec, NAMESPACE, TENANT};
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::RetryClass;
+use serde_json::{json, Value};
+
+use super::harness::{eventually, sleep_s, start};
+use crate::manage::Operator;
+use crate::support::brokers::Brokers;
+use crate::support::client::{auth, json_request, refusal, Answers, Client};
+use crate::support::replica_set::{replicated, LATER};
+use crate::support::{within, SOON};
+
+const NAME: &str = "s0";
+
+fn with_cache(spec: &mut ClusterSpec) {
+    spec.caches = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
+}
+
+/// A busy test machine must not pass for a partition.
+fn patient(spec: &mut ClusterSpec) {
+    spec.extra_args.push("--suspect-after-ms=2000".into());
+}
+
+fn readiness(brokers: &Brokers) -> (u16, String) {
+    let admin = brokers.cluster.node(0).admin_addr();
+    let answer = felix_uring::admin::get(admin, "/ready", LATER).unwrap();
+    (answer.status, answer.body)
+}
+
+fn pause_peers(brokers: &mut Brokers) {
+    (1..3).for_each(|node| brokers.cluster.node_mut(node).sigstop().unwrap());
+}
+
+fn wait_isolated(brokers: &Brokers) {
+    eventually("not ready", || readiness(brokers).1.contains("cut off"));
+    assert_eq!(readiness(brokers).0, 503);
+    // The other cores notice within a second.
+    sleep_s(2);
+}
+
+async fn ask(client: &Client, token: &str, request: Value) -> Value {
+    let mut stream = client.stream(token).await;
+    stream.send(json_request(NAME, request)).await;
+    stream.answers.json().await
+}
+
+fn put(key: &str, value: &str) -> Value {
+    json!({"type": "cache_put", "key": key, "value": value, "request_id": 1})
+}
+
+/// The answer, and the event stream behind its hello.
+async fn watch(client: &Client, token: &str, from: Option<u64>) -> (Value, Answers) {
+    let request = json!({"type": "cache_watch", "key": "k", "from_offset": from});
+    let started = ask(client, token, request).await;
+    assert_eq!(started["type"], "cache_watch_started", "{started}");
+    let events = within(SOON, "an event stream", client.conn.accept_uni()).await;
+    let mut events = Answers::new(events.unwrap());
+    events.answer().await;
+    (started, events)
+}
+
+async fn put_until_stored(client: &Client, token: &str, key: &str, value: &str) {
+    let stored = async {
+        while ask(client, token, put(key, value)).await["type"] != "cache_ok" {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    within(LATER, "a put", stored).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_return() {
+    let Some(mut brokers) = start(3, |spec| {
+        with_cache(spec);
+        patient(spec);
+    }) else {
+        return;
+    };
+    let (mut client, token) = (Client::connect(&brokers, 0).await, brokers.token());
+    put_until_stored(&client, &token, "k", "").await;
+    let (started, mut changes) = watch(&client, &token, None).await;
+    let _events = client.subscribe(&token, NAME, StartAt::Latest).await;
+    brokers.etcd_mut().members[0].kill();
+    brokers.wait_trouble(0, "does not answer");
+    sleep_s(4);
+    assert_eq!(readiness(&brokers).0, 200, "without etcd alone");
+    client.stream(&token).await.must_publish(NAME, "a").await;
+
+    pause_peers(&mut brokers);
+    wait_isolated(&brokers);
+    let closed = within(SOON, "the close", client.conn.closed()).await;
+    assert!(closed.to_string().contains("cut off"), "{closed}");
+    let end = changes.json().await;
+    assert_eq!(end["type"], "shard_moved");
+    assert_eq!(end["resume_from"], started["resume_offset"]);
+    client.redial().await;
+    let answer = ask(&client, &token, json!({"type": "subscribe"})).await;
+    assert_eq!(answer["type"], "not_leader", "{answer}");
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.open().await;
+    stream.send(auth(TENANT, &token)).await;
+    assert_eq!(stream.answers.json().await["code"], "draining");
+
+    (1..3).for_each(|node| brokers.cluster.node_mut(node).sigcont().unwrap());
+    eventually("ready", || readiness(&brokers).0 == 200);
+    sleep_s(2);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&token).await;
+    stream.publish_until_taken(NAME, LATER).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_isolated_broker_serves_its_unreplicated_shards() {
+    let Some(mut brokers) = start(3, |spec| {
+        with_cache(spec);
+        patient(spec);
+        spec.streams
+            .push(replicated("alone", 1, "leader").led_by(&[0]));
+    }) else {
+        return;
+    };
+    let (client, token) = (Client::connect(&brokers, 0).await, brokers.token());
+    client.stream(&token).await.must_publish("alone", "a").await;
+    brokers.etcd_mut().members[0].kill();
+    pause_peers(&mut brokers);
+    wait_isolated(&brokers);
+    within(SOON, "the close", client.conn.closed()).await;
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&token).await;
+    let said = refusal(stream.publish(NAME, "b").await);
+    assert_eq!(said, ("draining".into(), RetryClass::Retry));
+    assert_eq!(ask(&client, &token, put("k", "")).await["code"], "draining");
+    for request in [
+        json!({"type": "subscribe"}),
+        json!({"type": "stream_read", "shard": 0, "from": 0, "request_id": 1}),
+        json!({"type": "group_poll", "shard": 0, "group": "g", "max_records": 1, "request_id": 1}),
+    ] {
+        let answer = ask(&client, &token, request).await;
+        assert_eq!(answer["type"], "not_leader", "{answer}");
+        assert_ne!(answer["node_id"], "node-1");
+    }
+    sleep_s(2);
+    assert_eq!(stream.must_publish("alone", "b").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_that_has_etcd_keeps_its_clients_without_peers() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let client = Client::connect(&brokers, 0).await;
+    client.stream(&brokers.token()).await;
+    pause_peers(&mut brokers);
+    sleep_s(6);
+    assert_eq!(readiness(&brokers).0, 200);
+    client.stream(&brokers.token()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_broker_stays_to_tell_clients_that_its_shards_have_moved() {
+    let Some(mut brokers) = start(3, with_cache) else {
+        return;
+    };
+    let token = brokers.token();
+    let entered = Client::connect(&brokers, 0).await;
+    let routed = Client::connect(&brokers, 0).await;
+    let owners = json!({"type": "shard_owners", "name": NAME, "kind": "cache", "request_id": 1});
+    ask(&entered, &token, owners).await;
+    put_until_stored(&routed, &token, "k", "").await;
+    let operator = Operator::of(&brokers);
+    operator.change("drain node-1");
+    put_until_stored(&routed, &token, "k", "").await;
+
+    brokers.cluster.node_mut(0).signal(libc::SIGTERM).unwrap();
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    let answer = ask(&routed, &token, put("k", "")).await;
+    assert_eq!(answer["code"], "draining", "{answer}");
+    let answer = ask(&entered, &token, put("k", "")).await;
+    assert_eq!(answer["detail"]["reason"], "moving", "{answer}");
+    let answer = ask(&entered, &token, put("k", "")).await;
+    assert_eq!(answer["type"], "cache_ok", "{answer}");
+    let answer = ask(&routed, &token, json!({"type": "subscribe"})).await;
+    assert_eq!(answer["type"], "not_leader", "{answer}");
+    within(SOON, "the close", routed.conn.closed()).await;
+    eventually("the end", || brokers.log(0).contains("stopped in order"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
+    let Some(brokers) = start(3, with_cache) else {
+        return;
+    };
+    let (plain, token) = (Client::connect(&brokers, 1).await, brokers.token());
+    put_until_stored(&plain, &token, "k", "").await;
+    let shard = format!("cache/{TENANT}/{NAMESPACE}/{NAME}/0");
+    Operator::of(&brokers).change(&format!("move {shard} --leader node-2"));
+    let compacted = async {
+        loop {
+            for _ in 0..10 {
+                put_until_stored(&plain, &token, "other", &"x".repeat(80_000)).await;
+            }
+            let probe = Client::connect(&brokers, 1).await;
+            if watch(&probe, &token, Some(1)).await.0["resnapshot"] == true {
+                return;
+            }
+        }
+    };
+    within(LATER, "a compaction", compacted).await;
+
+    // As the published cluster client connects.
+    let client = Client::connect(&brokers, 1).await;
+    for _ in 0..40 {
+        client.stream(&token).await;
+    }
+    let (_, mut events) = watch(&client, &token, Some(1)).await;
+    let lagged = json!({"type": "cache_watch_lagged", "resume_from": 0});
+    assert_eq!(events.json().await, lagged);
+    for from in [0, 1] {
+        let (started, mut events) = watch(&client, &token, Some(from)).await;
+        assert_eq!(started["resnapshot"], true);
+        assert_eq!(events.json().await["key"], "k");
+    }
+}
