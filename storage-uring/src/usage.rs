@@ -99,6 +99,8 @@ pub struct SegmentUse {
     pub(crate) hides_unknown: bool,
     /// A rewrite has met damage in what is needed. It is tried again once a log has been replaced.
     pub(crate) has_failed_rewrite: bool,
+    /// It has records of a log that was emptied since the file was written.
+    pub(crate) has_deleted_log: bool,
     /// Logs in it; sorted once the next segment was begun.
     pub logs: Vec<LogUse>,
 }
@@ -279,7 +281,8 @@ impl SegmentTable {
             return;
         };
         segment.file_bytes = totals.file_bytes;
-        (segment.tried_at, segment.is_damaged) = (0, false);
+        segment.tried_at = 0;
+        (segment.is_damaged, segment.has_deleted_log) = (false, false);
         let mut dropped = 0;
         segment.logs.retain_mut(|entry| {
             let kept = totals.kept.get(&entry.log).copied();
@@ -417,8 +420,13 @@ impl SegmentTable {
     /// The log was emptied: nothing of it is needed.
     pub fn on_place(&mut self, log: LogId) {
         // The damage that stopped a rewrite may have been in this log.
-        for segment in self.segments.values_mut() {
+        for (seq, segment) in &mut self.segments {
             segment.has_failed_rewrite = false;
+            let slot = match *seq == self.current {
+                true => self.slots.get(&log).copied(),
+                false => segment.logs.binary_search_by_key(&log, |it| it.log).ok(),
+            };
+            segment.has_deleted_log |= slot.is_some_and(|at| segment.logs[at].end > 0);
         }
         let mut given_up = 0;
         self.each_of(log, |entry| {

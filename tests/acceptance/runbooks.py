@@ -27,7 +27,8 @@ from manual import ROOT, finish, make_host, shell, start
 PATIENCE_S = 60
 # A published client needs up to 15 s, by its own timeouts, to leave a broker that has gone.
 LONGEST_PAUSE_S = 20
-DISK = "128m"
+# A quarter of it is more than the segments that a broker prepares.
+DISK = "400m"
 EVENTS, LOGS = ("t1", "default", "events"), ("t1", "default", "logs")
 STAND_INS = {
     "ssh": """

@@ -172,7 +172,7 @@ async fn a_flush_that_hangs_does_not_hang_the_stop() {
     }
     did("fsfreeze", &["-u", &mount]).unwrap_or_else(|e| panic!("{e}"));
     assert!(log.contains("stopped with unfinished work"), "{log}");
-    let named = "core 0: stream:t1/default/first#0: records 1 to 1 not durable";
+    let named = "core 0: stream/t1/default/first/0: records 1 to 1 not durable";
     assert!(log.contains(named), "{log}");
     let exit = brokers
         .cluster

@@ -204,11 +204,7 @@ async fn a_new_directory_waits_for_its_peers_or_for_the_operator() {
         "accept",
         &["--data-dir", text(&first), "--dry-run"],
     );
-    let withheld = dry
-        .stdout
-        .split(['/', '#'])
-        .nth(2)
-        .expect("a withheld stream");
+    let withheld = dry.stdout.split('/').nth(3).expect("a withheld stream");
     let (_client, mut stream) = client(&brokers, 0).await;
     let outcome = stream.publish(withheld, b"early").await;
     assert!(matches!(outcome, PublishOutcome::Failed(_)), "{outcome:?}");

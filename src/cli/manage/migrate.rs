@@ -19,6 +19,7 @@ use crate::catalog::engine::view::View;
 use crate::catalog::engine::{export, import};
 use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::exit::{CommandError, Exit};
+use crate::cli::status::fill;
 use crate::ids::NodeId;
 
 fn status_of<'a>(all: &'a [Value], node: &NodeId) -> std::result::Result<&'a Value, String> {
@@ -179,7 +180,7 @@ fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
         {
             return Err(format!(
                 "{node} leads {} at generation {}, which the file does not say",
-                text(&other["shard"]),
+                fill(other, "<shard>"),
                 other["generation"]
             ));
         }
@@ -302,9 +303,7 @@ impl Export {
                 Ok(status) => {
                     let behind = replication(status)
                         .flat_map(|it| items(&it["behind"]).chain(items(&it["halted"])));
-                    faults.extend(behind.map(|it| {
-                        format!("{} is behind on {}", text(&it["shard"]), text(&it["node"]))
-                    }));
+                    faults.extend(behind.map(|it| fill(it, "<shard> is behind on <node>")));
                 }
             }
         }

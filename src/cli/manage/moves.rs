@@ -306,6 +306,15 @@ impl Move {
             let at = place(&replicas, leader)?;
             replicas.swap(0, at);
         }
+        if let Some(node) = self
+            .leader
+            .iter()
+            .find(|node| view.is_full(node, &self.shard))
+        {
+            return Err(CommandError::failed(format!(
+                "the disk of {node} is full; free space there first"
+            )));
+        }
         let first_leads = self.leader.is_some() || !replicas.contains(&state.leader.node);
         let mut plan = Plan::new("move one shard", Vec::new());
         plan.details = dangers(view, &self.shard, state, &replicas);
@@ -318,6 +327,7 @@ impl Move {
                 first_leads,
             },
         );
+        plan.goals[0].1.first_leads = self.leader.is_some();
         Ok(plan)
     }
 }
@@ -364,6 +374,10 @@ impl Rebalance {
                 goal.first_leads = !view.is_full(&goal.replicas[0], &id);
                 aim(&mut plan, &id, state, goal);
             }
+            // A disk may fill meanwhile, and then its broker does not lead.
+            plan.goals
+                .iter_mut()
+                .for_each(|(_, goal)| goal.first_leads = false);
             plan.summary = format!(
                 "move {} shards, copying {copies} replicas of {}",
                 plan.steps.len(),

@@ -243,6 +243,7 @@ impl Core {
         let gauges = &self.pool.gauges;
         let is_urgent =
             gauges.no_space.load(Ordering::Relaxed) || gauges.low_space.load(Ordering::Relaxed);
+        self.machine.on_low_space(is_urgent);
         let entries = if is_urgent {
             RECLAIM_ENTRIES_URGENT
         } else {

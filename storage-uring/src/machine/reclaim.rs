@@ -42,6 +42,7 @@ pub(super) struct Reclaim {
     pub(super) leaving: Option<u64>,
     pub(super) rewriting: Rewriting,
     pub(super) regroup_after_us: Option<u64>,
+    pub(super) is_low_on_space: bool,
     cursor: Cursor,
     /// Number of the sweep under way.
     sweep: u64,

@@ -103,11 +103,11 @@ impl CommitMachine {
         if !self.space.is_exhausted || !self.ready.is_empty() {
             return false;
         }
-        match (self.is_planned_ahead(), self.space.is_in_reserve) {
-            (true, _) => self.space.awaits_reserve,
-            (false, true) => self.plan.1 > self.reserve_segment_bytes(),
-            (false, false) => self.room_in_segments() < self.room_for_events() / 2,
-        }
+        let is_running_out = match self.space.is_in_reserve {
+            true => self.plan.1 > self.reserve_segment_bytes(),
+            false => self.room_in_segments() < self.room_for_events() / 2,
+        };
+        self.space.awaits_reserve || (is_running_out && !self.is_planned_ahead())
     }
 
     /// Whether `total` bytes of records may be queued.
@@ -148,7 +148,10 @@ impl CommitMachine {
             return false;
         }
         if !self.has_room(total, self.room_kept_for_events()) {
-            if self.space.has_timed_out {
+            // Without a prospect of a segment, waiting would only hold up the events behind it.
+            if (self.space.free_bytes)
+                .map_or(self.space.has_timed_out, |it| it < RESERVE_FLOOR_BYTES)
+            {
                 return false;
             }
             self.space.awaits_reserve |= !self.is_planned_ahead();

@@ -9,7 +9,8 @@
 //!   anew since, or is an event that a durable restatement in a later segment covers;
 //! - INV-S9: one segment at a time is being rewritten; it is not given back meanwhile, and one on its way to
 //!   being given back is not rewritten;
-//! - INV-S10: a rewriting that does not regroup gives back at least as many bytes as it writes.
+//! - INV-S10: a rewriting that does not regroup gives back at least as many bytes as it writes, unless a log was
+//!   deleted from the segment.
 
 use super::{Action, CommitMachine, Health};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
@@ -18,10 +19,13 @@ use crate::format::ALIGN;
 use crate::rewrite::{LogNeed, RewriteFault, RewritePlan, RewriteTotals};
 use crate::usage::LogUse;
 
-/// A segment is rewritten when what is needed of it takes at most one part in so many of its file. With 2,
-/// disk use stays below twice what is needed, and no byte is copied for which another is not given back: a
-/// smaller share would copy less and leave more lying.
-const KEPT_SHARE: u64 = 2;
+/// A segment is rewritten when what is needed of it takes at most this share of its file. With a half, disk use stays
+/// below twice what is needed, and no byte is copied for which another is not given back.
+const KEPT_SHARE: (u64, u64) = (1, 2);
+/// The same for a segment of which a whole log was deleted: retention may never free the rest. On a disk that is
+/// nearly full, even an eighth is worth having, since adding a broker takes only so much from each of the others.
+const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
+const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Segments noted in one sweep; what is noted beyond replaces the fullest.
 const NOTED_MAX: usize = 64;
 /// Sweeps that pass after an attempt that failed: what was in its way may take a while to go.
@@ -33,12 +37,14 @@ struct Noted {
     segment: u64,
     kept_bytes: u64,
     file_bytes: u64,
+    /// The longest new file that makes a rewriting worth it.
+    max_bytes: u64,
     regroups: bool,
 }
 
 impl Noted {
     fn frees_space(&self) -> bool {
-        file_bytes_for(self.kept_bytes) <= self.file_bytes / KEPT_SHARE
+        file_bytes_for(self.kept_bytes) <= self.max_bytes
     }
 
     /// Needed share of the file, in parts of 2^32.
@@ -184,6 +190,14 @@ impl CommitMachine {
         }
     }
 
+    /// Whether the disk is nearly full.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn on_low_space(&mut self, is_low: bool) {
+        if !std::mem::replace(&mut self.reclaim.is_low_on_space, is_low) && is_low {
+            self.reclaim.note_news();
+        }
+    }
+
     /// Notes a segment a sweep went through, when rewriting it is worth it.
     pub(super) fn consider_rewriting(
         &mut self,
@@ -198,10 +212,16 @@ impl CommitMachine {
         let Some(found) = self.segments.get_mut(segment) else {
             return;
         };
+        let (kept, of) = match (found.has_deleted_log, self.reclaim.is_low_on_space) {
+            (false, _) => KEPT_SHARE,
+            (true, false) => KEPT_SHARE_AFTER_DELETION,
+            (true, true) => KEPT_SHARE_IN_NEED,
+        };
         let noted = Noted {
             segment,
             kept_bytes,
             file_bytes: found.file_bytes,
+            max_bytes: found.file_bytes / of * kept,
             regroups,
         };
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
@@ -262,10 +282,10 @@ impl CommitMachine {
             logs,
             file_bytes: found.file_bytes,
             expected_bytes: file_bytes_for(noted.kept_bytes),
-            max_bytes: match noted.regroups {
+            max_bytes: match noted.regroups && !(found.has_deleted_log && noted.frees_space()) {
                 // Each extent gains the header of a piece, so the file may grow.
                 true => file_bytes_for(found.file_bytes + found.file_bytes / 4),
-                false => found.file_bytes / KEPT_SHARE,
+                false => noted.max_bytes,
             },
         })
     }
@@ -283,6 +303,7 @@ mod tests {
                 segment,
                 kept_bytes: 1000 - segment,
                 file_bytes: 1 << 20,
+                max_bytes: 1 << 19,
                 regroups: false,
             });
         }
@@ -290,6 +311,7 @@ mod tests {
             segment: 500,
             kept_bytes: 999,
             file_bytes: 1 << 20,
+            max_bytes: 1 << 19,
             regroups: false,
         });
         assert!(!rewriting.frees_space());

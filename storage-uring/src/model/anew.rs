@@ -206,11 +206,10 @@ fn a_full_disk_leaves_it_refused_until_it_is_asked_again() {
 }
 
 #[test]
-fn a_segment_with_damage_in_it_stays_after_its_log_has_begun_anew() {
-    let mut rng = Rng(44);
+fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
+    let (mut rng, mut freed) = (Rng(44), 0);
     let sim = written(&mut rng);
     for images in damaged_for_one(&sim) {
-        let segments: Vec<u64> = images.keys().copied().collect();
         let mut next = start(recover(images), 2);
         begin_anew(&mut next).expect("is taken");
         let other = next.log(1);
@@ -223,19 +222,20 @@ fn a_segment_with_damage_in_it_stays_after_its_log_has_begun_anew() {
             append(&mut next, &payload(&mut rng, 9000));
             next.settle();
             while next.machine.reclaim(0, 0, 4096) && !next.leaving.is_empty() {
-                let Some((segment, _)) = next.leaving.pop_front() else {
+                let Some((segment, record)) = next.leaving.pop_front() else {
                     break;
                 };
+                next.durable.insert(super::FREED, record);
                 next.durable.remove(&segment);
                 next.machine.on_segment_freed(segment);
             }
         }
-        let left = |seq: &&u64| next.durable.contains_key(*seq);
-        let kept: Vec<u64> = segments.iter().filter(left).copied().collect();
-        assert!(!kept.is_empty(), "the evidence is gone");
-        assert!(
-            kept.len() < segments.len(),
-            "what is sound and unneeded goes"
-        );
+        let after = recover(next.durable.clone());
+        assert_eq!(after.logs[&0].1.len(), 20, "{}", after.notes);
+        // Damage in an event keeps its segment.
+        let is_freed = ![1, 2].iter().any(|seq| next.durable.contains_key(seq));
+        assert_eq!(after.damages == 0, is_freed, "{}", after.notes);
+        freed += usize::from(is_freed);
     }
+    assert!(freed > 3, "{freed}");
 }

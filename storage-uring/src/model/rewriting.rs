@@ -54,7 +54,10 @@ pub(super) fn rewrite(world: &mut World, succeeds: bool) -> bool {
         Ok((file, totals)) => {
             let old = world.sim.durable[&plan.segment].len();
             let left = file.len();
-            assert!(left * 2 <= old, "{left} of {old} bytes are left");
+            assert!(
+                left as u64 <= plan.max_bytes && left * 3 <= old * 2,
+                "{left} of {old} bytes are left"
+            );
             world.sim.durable.insert(plan.segment, file);
             machine.on_segment_rewritten(plan.segment, &totals);
         }
@@ -413,4 +416,25 @@ fn a_rewritten_segment_shrinks_again_and_goes() {
     let oldest = world.sim.durable.keys().find(|seq| **seq != FREED);
     assert!(oldest.is_some_and(|oldest| *oldest > 2), "{oldest:?}");
     world.check(&recover(world.sim.durable.clone()));
+}
+
+/// As when a replica has moved away. The same bytes trimmed are left to retention.
+#[test]
+fn deleting_a_log_gives_its_space_back_although_half_of_each_segment_stays() {
+    for (is_deleted, is_rewritten) in [(false, false), (true, true)] {
+        let (mut rng, mut world) = (Rng(9), World::new(SimOptions::default()));
+        for _ in 0..60 {
+            world.append(0, &[payload(&mut rng, 5_500)]);
+            world.append(1, &[payload(&mut rng, 4_000)]);
+            world.sim.settle();
+        }
+        let event = match is_deleted {
+            true => ControlEvent::Place(0),
+            false => ControlEvent::Base(60),
+        };
+        world.control(1, event);
+        world.sim.settle();
+        world.collect();
+        assert_eq!(rewrite_all(&mut world) >= 3, is_rewritten);
+    }
 }

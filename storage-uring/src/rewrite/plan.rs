@@ -45,7 +45,7 @@ impl RewritePlan {
 
     /// Whether the rewriting is expected to give back at least as much as it writes.
     pub(crate) fn frees_space(&self) -> bool {
-        self.expected_bytes <= self.file_bytes / 2
+        self.max_bytes < self.file_bytes || self.expected_bytes <= self.file_bytes / 2
     }
 
     /// Whether an extent stays; none when its log is not one the segment is known to hold.

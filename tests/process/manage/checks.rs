@@ -105,12 +105,13 @@ fn a_wait_ends_only_when_every_broker_serves_the_change() {
         return;
     };
     let operator = Operator::of(&brokers);
+    let before = brokers.catalog_status(0)["streams"].as_u64().unwrap();
     for number in 0..12 {
         operator.change(&format!("create stream/t1/default/new{number}"));
         let led: u64 = (0..3)
             .map(|it| brokers.catalog_status(it)["streams"].as_u64().unwrap())
             .sum();
-        assert_eq!(led, 3 * (4 + number));
+        assert_eq!(led, 3 * (before + 1 + number));
         publish(&brokers, &format!("new{number}"), 1, 1);
     }
 }
@@ -143,7 +144,7 @@ fn the_list_shows_keys_retention_and_sizes_and_lag_has_a_gauge() {
     operator.is_refused("list", 0, "2h");
     Runtime::new().unwrap().block_on(async {
         let mut group = GroupClient::connect(&brokers, 0, "a").await;
-        group.poll(1, 1000).await;
+        group.try_poll(1, 1000).await.unwrap();
         group.ack(0).await.unwrap();
     });
     eventually("the lag", || {

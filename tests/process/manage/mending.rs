@@ -146,7 +146,7 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
     // More commits than the room that publishes leave in the last segment.
     const JOBS: u64 = 700;
     runtime.block_on(async {
-        publish_all(&brokers, 0, (0..JOBS).map(|it| it.to_string().into())).await;
+        publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
         CacheClient::connect(&brokers, 0)
             .await
             .put("key", b"value")
@@ -266,7 +266,10 @@ fn the_planner_moves_a_majority_out_of_one_zone() {
         };
         let broker = brokers.cluster.node_mut(index);
         broker.stop().unwrap();
-        broker.command_mut().args.push(format!("--zone=z{zone}").into());
+        broker
+            .command_mut()
+            .args
+            .push(format!("--zone=z{zone}").into());
         brokers.start_all();
     }
     operator.wait_healthy();

@@ -98,7 +98,7 @@ fn n72_export_with_a_replica_behind() {
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     brokers.kill(2);
     sleep_s(4);
-    operator.is_refused("export --yes", 7, "s0#0 is behind on node-3");
+    operator.is_refused("export --yes", 7, "s0/0 is behind on node-3");
     assert_eq!(operator.json("status")["cluster"]["state"], "running");
     drop(load);
 }

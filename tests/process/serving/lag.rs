@@ -51,7 +51,10 @@ async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     brokers.wait_metric_for(0, "felix_shards_without_quorum", shards, PATIENCE);
     let page = status(&brokers, 0, "--check", 1);
     assert!(
-        page.contains("DEGRADED") && page.contains(&format!("node-3 of {shard}: unreachable")),
+        page.contains("DEGRADED")
+            && page.contains(&format!(
+                "node-3 of stream/t1/default/{stream}/0: unreachable"
+            )),
         "{page}"
     );
     status(&brokers, 0, "", 0);
@@ -120,5 +123,5 @@ async fn groups_without_consumers_and_slow_subscribers_are_named() {
         "{lag}"
     );
     assert_eq!(lag["subscribers"][1]["lag_records"], 0);
-    assert!(status(&brokers, 0, "--lag --timeout-ms 30s", 0).contains("#0  sleeper"));
+    assert!(status(&brokers, 0, "--lag --timeout-ms 30s", 0).contains("/0  sleeper"));
 }

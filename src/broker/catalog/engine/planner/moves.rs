@@ -16,6 +16,8 @@ const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two returns of a shard to its preferred leader.
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
+/// After its start, a broker has said by then whether its disk is full.
+const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
 /// A stopping broker has only its shutdown deadline.
 const HANDOVERS_AT_STOP: usize = 1000;
 
@@ -212,7 +214,8 @@ impl<'a> Moves<'a> {
         {
             return None;
         }
-        let is_ready = self.can_take_over(state, preferred);
+        // A full broker would hand the shard back.
+        let is_ready = self.can_take_over(state, preferred) && (is_full || has_room(preferred));
         let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
             if is_active && is_ready && state.goal.as_ref().is_some_and(|goal| goal.first_leads) {
@@ -231,9 +234,14 @@ impl<'a> Moves<'a> {
                         )
                     })?
             } else if is_full {
-                let able = target
-                    .iter()
-                    .filter(|node| has_room(node) && self.can_take_over(state, node));
+                let has_reported = |node| {
+                    presence
+                        .registered_at(node)
+                        .is_some_and(|at| now >= at + DISKS_ARE_KNOWN)
+                };
+                let able = target.iter().filter(|node| {
+                    has_reported(*node) && has_room(node) && self.can_take_over(state, node)
+                });
                 able.min_by_key(|node| !state.is_in_sync(node))?
             } else {
                 let is_steady = is_past(
@@ -244,12 +252,7 @@ impl<'a> Moves<'a> {
                     id,
                     |timer| matches!(timer, Timer::Returned(at) if *at != state.generation),
                 );
-                if !is_ready
-                    || !has_room(preferred)
-                    || !is_steady
-                    || has_returned
-                    || state.goal.is_some()
-                {
+                if !is_ready || !is_steady || has_returned || state.goal.is_some() {
                     return None;
                 }
                 self.elapsed(id, Timer::Returned(state.generation));
@@ -330,8 +333,10 @@ impl<'a> Moves<'a> {
         if state.replicas.len() > target.len() {
             return state.held_by(target.to_vec(), Vec::new());
         }
-        let is_done =
-            !goal.first_leads || state.leader.node == target[0] || !view.is_active(&target[0]);
+        let is_done = !goal.first_leads
+            || state.leader.node == target[0]
+            || !view.is_active(&target[0])
+            || view.is_full(&target[0], id);
         is_done.then(|| ShardState {
             replicas: target.to_vec(),
             goal: None,
