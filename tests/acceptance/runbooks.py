@@ -28,7 +28,7 @@ PATIENCE_S = 60
 # A published client needs up to 15 s, by its own timeouts, to leave a broker that has gone.
 LONGEST_PAUSE_S = 20
 # A quarter of it is more than the segments that a broker prepares.
-DISK = "400m"
+DISK = "320m"
 EVENTS, LOGS = ("t1", "default", "events"), ("t1", "default", "logs")
 STAND_INS = {
     "ssh": """

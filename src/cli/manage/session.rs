@@ -15,7 +15,7 @@ pub(super) use crate::catalog::engine::health::names;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::member::Trouble;
 use crate::catalog::engine::shard::{Goal, ShardState};
-use crate::catalog::engine::store::{Body, Change, Request, Step, StoreError};
+use crate::catalog::engine::store::{Body, Change, Request, Revision, Step, StoreError};
 use crate::catalog::engine::values::{Cluster, ClusterState};
 use crate::catalog::engine::view::{Versioned, View};
 use crate::catalog::etcd;
@@ -161,7 +161,11 @@ impl Plan {
     }
 }
 
-pub(super) struct Store(pub etcd::BlockingClient);
+pub(super) struct Store {
+    pub client: etcd::BlockingClient,
+    /// Of this command's last write.
+    written_at: Cell<Revision>,
+}
 
 fn store_error(error: StoreError) -> CommandError {
     let exit = match error {
@@ -174,11 +178,11 @@ fn store_error(error: StoreError) -> CommandError {
 
 impl Store {
     pub fn load(&self) -> Result<View> {
-        self.0.load().map_err(store_error)
+        self.client.load().map_err(store_error)
     }
 
     pub fn nested_clusters(&self) -> Result<Vec<String>> {
-        self.0.nested_clusters().map_err(store_error)
+        self.client.nested_clusters().map_err(store_error)
     }
 
     /// Returns whether every step was applied.
@@ -190,7 +194,7 @@ impl Store {
                 .cluster
                 .as_ref()
                 .map(|cluster| Arc::clone(&cluster.text));
-            let response = self.0.call(Request::Write { cluster, steps: steps.to_vec() }).map_err(|error| {
+            let response = self.client.call(Request::Write { cluster, steps: steps.to_vec() }).map_err(|error| {
                 let error = store_error(error);
                 CommandError::new(error.exit, format!("{error}\nthe change may have been made in part or whole; run the command again"))
             })?;
@@ -198,6 +202,7 @@ impl Store {
             {
                 return Ok(false);
             }
+            self.written_at.set(response.revision);
         }
         Ok(true)
     }
@@ -298,7 +303,9 @@ impl Store {
         let done_at = Cell::new(None);
         self.wait(timeout_s, |view| match pending(view) {
             0 => {
-                let revision = done_at.get().unwrap_or_else(|| view.last_change());
+                let revision = done_at
+                    .get()
+                    .unwrap_or_else(|| view.last_change().max(self.written_at.get()));
                 done_at.set(Some(revision));
                 behind(view, revision)
             }
@@ -314,7 +321,10 @@ impl Access {
     pub(super) fn open(&self) -> Result<Store> {
         let settings = self.catalog.settings().map_err(CommandError::usage)?;
         etcd::BlockingClient::new(settings)
-            .map(Store)
+            .map(|client| Store {
+                client,
+                written_at: Cell::new(0),
+            })
             .map_err(CommandError::failed)
     }
 

@@ -89,7 +89,7 @@ fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
 }
 
 fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
-    let members = store.0.health();
+    let members = store.client.health();
     let healthy = || {
         members
             .iter()

@@ -12,7 +12,7 @@ use crate::catalog::{NameSet, RouteTable};
 use crate::driver::core::context::{shard_of, Context};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::replication::leader::{FollowerFacts, InSyncSpec};
+use crate::proto::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
 
 /// `None` with a catalog file.
 pub(in super::super) fn state_of<'a>(
@@ -185,7 +185,17 @@ impl<H: Host> Leader<H> {
         let is_news = fault != self.fault;
         self.fault = fault;
         let before = std::mem::take(&mut self.damaged);
+        let mut registered = cx
+            .routes
+            .catalog()
+            .view()
+            .into_iter()
+            .flat_map(|it| it.live.values());
+        let is_any_damaged = registered.any(|live| !live.disks.damaged.is_empty());
         for id in self.shards.tokens() {
+            if is_any_damaged {
+                self.drive(cx, id, ShardLeader::ask_damaged);
+            }
             let Some(led) = self.shards.get(id) else {
                 continue;
             };

@@ -266,6 +266,17 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync = Some(set);
     }
 
+    /// Asks the followers that report damage what they hold, unless they are being rebuilt. A replica that was busy
+    /// at the first question refuses its log at a later one.
+    pub(crate) fn ask_damaged(&mut self) {
+        let followers = self.in_sync.iter().flat_map(|set| &set.followers);
+        for (place, _) in followers.enumerate().filter(|(_, it)| it.facts.is_damaged) {
+            for cursor in self.logs.iter_mut().map(|log| &mut log.cursors[place]) {
+                cursor.exchange.must_ask |= cursor.counted().is_some();
+            }
+        }
+    }
+
     /// The broker's storage has become unfit to lead, or fit again.
     pub(crate) fn on_fault(&mut self, fault: Option<String>) {
         if let Some(set) = &mut self.in_sync {
