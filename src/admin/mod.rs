@@ -14,6 +14,7 @@
 mod client;
 #[cfg(feature = "runtime")]
 pub(crate) mod health;
+#[cfg(feature = "runtime")]
 mod routes;
 #[cfg(feature = "runtime")]
 mod server;

@@ -194,6 +194,7 @@ pub struct Config {
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) regroup_after: Option<Duration>,
     /// With a catalog file: how long a replica that has moved away is kept; `None` is for ever.
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) delete_unassigned_after: Option<Duration>,
     /// There may be more data cores than CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]

@@ -288,14 +288,11 @@ impl Export {
                 || state.goal.is_some()
                 || !state.joining.is_empty()
             {
-                faults.push(format!("{} is moving or has no leader", id.to_string()));
+                faults.push(format!("{id} is moving or has no leader"));
             }
             let absent = state.replicas.iter().filter(|node| view.is_absent(node));
-            faults.extend(
-                absent.map(|node| {
-                    format!("{} has a replica on {node}, which is gone", id.to_string())
-                }),
-            );
+            faults
+                .extend(absent.map(|node| format!("{id} has a replica on {node}, which is gone")));
         }
         for node in view.live.keys() {
             match status_of(&statuses, node) {

@@ -137,10 +137,7 @@ impl Broker {
             )?;
             let needed = view.shards.iter().filter(|(_, state)| is_needed(state));
             plan.details.extend(needed.map(|(id, _)| {
-                format!(
-                    "{} has fewer than 3 replicas and no majority while {me} is stopped",
-                    id.to_string()
-                )
+                format!("{id} has fewer than 3 replicas and no majority while {me} is stopped")
             }));
             for (id, state) in view
                 .shards
@@ -200,10 +197,7 @@ impl Broker {
                     true => stuck.push(id.to_string()),
                     false if is_orphan(view, state) => plan.details.insert(
                         0,
-                        format!(
-                            "{} has no leader and needs `felix-uring cluster promote`",
-                            id.to_string()
-                        ),
+                        format!("{id} has no leader and needs `felix-uring cluster promote`"),
                     ),
                     false => {
                         plan.details

@@ -69,7 +69,7 @@ pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str>
 pub(super) fn state_of<'a>(view: &'a View, id: &ShardId) -> Result<&'a Versioned<ShardState>> {
     view.shards
         .get(id)
-        .ok_or_else(|| CommandError::usage(format!("there is no shard {}", id.to_string())))
+        .ok_or_else(|| CommandError::usage(format!("there is no shard {id}")))
 }
 
 pub(super) fn cluster_of(view: &View) -> Result<&Versioned<Cluster>> {

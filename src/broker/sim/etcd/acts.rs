@@ -13,15 +13,23 @@ use crate::sim::world::World;
 
 /// Two leases of the default length.
 const REOPEN_BOUND_US: u64 = 20_000_000;
+/// As far apart as leases allow.
+const CLOCK_RATES: [u64; 3] = [1000, 1000, 1240];
 
 impl Env {
+    pub(crate) fn draw_clock_rates(&mut self) {
+        for broker in &mut self.etcd.brokers {
+            broker.clock_rate = *self.etcd.choices.pick(&CLOCK_RATES);
+        }
+    }
+
     pub(crate) fn draw_etcd(&mut self) {
         let etcd = &mut self.etcd;
         etcd.is_hurried = true;
         etcd.transport.faults_per_mille = *etcd.choices.pick(&[0, 30, 120]);
         let zones = *etcd.choices.pick(&[1, 1, 2, 3]);
         for (node, broker) in etcd.brokers.iter_mut().enumerate() {
-            broker.clock_rate = *etcd.choices.pick(&[1000, 1000, 1240]);
+            broker.clock_rate = *etcd.choices.pick(&CLOCK_RATES);
             broker.zone = (zones > 1).then(|| format!("z{}", node % zones));
         }
         self.start_etcd();

@@ -247,6 +247,7 @@ fn trimmed_histories_on_a_file(w: &mut World) {
 
 fn histories(w: &mut World, has_retention: bool) {
     if w.env.etcd.is_on {
+        w.env.draw_clock_rates();
         (0..w.nodes.len()).for_each(|node| w.boot(node));
         w.pass(13_000);
     }
