@@ -9,6 +9,7 @@ may hold over 1.5 times its replicas' bytes beside its prewritten segments. It r
 """
 
 import argparse
+import contextlib
 import json
 import os
 import random
@@ -291,13 +292,18 @@ class Chaos:
 
     def fill_disk(self, brokers=None):
         brokers = brokers or [self.pick()]
-        for broker in brokers:
-            with open(broker.disk / "filler", "wb") as filler:
-                os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(broker.disk).free - 24 * MIB)
+
+        def take_free_space():
+            """Again and again, because retention gives space back as fast as a slow host floods it."""
+            for broker in brokers:
+                with open(broker.disk / "filler", "ab") as filler, contextlib.suppress(OSError):
+                    if (free := shutil.disk_usage(broker.disk).free - 24 * MIB) > 0:
+                        os.posix_fallocate(filler.fileno(), filler.tell(), free)
 
         def flood():
             with self.cluster.client() as client:
                 for key in KEYS * 4:
+                    take_free_space()
                     try:
                         client.publish(*SCOPE, "flood", b"f" * (MIB // 4), key=key.encode())
                     except felix.FelixError:
