@@ -15,6 +15,7 @@ mod names;
 mod parse;
 pub mod pin;
 mod placement;
+pub mod policy;
 mod routes;
 mod section;
 pub mod transition;
@@ -31,6 +32,7 @@ pub use model::{
 };
 pub use parse::parse_catalog;
 pub use placement::{core_of, rank_nodes};
+pub use policy::{Quotas, TenantPolicy};
 pub(crate) use routes::{NameHasher, NameSet};
 pub use routes::{NameMap, RouteTable, ShardRoute, StreamRoute};
 pub use section::{Located, Section};

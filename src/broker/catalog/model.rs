@@ -10,6 +10,8 @@ use std::time::Duration;
 use super::assignments::ByHandMap;
 use super::engine::view::View;
 use super::fault::CatalogError;
+use super::policy::TenantPolicy;
+use super::routes::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
 
@@ -237,6 +239,8 @@ pub struct Catalog {
     pub(super) node_index: HashMap<NodeId, NodeIdx>,
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
+    /// Only those that are not the default.
+    pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,
     pub(super) by_hand: ByHandMap,

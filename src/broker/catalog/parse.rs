@@ -13,6 +13,8 @@ use super::fault::{CatalogErrors, Faults};
 use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
+use super::policy::{read_policy, TenantPolicy};
+use super::routes::NameMap;
 use super::section::{Located, Section};
 
 /// Most nodes of one cluster.
@@ -66,7 +68,8 @@ fn read_root(
         );
     }
     let (nodes, node_index) = read_nodes(root, faults);
-    let (tenants, tenant_index) = read_tenants(root, path, faults, read);
+    let mut policies = NameMap::default();
+    let (tenants, tenant_index) = read_tenants(root, path, faults, read, &mut policies);
     let mut declared = Vec::new();
     let mut names = HashMap::new();
     for (kind, title) in [
@@ -118,6 +121,7 @@ fn read_root(
         node_index,
         tenants,
         tenant_index,
+        policies,
         sharded,
         cluster: cluster.map(|name| name.value.to_owned()),
         by_hand,
@@ -209,6 +213,7 @@ fn read_tenants(
     path: &Path,
     faults: &mut Faults,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
+    policies: &mut NameMap<TenantId, TenantPolicy>,
 ) -> (Vec<Tenant>, HashMap<TenantId, usize>) {
     let mut tenants: Vec<Tenant> = Vec::new();
     let mut index = HashMap::new();
@@ -217,12 +222,16 @@ fn read_tenants(
         let id = plain(faults, text, TenantId::new);
         let line = section.line;
         let keys = read_keys(&mut section, path, faults, read);
+        let policy = read_policy(&mut section, faults);
         section.finish(faults);
         let Some(id) = id else { continue };
         if index.contains_key(&id) {
             let cause = format!("tenant {:?} is declared again", id.as_str());
             faults.at(line, cause, "keep one of them, with all keys");
             continue;
+        }
+        if policy != TenantPolicy::default() {
+            policies.insert(id.clone(), policy);
         }
         index.insert(id.clone(), tenants.len());
         tenants.push(Tenant { id, keys });

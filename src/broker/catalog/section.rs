@@ -143,6 +143,30 @@ impl<'t, 'i> Section<'t, 'i> {
         bytes
     }
 
+    /// A point in time that must be there, in seconds since the epoch.
+    pub(super) fn required_time(&mut self, faults: &mut Faults, key: &'static str) -> Option<u64> {
+        const EXAMPLE: &str = "2026-01-31T12:00:00Z";
+        let Some(found) = self.get(key) else {
+            self.missing(faults, key, EXAMPLE);
+            return None;
+        };
+        let text = match found.get_ref() {
+            DeValue::Datetime(time) => time.to_string(),
+            DeValue::String(text) => text.to_string(),
+            DeValue::Integer(number) => number.to_string(),
+            other => other.type_str().to_owned(),
+        };
+        let seconds = super::policy::parse_time(&text);
+        if seconds.is_none() {
+            faults.at(
+                faults.line_of(found.span().start),
+                format!("{} {key} is {text:?}", self.title),
+                format!("write a time with its zone, {EXAMPLE}, or seconds since the epoch"),
+            );
+        }
+        seconds
+    }
+
     /// `true` or `false`, when the key is there.
     pub fn flag(&mut self, faults: &mut Faults, key: &'static str) -> Option<Located<bool>> {
         let found = self.get(key)?;

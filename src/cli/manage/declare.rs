@@ -3,7 +3,6 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{value_parser, Args};
@@ -12,16 +11,14 @@ use super::moves::{aim, is_moving};
 use super::nesting::refuse_nested;
 use super::removal;
 use super::session::{expect_state, refuse_any, seconds, Consent, Plan};
+use super::tenant::{self, TenantSettings};
 use super::Result;
-use crate::catalog::engine::import::tenant_keys;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::Goal;
-use crate::catalog::engine::store::{Change, Step};
-use crate::catalog::engine::values::{
-    Cluster, ClusterState, Id, Spec, TenantKeys, Unknown, MAX_SHARDS,
-};
+use crate::catalog::engine::store::Step;
+use crate::catalog::engine::values::{Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS};
 use crate::catalog::engine::view::View;
-use crate::catalog::{self, parse_jwks, Consistency};
+use crate::catalog::{self, Consistency};
 use crate::cli::catalog::risk;
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{Generation, ShardId, ShardKind, TenantId};
@@ -136,47 +133,19 @@ struct Declaration {
     /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME; for `set` also cluster
     #[arg(value_parser = subject)]
     name: Subject,
-    /// A JSON Web Key Set with all the keys that verify a tenant's tokens
-    #[arg(long, value_name = "FILE")]
-    jwks_file: Option<PathBuf>,
+    #[command(flatten)]
+    tenant: TenantSettings,
     #[command(flatten)]
     sharding: Sharding,
 }
 
 impl Declaration {
     fn tenant(&self, view: &View, id: &TenantId) -> Result<Plan> {
-        let path = self
-            .jwks_file
-            .as_ref()
-            .filter(|_| self.sharding == Sharding::default());
-        let path = path.ok_or_else(|| {
-            CommandError::usage("a tenant takes --jwks-file and no other setting")
-        })?;
-        let fault =
-            |why: &dyn std::fmt::Display| CommandError::usage(format!("{}: {why}", path.display()));
-        let text = std::fs::read_to_string(path).map_err(|error| fault(&error))?;
-        let keys = parse_jwks(&text).map_err(|error| fault(&error))?;
-        let most = catalog::MAX_KEYS_PER_TENANT;
         usage_unless(
-            (1..=most).contains(&keys.len()),
-            fault(&format!("a tenant needs 1 to {most} Ed25519 keys")),
+            self.sharding == Sharding::default(),
+            "replicas, consistency and retention are for streams and caches",
         )?;
-        let unknown = view
-            .tenants
-            .get(id)
-            .map(|old| old.unknown.clone())
-            .unwrap_or_default();
-        let (key, value) = (
-            Key::Tenant(id.clone()),
-            TenantKeys {
-                keys: tenant_keys(&keys),
-                unknown,
-            },
-        );
-        Ok(Plan::new(
-            format!("give tenant {id} the keys of {}", path.display()),
-            vec![Step::put(&key, view.revision_of(&key), &value)],
-        ))
+        self.tenant.plan(view, id)
     }
 
     fn applied_to(&self, view: &View, name: &Name, spec: Spec) -> Result<Spec> {
@@ -187,7 +156,10 @@ impl Declaration {
             retention_bytes,
             retention_age,
         } = self.sharding;
-        usage_unless(self.jwks_file.is_none(), "--jwks-file is for tenants")?;
+        usage_unless(
+            self.tenant.is_empty(),
+            "--jwks-file, other keys, quotas, --suspended and --operator are for tenants",
+        )?;
         let is_plain =
             retention_bytes.or(retention_age).is_none() && spec.routing == Routing::Modulo;
         usage_unless(
@@ -277,7 +249,7 @@ impl Create {
                 let Some(old) = view.tenants.get(id) else {
                     return Ok(plan);
                 };
-                let is_alike = matches!(&plan.steps[0].changes[0], Change::Put { value, .. } if *value == old.text);
+                let is_alike = self.declaration.tenant.applied_to(old)? == **old;
                 return unchanged(is_alike, &format!("tenant/{id}"));
             }
             Subject::Sharded(name) => name,
@@ -391,12 +363,12 @@ impl Set {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
         let Declaration {
             name,
-            jwks_file,
+            tenant,
             sharding,
         } = &self.declaration;
         let given = (
             self.limits != Limits::default(),
-            jwks_file.is_some() || *sharding != Sharding::default(),
+            !tenant.is_empty() || *sharding != Sharding::default(),
         );
         let is_cluster = matches!(name, Subject::Cluster);
         usage_unless(given == (is_cluster, !is_cluster), "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache")?;
@@ -546,11 +518,8 @@ impl Remove {
                     .map(Name::to_string)
                     .collect();
                 refuse_any(Exit::Usage, "first remove what the tenant owns:", &owned)?;
-                let key = Key::Tenant(id.clone());
-                Ok(Plan::new(
-                    format!("remove {key}"),
-                    vec![Step::delete(&key, view.revision_of(&key))],
-                ))
+                let step = tenant::step(view, id, None)?;
+                Ok(Plan::new(format!("remove tenant/{id}"), vec![step]))
             }
             Subject::Sharded(name) => removal::plan(view, name, self.accept_loss)
                 .ok_or_else(|| CommandError::usage("there is no such tenant, stream or cache")),

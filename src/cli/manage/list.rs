@@ -8,7 +8,9 @@ use serde_json::{json, Value};
 
 use super::brokers::Admins;
 use super::session::{cluster_of, names, Access};
+use super::tenant::describe_quotas;
 use super::Result;
+use crate::catalog::engine::values::TenantKeys;
 use crate::cli::status::table;
 use crate::ids::ShardKind;
 
@@ -28,8 +30,20 @@ impl List {
         let (mut tenants, mut tenant_rows) = (Vec::new(), Vec::new());
         for (id, tenant) in &view.tenants {
             let key_ids: Vec<_> = tenant.keys.iter().map(|key| &key.kid).collect();
-            tenant_rows.push(json!({ "tenant": id.as_str(), "key_ids": names(&key_ids) }));
-            tenants.push(json!({ "tenant": id.as_str(), "key_ids": key_ids }));
+            tenant_rows.push(json!({
+                "tenant": id.as_str(), "key_ids": names(&key_ids),
+                "access": access(tenant), "quotas": describe_quotas(&tenant.quotas),
+            }));
+            let (quotas, revoked) = (tenant.quotas, tenant.revoked.iter());
+            let revoked = revoked.map(|(sub, time)| json!({ "sub": sub, "issued_before": time }));
+            tenants.push(json!({
+                "tenant": id.as_str(), "key_ids": key_ids, "suspended": tenant.suspended,
+                "operator": tenant.operator, "revoked": Vec::from_iter(revoked),
+                "quotas": {
+                    "in_bytes_per_s": quotas.in_bytes_per_s, "out_bytes_per_s": quotas.out_bytes_per_s,
+                    "stored_bytes": quotas.stored_bytes, "connections": quotas.connections,
+                },
+            }));
         }
         let (mut declared, mut rows) = (Vec::new(), Vec::new());
         for (name, spec) in &view.specs {
@@ -60,12 +74,25 @@ impl List {
             "size",
         ];
         let text = [
-            table(&["tenant", "key_ids"], &tenant_rows),
+            table(&["tenant", "key_ids", "access", "quotas"], &tenant_rows),
             table(&columns, &rows),
         ];
         let json = json!({ "tenants": tenants, "declared": declared });
         self.access.print(out, &json, &text.join("\n\n"))
     }
+}
+
+fn access(tenant: &TenantKeys) -> String {
+    let state = match tenant.suspended {
+        true => "suspended",
+        false => "active",
+    };
+    let notes = [
+        Some(state.to_owned()),
+        tenant.operator.then(|| "operator".to_owned()),
+        (!tenant.revoked.is_empty()).then(|| format!("{} revoked", tenant.revoked.len())),
+    ];
+    names(notes.into_iter().flatten())
 }
 
 /// A limit that is not declared is that of the brokers.

@@ -111,6 +111,7 @@ impl Import {
             catalog.cluster().map(str::to_owned),
             ClusterState::Importing,
         );
+        cluster.set_restricted(catalog.policies().any(|(_, it)| it.is_restrictive()));
         if let Some(earlier) = &view.cluster {
             if view.is_running() || !view.live.is_empty() || earlier.name != cluster.name {
                 return Err(CommandError::usage(

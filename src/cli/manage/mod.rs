@@ -10,6 +10,7 @@ mod recover;
 mod removal;
 mod session;
 mod status;
+mod tenant;
 
 use std::io::Write;
 
@@ -31,7 +32,7 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster status --check\n  felix-uring cluster status --shard stream/t1/default/orders/17"
     )]
     Status(status::Status),
-    /// List the tenants with their key ids, and the streams and caches with their retention and sizes
+    /// List the tenants with their key ids and quotas, and the streams and caches with their retention and sizes
     #[command(after_help = "Example:\n  felix-uring cluster list")]
     List(list::List),
     /// List the moves in progress and those that wait
@@ -44,9 +45,14 @@ pub(super) enum Command {
     Create(declare::Create),
     /// Change a tenant, a stream, a cache, or the limits of the planner
     #[command(
-        after_help = "Examples:\n  felix-uring cluster set stream/t1/default/orders --replicas 5 --wait\n  felix-uring cluster set cluster --replace-after 1h"
+        after_help = "Examples:\n  felix-uring cluster set stream/t1/default/orders --replicas 5 --wait\n  felix-uring cluster set tenant/t1 --add-key k2.jwks.json --in-bytes-per-s 50MiB\n  felix-uring cluster set tenant/t1 --suspended true\n  felix-uring cluster set cluster --replace-after 1h"
     )]
     Set(declare::Set),
+    /// End the tokens that one subject of a tenant has been issued so far
+    #[command(
+        after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait"
+    )]
+    Revoke(tenant::Revoke),
     /// Remove a tenant, or a stream or cache with its records
     #[command(after_help = "Example:\n  felix-uring cluster remove stream/t1/default/orders")]
     Remove(declare::Remove),
@@ -97,6 +103,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
         Command::Init(args) => args.run(out),
         Command::Create(args) => args.run(out),
         Command::Set(args) => args.run(out),
+        Command::Revoke(args) => args.run(out),
         Command::Remove(args) => args.run(out),
         Command::Drain(args) => args.run(out),
         Command::Undrain(args) => args.undrain(out),

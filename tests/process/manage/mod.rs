@@ -8,6 +8,7 @@ mod nesting;
 mod promises;
 mod recovery;
 mod reuse;
+mod tenants;
 
 use serde_json::Value;
 

@@ -1,11 +1,68 @@
 //! From keys to a catalog file, with every shard assigned by name.
 
+use serde::Serialize;
+
+use super::values::{PublicKey, TenantKeys};
 use super::view::View;
-use crate::catalog::{
-    CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant,
-};
+use crate::catalog::policy::format_time;
+use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;
 use crate::wire::routing::Routing;
+
+/// Like [`crate::catalog::CatalogDraft`], whose tenants have keys only.
+#[derive(Default, Serialize)]
+struct File<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<&'a str>,
+    generation: u64,
+    #[serde(rename = "node")]
+    nodes: Vec<DraftNode>,
+    #[serde(rename = "tenant", skip_serializing_if = "Vec::is_empty")]
+    tenants: Vec<Tenant<'a>>,
+    #[serde(rename = "stream", skip_serializing_if = "Vec::is_empty")]
+    streams: Vec<DraftSharded>,
+    #[serde(rename = "cache", skip_serializing_if = "Vec::is_empty")]
+    caches: Vec<DraftSharded>,
+    #[serde(rename = "assignment", skip_serializing_if = "Vec::is_empty")]
+    assignments: Vec<DraftAssignment>,
+}
+
+#[derive(Serialize)]
+struct Tenant<'a> {
+    id: &'a str,
+    #[serde(flatten)]
+    quotas: Quotas,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    suspended: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    operator: bool,
+    key: &'a [PublicKey],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    revoked: Vec<Revoked<'a>>,
+}
+
+#[derive(Serialize)]
+struct Revoked<'a> {
+    sub: &'a str,
+    issued_before: String,
+}
+
+impl<'a> Tenant<'a> {
+    fn new(id: &'a str, tenant: &'a TenantKeys) -> Self {
+        let revoked = tenant.revoked.iter().map(|(sub, time)| Revoked {
+            sub,
+            issued_before: format_time(*time),
+        });
+        Self {
+            id,
+            quotas: tenant.quotas,
+            suspended: tenant.suspended,
+            operator: tenant.operator,
+            key: &tenant.keys,
+            revoked: revoked.collect(),
+        }
+    }
+}
 
 pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
     let generations = view
@@ -13,9 +70,10 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
         .values()
         .map(|state| state.generation)
         .chain(view.gone.values().map(|gone| gone.generation));
-    let mut draft = CatalogDraft {
+    let mut draft = File {
+        cluster: view.cluster.as_ref().and_then(|it| it.name.as_deref()),
         generation: generations.max().map_or(0, |it| it.0),
-        ..CatalogDraft::default()
+        ..File::default()
     };
     for (id, node) in &view.nodes {
         draft.nodes.push(DraftNode {
@@ -25,15 +83,7 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
         });
     }
     for (id, tenant) in &view.tenants {
-        let keys = tenant.keys.iter().map(|key| DraftKey {
-            kid: key.kid.clone(),
-            x: key.x.clone(),
-        });
-        draft.tenants.push(DraftTenant {
-            id: id.to_string(),
-            jwks_file: None,
-            keys: keys.collect(),
-        });
+        draft.tenants.push(Tenant::new(id.as_str(), tenant));
     }
     for (name, spec) in &view.specs {
         let (kind, declared) = match name.kind {
@@ -64,12 +114,5 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
                 generation: Some(state.generation.0),
             }));
     }
-    let name = view
-        .cluster
-        .as_ref()
-        .and_then(|cluster| cluster.name.clone());
-    let heading = name.map_or(String::new(), |name| {
-        format!("cluster = {}\n", toml::Value::String(name))
-    });
-    Ok(heading + &draft.to_toml()?)
+    toml::to_string(&draft)
 }

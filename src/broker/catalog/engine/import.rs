@@ -30,8 +30,13 @@ pub fn steps(catalog: &Catalog) -> Vec<Step> {
         steps.push(Step::put(&Key::Node(info.node_id.clone()), 0, &node));
     }
     for tenant in catalog.tenants() {
+        let policy = catalog.policy(tenant.id.as_str());
         let keys = TenantKeys {
             keys: tenant_keys(&tenant.keys),
+            quotas: policy.quotas,
+            suspended: policy.is_suspended,
+            operator: policy.is_operator,
+            revoked: policy.revoked.clone(),
             unknown: Unknown::new(),
         };
         steps.push(Step::put(&Key::Tenant(tenant.id.clone()), 0, &keys));

@@ -11,7 +11,7 @@ use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::catalog::{
     Assignment, Catalog, Consistency, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention,
-    Tenant, TenantKey,
+    Tenant, TenantKey, TenantPolicy,
 };
 use crate::ids::{Generation, NodeId, ShardId};
 
@@ -55,6 +55,10 @@ impl View {
                 .zip(0..)
                 .collect(),
             tenants,
+            policies: (self.tenants.iter())
+                .map(|(id, tenant)| (id.clone(), tenant.policy()))
+                .filter(|(_, policy)| *policy != TenantPolicy::default())
+                .collect(),
             cluster: self
                 .cluster
                 .as_ref()

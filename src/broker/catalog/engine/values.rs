@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::disks::Disks;
 use super::removal::Fence;
 use super::store::Revision;
-use crate::catalog::Consistency;
+use crate::catalog::{Consistency, Quotas, TenantPolicy};
 use crate::ids::{Generation, NodeId};
 use crate::wire::routing::Routing;
 
@@ -22,8 +22,15 @@ const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
 pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
 /// The broker's leases as a leader last a quarter of those of older releases.
 pub(crate) const SHORT_LEASES: &str = "short-leases";
+/// The broker enforces revocations, suspensions and quotas. A cluster needs it while it has any.
+pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
 /// What this release knows of [`Cluster::needs`], and registers in [`Node::features`].
-pub(crate) const FEATURES: &[&str] = &[IN_SYNC_REPLICAS, FENCES_REMOVALS, SHORT_LEASES];
+pub(crate) const FEATURES: &[&str] = &[
+    IN_SYNC_REPLICAS,
+    FENCES_REMOVALS,
+    SHORT_LEASES,
+    TENANT_RESTRICTIONS,
+];
 /// Shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
 
@@ -107,6 +114,13 @@ impl Cluster {
             limits: PlannerLimits::default(),
             unknown: Unknown::new(),
         }
+    }
+
+    /// Keeps releases that would ignore a tenant's restrictions out, or lets them in again.
+    pub fn set_restricted(&mut self, is_restricted: bool) {
+        self.needs.retain(|it| it != TENANT_RESTRICTIONS);
+        self.needs
+            .extend(is_restricted.then(|| TENANT_RESTRICTIONS.to_owned()));
     }
 }
 
@@ -247,11 +261,31 @@ pub struct Gone {
     pub unknown: Unknown,
 }
 
+/// A tenant: its keys, and the fields of its [`TenantPolicy`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantKeys {
     pub keys: Vec<PublicKey>,
     #[serde(flatten)]
+    pub quotas: Quotas,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub operator: bool,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub revoked: BTreeMap<String, u64>,
+    #[serde(flatten)]
     pub unknown: Unknown,
+}
+
+impl TenantKeys {
+    pub fn policy(&self) -> TenantPolicy {
+        TenantPolicy {
+            quotas: self.quotas,
+            is_suspended: self.suspended,
+            is_operator: self.operator,
+            revoked: self.revoked.clone(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

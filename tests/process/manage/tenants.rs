@@ -1,0 +1,80 @@
+//! Changing a tenant's keys, quotas and access.
+
+use felix_uring::auth::SigningKey;
+use serde_json::{json, Value};
+
+use super::Operator;
+use crate::etcd::harness::{eventually, start};
+use crate::support::brokers::Brokers;
+
+fn is_needed(brokers: &Brokers) -> bool {
+    let needs = &brokers.etcd().keys().unwrap()["cluster"]["needs"];
+    needs.to_string().contains("tenant-restrictions")
+}
+
+#[test]
+fn single_keys_and_quotas_change_and_the_rest_stays() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let tenant = || operator.json("list")["tenants"][0].clone();
+    let key_file = |name: &str, kid| {
+        let path = brokers.cluster.dir().join(name);
+        std::fs::write(&path, SigningKey::generate().unwrap().to_jwks(kid)).unwrap();
+        path.display().to_string()
+    };
+    let (second, namesake) = (key_file("k2", "k2"), key_file("other", "k2"));
+    operator.change("set tenant/t1 --in-bytes-per-s 2MiB --connections 9 --operator");
+    operator.change(&format!("set tenant/t1 --add-key {second} --connections 0"));
+    operator.change(&format!("set tenant/t1 --add-key {second}"));
+    let quotas = json!({
+        "in_bytes_per_s": 2 << 20, "out_bytes_per_s": null, "stored_bytes": null, "connections": null,
+    });
+    let expected = json!({
+        "tenant": "t1", "key_ids": ["k1", "k2"], "suspended": false, "operator": true,
+        "revoked": [], "quotas": quotas,
+    });
+    assert_eq!(tenant(), expected);
+    operator.is_refused("list", 0, "2.0 MiB/s in");
+    let add = format!("set tenant/t1 --add-key {namesake} --yes");
+    operator.is_refused(&add, 2, "another key with the id");
+    operator.is_refused("set tenant/t1 --remove-key k3 --yes", 2, "k1, k2");
+    operator.change("set tenant/t1 --remove-key k1");
+    assert_eq!(tenant()["key_ids"], json!(["k2"]));
+    operator.is_refused("set tenant/t1 --remove-key k2 --yes", 2, "last key");
+    operator.is_refused("create tenant/t2 --suspended --yes", 2, "--jwks-file");
+    operator.is_refused("set stream/t1/default/s0 --suspended --yes", 2, "tenants");
+}
+
+#[test]
+fn a_restriction_keeps_older_releases_out_for_as_long_as_it_lasts() {
+    let Some(mut brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    operator.change("set tenant/t1 --operator");
+    assert!(!is_needed(&brokers));
+    operator.change("revoke tenant/t1 --sub app");
+    operator.change("set tenant/t1 --suspended true");
+    operator.change("revoke tenant/t1 --sub app --undo");
+    assert!(is_needed(&brokers));
+    operator.change("set tenant/t1 --suspended false");
+    assert!(!is_needed(&brokers));
+
+    let mut node: Value = brokers.etcd().keys().unwrap()["node/node-1"].clone();
+    node["features"] = json!(["in-sync-replicas"]);
+    brokers.etcdctl(&format!("put /felix-uring/node/node-1 {node}"));
+    for line in [
+        "revoke tenant/t1 --sub app",
+        "set tenant/t1 --connections 1",
+    ] {
+        operator.is_refused(&format!("{line} --yes"), 1, "upgrade or stop them first");
+    }
+    brokers.cluster.node_mut(0).stop().unwrap();
+    eventually("the end of the registration", || {
+        brokers.etcdctl("get /felix-uring/live/node-1")["kvs"].is_null()
+    });
+    operator.change("revoke tenant/t1 --sub app");
+    assert!(is_needed(&brokers));
+}
