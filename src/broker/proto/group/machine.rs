@@ -392,9 +392,13 @@ impl Group {
             return;
         }
         self.base = base;
-        while let Some((&offset, _)) = self.open.range(..base).next() {
+        let skipped_before = self.skipped;
+        while let Some((&offset, delivery)) = self.open.range(..base).next() {
+            // A poll had taken it, and no member has seen it.
+            self.skipped += u64::from(delivery.told() == 0);
             self.drop_delivery(offset);
         }
+        self.tell_first_open_of_skips(skipped_before);
         let redriven: Vec<u64> = self.redriven.range(..base).map(|(at, _)| *at).collect();
         for offset in redriven {
             self.drop_delivery(offset);
@@ -408,5 +412,23 @@ impl Group {
             self.next = base;
         }
         self.advance();
+    }
+
+    /// Moves what `skipped` has grown by since it was `before` to the lowest unsettled record, if there is one:
+    /// that record is the next after the gap, and comes before any new one.
+    fn tell_first_open_of_skips(&mut self, before: u64) {
+        let first = self.open.keys().next().filter(|_| self.skipped > before);
+        let Some(&offset) = first else {
+            return;
+        };
+        let gap = self.after_gap.get_or_insert(AfterGap {
+            offset,
+            skipped: 0,
+            is_told: false,
+        });
+        if gap.offset == offset {
+            gap.skipped += self.skipped - before;
+            (gap.is_told, self.skipped) = (false, before);
+        }
     }
 }

@@ -310,14 +310,15 @@ impl Group {
             // The log says there is a record and does not bring it.
             self.answer(poll.ticket, Err(GroupRefusal::ReadFailed));
         } else {
-            for record in &records {
+            for record in &mut records {
                 let state = DeliveryState::Claimed {
                     until: now + poll.visibility,
                     member: poll.member.clone(),
                 };
                 self.set_state(record.offset, state);
-                if let Some(gap) = &mut self.after_gap {
-                    gap.is_told |= gap.offset == record.offset;
+                let gap = self.after_gap.as_mut();
+                if let Some(gap) = gap.filter(|gap| gap.offset == record.offset && !gap.is_told) {
+                    (record.skipped_before, gap.is_told) = (gap.skipped, true);
                 }
             }
             // A redriven record may lie past new ones.
@@ -328,10 +329,7 @@ impl Group {
     }
 
     fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
-        let untold = self
-            .after_gap
-            .filter(|gap| gap.offset == offset && !gap.is_told);
-        let mut skipped_before = untold.map_or(0, |gap| gap.skipped);
+        let mut skipped_before = 0;
         if offset == self.next && !self.ready.contains(&offset) {
             let delivery = Delivery {
                 attempts: 0,

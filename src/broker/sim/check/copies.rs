@@ -69,7 +69,8 @@ impl Judge {
                 self.check_placed(node, key, (generation, *first), records);
                 self.keeps_what_stands_for_its_head(node, key, (generation, *first), journal);
             }
-            Change::Accept { .. } | Change::Begin { .. } | Change::RaiseBase { .. } => {}
+            Change::RaiseBase { .. } => self.on_trimmed_by_leader(node, key, generation),
+            Change::Accept { .. } | Change::Begin { .. } => {}
         }
     }
 

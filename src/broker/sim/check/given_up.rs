@@ -28,6 +28,16 @@ impl Judge {
         *known = base.max(*known);
     }
 
+    /// A leader has a follower trim its main log, which may differ from the leader's below the new base. The
+    /// follower then lacks those records as one does that was bootstrapped there.
+    pub(super) fn on_trimmed_by_leader(&mut self, node: usize, key: LogKey, generation: u64) {
+        let leader = self.replication.leaders.get(&(key, generation));
+        let records = self.given_up.records.get_mut(&(node, key));
+        if let (Some(leader), Some(records), true) = (leader, records, key.log.is_main()) {
+            records.retain(|offset, record| leader.get(*offset).is_none_or(|it| it == record));
+        }
+    }
+
     /// A copy begins anew somewhere: what it gave up before is nothing it can speak for.
     pub(super) fn forget_given_up(&mut self, node: usize, key: LogKey, base: u64) {
         if let Some(records) = self.given_up.records.remove(&(node, key)) {

@@ -363,7 +363,11 @@ impl Judge {
     }
 
     /// Every record of a drained group was given to a member, or is a dead letter.
-    pub(super) fn groups_at_the_end(&mut self, disks: impl Fn(usize, LogKey) -> Option<LogImage>) {
+    pub(super) fn groups_at_the_end(
+        &mut self,
+        nodes: usize,
+        disks: impl Fn(usize, LogKey) -> Option<LogImage>,
+    ) {
         if let Some((ticket, owner)) = self.groups.asked.first_key_value() {
             let seen = format!("{owner:?} never answers the group request {ticket}");
             self.fail(40, seen);
@@ -373,7 +377,12 @@ impl Judge {
             let Some((node, tail)) = group.drained else {
                 continue;
             };
-            let Some(stream) = disks(node, key_of(at.shard, SimLog::Stream)) else {
+            // The shard may have moved since, and its former leader deleted its replica.
+            let holder = std::iter::once(node).chain(0..nodes).find_map(|node| {
+                let stream = disks(node, key_of(at.shard, SimLog::Stream))?;
+                (stream.tail() > 0).then_some((node, stream))
+            });
+            let Some((node, stream)) = holder else {
                 continue;
             };
             let letters = disks(node, key_of(at.shard, SimLog::GroupDeadLetters));

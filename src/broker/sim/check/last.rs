@@ -23,7 +23,7 @@ impl Judge {
                 }
             }
         }
-        self.groups_at_the_end(|node, key| image_of(nodes, node, key).cloned());
+        self.groups_at_the_end(nodes.len(), |node, key| image_of(nodes, node, key).cloned());
         self.check_copies(nodes, catalog);
         self.check_requests(nodes, catalog);
     }

@@ -265,3 +265,30 @@ fn a_dead_letter_that_counts_as_finished_is_never_taken_for_stale() {
     assert_eq!(restored.entries, [(7, DeadEntry::Dead)]);
     assert_eq!(restored.stale, [8]);
 }
+
+#[test]
+fn records_that_are_trimmed_while_their_poll_reads_on_are_counted_as_skipped() {
+    for is_cancelled in [false, true] {
+        let mut rig = Rig::new(10);
+        let poll = Poll {
+            max_records: 5,
+            ..Poll::default()
+        };
+        rig.group.on_request(rig.now, 1, GroupOp::Poll(poll));
+        assert!(rig.group.poll_action().is_some(), "the first read");
+        rig.group.on_records(rig.now, 0, vec![Bytes::new(); 3]);
+        if is_cancelled {
+            rig.group.cancel(1);
+            rig.run();
+        }
+        rig.base = 2;
+        rig.group.on_bounds(rig.now, rig.base, rig.tail);
+        let first = match rig.run() {
+            Some(GroupReply::Records(records)) => (records[0].offset, 1, records[0].skipped_before),
+            _ => rig.poll(1)[0],
+        };
+        assert_eq!(first, (2, 1, 2), "cancelled: {is_cancelled}");
+        rig.restart();
+        assert_eq!(rig.poll(2), [(2, 1, 2), (3, 1, 0)]);
+    }
+}

@@ -68,6 +68,11 @@ impl OwnLog {
         other.generation == Some(leading) || (is_same && self.led_it && !is_forgiven)
     }
 
+    /// Whether every record of `other` is known to be in this log.
+    pub fn contains(&self, other: &ReplicaStatus) -> bool {
+        other.tail == 0 || (other.generation == self.generation && other.tail <= self.tail)
+    }
+
     /// Whether this broker never held or led the log.
     pub fn is_blank(&self) -> bool {
         self.tail == 0 && self.generation.is_none()

@@ -309,6 +309,9 @@ impl<G: ReportGate> ShardLeader<G> {
             }
         }
         self.take_news(at, follower, news, slots);
+        if at > 0 && matches!(answer, Answered::Status(_)) {
+            self.on_follower_status(place);
+        }
         self.verify(now);
     }
 

@@ -57,17 +57,47 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
+    /// A follower has said what it holds of a log. Dead letters that only it holds are truncated when this leader
+    /// writes one, and positions that only it holds may stay beside them until this leader writes a position.
+    pub(super) fn on_follower_status(&mut self, place: usize) {
+        let reported = |log| {
+            let shipped = self.logs.iter().find(|it| it.log == log)?;
+            let exchange = &shipped.cursors[place].exchange;
+            Some((shipped, exchange.status().filter(|_| !exchange.must_ask)?))
+        };
+        let (Some((own_letters, letters)), Some((own_positions, positions))) = (
+            reported(ReplicaLog::GroupDeadLetters),
+            reported(ReplicaLog::GroupCursors),
+        ) else {
+            return;
+        };
+        let has_own_positions = positions.generation < Some(self.spec.generation)
+            && positions.tail > own_positions.began;
+        // Letters that are newer than the positions may have replaced others already.
+        let keeps_letters =
+            own_letters.own.contains(&letters) && letters.generation <= positions.generation;
+        if has_own_positions && !keeps_letters {
+            self.rebuild_positions(place);
+        }
+    }
+
     /// A follower has discarded its dead letters. Positions that only it holds may have passed some of them.
     pub(super) fn on_letters_discarded(&mut self, place: usize) {
         let has_own_positions = |it: &ShippedLog| {
-            let cursor = &it.cursors[place];
-            let is_longer = cursor.exchange.status().map(|it| it.tail) > Some(it.synced);
-            it.log == ReplicaLog::GroupCursors
-                && is_longer
-                && cursor.is_shipped_to()
-                && !cursor.holds_slot
+            let tail = it.cursors[place].exchange.status().map(|it| it.tail);
+            it.log == ReplicaLog::GroupCursors && tail > Some(it.synced)
         };
-        if let Some(at) = self.logs.iter().position(has_own_positions) {
+        if self.logs.iter().any(has_own_positions) {
+            self.rebuild_positions(place);
+        }
+    }
+
+    fn rebuild_positions(&mut self, place: usize) {
+        let is_shipped = |it: &ShippedLog| {
+            let cursor = &it.cursors[place];
+            it.log == ReplicaLog::GroupCursors && cursor.is_shipped_to() && !cursor.holds_slot
+        };
+        if let Some(at) = self.logs.iter().position(is_shipped) {
             self.halt_for_rebuild(at, place, MonoTime::ZERO);
         }
     }

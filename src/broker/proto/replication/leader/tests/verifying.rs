@@ -111,3 +111,33 @@ fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
         }
     }
 }
+
+/// The follower's positions may have passed a dead letter that this leader's next one replaces.
+#[test]
+fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay() {
+    let companions = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
+    // The leader has 2 dead letters and 8 positions, all of generation 1.
+    for (letters, positions, is_rebuilt) in [
+        ((1, 7), (1, 20), true),
+        ((2, 2), (2, 20), true),
+        ((3, 2), (1, 20), true),
+        ((1, 2), (1, 20), false),
+        ((1, 0), (1, 20), false),
+        ((1, 7), (1, 8), false),
+    ] {
+        let log = |log, tail| LogStart {
+            log,
+            ..main_log(0, tail, tail)
+        };
+        let logs = [log(MAIN, 10), log(companions[0], 2), log(companions[1], 8)];
+        let mut lead = Lead::with(spec(2, true), &logs);
+        lead.leader = ShardLeader::begin_unverified(spec(2, true), MajorityAlone, &logs).unwrap();
+        for (generation, tail) in [(1, 10), letters, positions] {
+            let (log, asked) = lead.ask(B).expect("a status request");
+            lead.answer_log(B, log, asked.id, holds(generation, tail));
+        }
+        let halted = lead.leader.cursor(B, companions[1]).unwrap().halted();
+        let expected = is_rebuilt.then_some(HaltReason::NeedsBootstrap);
+        assert_eq!(halted, expected, "{letters:?} {positions:?}");
+    }
+}
