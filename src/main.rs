@@ -2,6 +2,7 @@
 
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();
+    shard_executor::register_membarrier();
     felix_uring::version::set_commit(git_version::git_version!(
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
         fallback = ""

@@ -16,6 +16,7 @@
 mod doorbell;
 pub mod inbox;
 mod lane;
+mod membarrier;
 pub mod memlock;
 pub mod mesh;
 pub mod panic_exit;
@@ -25,6 +26,8 @@ pub mod stall;
 pub mod topology;
 
 pub use inbox::{inbox, Inbox, InboxFull, InboxSender};
+#[doc(hidden)]
+pub use membarrier::register_membarrier;
 pub use mesh::{LaneFull, Mesh, MeshPort};
 pub use panic_exit::install_panic_exit;
 pub use signal::Signal;
