@@ -30,11 +30,13 @@ tests:
       - {series: 'felix_catalog_reload_errors_total', values: 0x10 1x9}
       - {series: 'felix_log_lines_dropped_total', values: 0x10 1x9}
       - {series: 'felix_internal_faults_total', values: 0x10 1x9}
+      - {series: 'felix_tenant_stored_bytes{tenant="t1"}', values: 80x10 95x9}
+      - {series: 'felix_tenant_quota{tenant="t1",quota="stored_bytes"}', values: 100x20}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 24}]
+        exp_samples: [{labels: "{}", value: 25}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:

@@ -136,6 +136,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Brokers have different retention defaults; those that keep most apply.
+      - alert: FelixTenantNearStorageQuota
+        expr: sum by (job, tenant) (felix_tenant_stored_bytes) > 0.9 * max by (job, tenant) (felix_tenant_quota{quota="stored_bytes"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A tenant has used nine tenths of its stored bytes; at the quota its writes are refused.
       - alert: FelixReloadRefused
         expr: increase(felix_catalog_reload_errors_total[10m]) > 0 or increase(felix_tls_reload_errors_total[10m]) > 0
         labels: {severity: warning}

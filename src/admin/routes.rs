@@ -35,6 +35,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/ready" => ready(state),
         "/status" => json(StatusCode::OK, &health::status(state)),
         "/sizes" => sizes(state),
+        "/usage" => usage(state),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
         "/lag" => {
             let parts = state.lag().ask(state.info().cores, Instant::now());
@@ -59,7 +60,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
-            "not found; there is /live, /ready, /status, /lag, /sizes, /replication/halted and /metrics\n",
+            "not found; there is /live, /ready, /status, /lag, /sizes, /usage, /replication/halted and /metrics\n",
         ),
     }
 }
@@ -80,6 +81,17 @@ fn sizes(state: &SharedState) -> Response<String> {
         StatusCode::OK,
         &json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }),
     )
+}
+
+fn usage(state: &SharedState) -> Response<String> {
+    let info = state.info();
+    match state.usage.ask(&info.node_id, info.cores, Instant::now()) {
+        Some(usage) => json(StatusCode::OK, &usage),
+        None => text(
+            StatusCode::ACCEPTED,
+            "the cores are taking a sample; ask again in two seconds\n",
+        ),
+    }
 }
 
 fn live(state: &SharedState) -> Response<String> {
@@ -129,6 +141,7 @@ fn metrics_text(state: &SharedState) -> String {
     text.push_str(&expiry_text(state));
     text.push_str(&ProcessUsage::read().render());
     text.push_str(&state.metrics().render());
+    text.push_str(&state.usage.render());
     text
 }
 

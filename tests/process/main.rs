@@ -40,6 +40,7 @@ mod outcomes;
 mod ownership;
 mod peer_input;
 mod peer_limits;
+mod quotas;
 mod recovery;
 mod released;
 mod replica_faults;

@@ -7,6 +7,7 @@ mod notices;
 mod process;
 mod snapshot;
 mod state;
+pub(crate) mod usage;
 
 pub use process::ProcessUsage;
 pub use snapshot::MemberSnapshot;

@@ -85,6 +85,8 @@ pub struct SharedState {
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
     sizes: Mutex<Inquiry<CoreSizes>>,
+    #[doc(hidden)]
+    pub usage: super::usage::Usage,
     /// The revision of the catalog that each core serves.
     served: Vec<AtomicU64>,
     #[doc(hidden)]
@@ -105,6 +107,7 @@ impl SharedState {
         let holds = BTreeMap::from([(START.to_string(), "the broker is starting".to_string())]);
         Arc::new(Self {
             sizes: Mutex::default(),
+            usage: Default::default(),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             info,
             metrics,

@@ -32,6 +32,7 @@ pub mod handshake;
 pub mod outcome;
 pub mod ownership;
 pub mod peer;
+pub(crate) mod quota;
 pub(crate) mod replay_budget;
 pub mod replication;
 pub(crate) mod stream;

@@ -284,6 +284,10 @@ impl Subscription {
 
     /// Whether another batch may be on its way. One may be in any case: a client that takes what it
     /// is sent must not wait for others that do not.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.end.is_some()
+    }
+
     fn has_room(&self) -> bool {
         let fits = self.in_flight_bytes + self.limits.batch_bytes <= self.limits.in_flight_bytes;
         self.in_flight_bytes == 0 || fits && !self.held_back

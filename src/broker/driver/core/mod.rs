@@ -28,6 +28,7 @@ mod runtime;
 mod settings;
 mod stop;
 mod turn;
+mod usage;
 
 use std::time::Instant;
 

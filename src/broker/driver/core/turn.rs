@@ -106,6 +106,7 @@ impl<H: Host> EventLoop<H> {
     fn housekeep(&mut self) {
         self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
         self.links.survey(&mut self.cx);
+        self.account_for_tenants();
         self.check_isolation();
         self.cx.log_trims();
         self.follower.housekeep(&self.cx);
@@ -187,6 +188,11 @@ impl<H: Host> EventLoop<H> {
             Timer::Leader { led } => self.leader.handle_timer(cx, led),
             Timer::ReplicationQueue { node } => self.leader.handle_queue_timer(&node),
             Timer::Group(key) => self.groups.handle_timer(cx, &key),
+            Timer::Rate { tenant, direction } => {
+                for waiter in cx.release_throttled(&tenant, direction) {
+                    self.clients.release(cx, waiter);
+                }
+            }
             Timer::Compaction => self.caches.compact(&mut self.leader.with(cx)),
         }
     }

@@ -39,7 +39,7 @@ pub(crate) struct LimitTable {
     /// Ascending by [`stream_key`].
     pub(super) streams: Vec<(u64, Limits)>,
     /// Tells this table from another.
-    pub(super) digest: u64,
+    pub digest: u64,
     has_limits: bool,
 }
 

@@ -6,6 +6,9 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::limits::{word_of, LimitTable, Limits};
 
+const CLOCK_BYTES: usize = 17;
+const ROW_BYTES: usize = 24;
+
 /// A broker's clocks in microseconds since 1970, and its limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Report {
@@ -35,13 +38,22 @@ impl Report {
         out.into()
     }
 
-    /// `None` if it is cut short. What follows is left to later releases.
+    /// What follows a report in the answer to a survey. `None` if the report is cut short.
+    pub fn rest(bytes: &[u8]) -> Option<&[u8]> {
+        let mut limits = bytes.get(CLOCK_BYTES..)?;
+        let count = limits.try_get_u32().ok()? as usize;
+        limits.get(count.checked_mul(ROW_BYTES)?..)
+    }
+
+    /// `None` if it is cut short.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (wall_us, steady_us) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
         let is_confirmed = bytes.try_get_u8().ok()? == 1;
         let count = bytes.try_get_u32().ok()? as usize;
         let limit = |word| (word != u64::MAX).then_some(word);
-        let rows = bytes.get(..count.checked_mul(24)?)?.chunks_exact(24);
+        let rows = bytes
+            .get(..count.checked_mul(ROW_BYTES)?)?
+            .chunks_exact(ROW_BYTES);
         let mut rows = rows.map(|mut row| {
             let (key, bytes, age_us) = (row.get_u64(), limit(row.get_u64()), limit(row.get_u64()));
             (key, Limits { bytes, age_us })
@@ -73,6 +85,10 @@ mod tests {
         };
         let whole = report.encode(0);
         assert_eq!(Report::decode(&whole).as_ref(), Some(&report));
+        assert_eq!(
+            Report::rest(&[&whole[..], b"more"].concat()),
+            Some(&b"more"[..])
+        );
         assert!((0..whole.len()).all(|end| Report::decode(&whole[..end]).is_none()));
         let short = Report::decode(&report.encode(table.digest)).unwrap();
         assert_eq!((short.steady_us, short.limits), (8, None));

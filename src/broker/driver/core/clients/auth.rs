@@ -63,21 +63,21 @@ impl<H: Host> Stream<'_, H> {
             })
             .and_then(|grant| identity_of(grant, token, last));
         let outcome = match verdict {
-            Ok(identity) => {
-                cx.metrics.auth_accepted.inc();
+            Ok(identity) => self.join_tenant(&identity.grant.tenant).map(|()| {
+                self.cx.metrics.auth_accepted.inc();
                 self.conn.session.on_authenticated();
                 self.conn.last_identity = Some(Rc::clone(&identity));
                 self.state.identity = Some(identity);
-                Ok(())
-            }
+            }),
             Err(why) => {
                 cx.metrics.auth_refused.inc();
                 Err(Refusal::new(ErrorCode::Unauthenticated, why))
             }
         };
-        self.state
-            .session
-            .on_verified(&server_offer(cx.settings.stream_limits.publishes), outcome);
+        self.state.session.on_verified(
+            &server_offer(self.cx.settings.stream_limits.publishes),
+            outcome,
+        );
     }
 }
 

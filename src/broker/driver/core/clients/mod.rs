@@ -14,6 +14,7 @@ mod group;
 mod inspect;
 mod isolation;
 mod publish;
+mod quota;
 mod requests;
 mod stream;
 mod subscribe;
@@ -24,7 +25,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::context::{Context, Timer, Waiter};
+use super::context::{Admission, Context, Timer, Waiter};
 use super::forwarding::{ForwardWork, Forwards};
 use super::host::{Host, Network};
 use super::links::Links;
@@ -35,6 +36,7 @@ use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
 use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::Outcome;
+use crate::proto::quota::Direction;
 use crate::wire::client::messages::GroupRecords;
 use auth::Identity;
 use stream::{Stream, StreamState};
@@ -67,6 +69,8 @@ struct Connection {
     serial: u64,
     /// Of the stream that authenticated last: the others mostly show the same token.
     last_identity: Option<Rc<Identity>>,
+    /// One for each tenant that has authenticated on it.
+    admissions: Vec<Admission>,
     /// Bytes of publishes and cache operations that are not answered.
     in_flight_bytes: usize,
     /// Bytes of incomplete frames.
@@ -76,6 +80,15 @@ struct Connection {
     last_subscription_id: u64,
     cache_routes: CacheRoutes,
     watch_resumes: WatchResumes,
+}
+
+impl Connection {
+    fn resume_paused(&mut self, cx: &mut Context<impl Host>, id: ConnId) {
+        if self.in_flight_bytes < cx.settings.client_in_flight_bytes {
+            cx.read_again
+                .extend(self.paused.drain(..).map(|it| (id, it)));
+        }
+    }
 }
 
 /// The parts that a request needs to reach the owner of its shard.
@@ -105,6 +118,7 @@ impl Clients {
             session,
             serial: u64::from(cx.index) << 48 | self.accepted,
             last_identity: None,
+            admissions: Vec::new(),
             in_flight_bytes: 0,
             buffered_bytes: 0,
             paused: Vec::new(),
@@ -250,10 +264,7 @@ impl Clients {
     ) {
         if let Some(conn) = self.with_stream(cx, id, answer) {
             conn.in_flight_bytes -= bytes;
-            if conn.in_flight_bytes < cx.settings.client_in_flight_bytes {
-                cx.read_again
-                    .extend(conn.paused.drain(..).map(|it| (id.0, it)));
-            }
+            conn.resume_paused(cx, id.0);
         }
     }
 
@@ -275,9 +286,13 @@ impl Clients {
             state,
             shared: &mut self.shared,
         };
+        let sent_before = stream.cx.metrics.client_bytes_out.get();
         input(&mut stream);
         stream.run_actions();
+        let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
+        stream.charge(Direction::Out, sent);
         if stream.state.session.is_ended() {
+            stream.drop_held();
             stream.count_buffered(0);
             if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
                 cancel_poll(cx, poll);

@@ -104,6 +104,7 @@ impl<H: Host> Stream<'_, H> {
         let widths = self.state.widths.as_deref();
         let checked = Publish::of(&mut message).and_then(|publish| {
             let shard = check_publish(batches, identity, widths, &publish)?;
+            self.check_room(|| true)?;
             Ok((shard, publish.payloads, publish.producer))
         });
         let result = match checked {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::acks::count_refused_frame;
 use super::auth::Identity;
 use super::batch::OpenBatches;
+use super::quota::{stores_more, StreamQuota};
 use super::{Connection, Router, Shared};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
@@ -17,9 +18,10 @@ use crate::proto::client_session::{
     classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
     StreamAction, StreamDirection, StreamSession, Verdict,
 };
+use crate::proto::quota::Direction;
 use crate::wire::client::{
     Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HeaderError, ReadEvent,
-    ReadLimits, Refusal, ToBroker, WireCode,
+    ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
 };
 
 /// Bytes of incomplete frames that a connection may hold whatever others hold.
@@ -35,6 +37,7 @@ pub(super) struct StreamState {
     /// The request id of a group poll that may be waiting.
     pub poll: Option<u64>,
     pub has_timer: bool,
+    pub quota: StreamQuota,
     reader: FrameReader,
     /// Bytes of an incomplete frame, as last counted.
     buffered_bytes: usize,
@@ -58,10 +61,16 @@ impl StreamState {
             widths: None,
             poll: None,
             has_timer: false,
+            quota: StreamQuota::default(),
             reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
             buffered_bytes: 0,
             end_seen: false,
         }
+    }
+
+    /// Bytes that were read from the transport and not yet taken as frames.
+    pub fn unread_bytes(&self) -> usize {
+        self.reader.buffered_bytes()
     }
 }
 
@@ -111,6 +120,13 @@ impl<H: Host> Stream<'_, H> {
         let limit = self.cx.settings.client_in_flight_bytes;
         let routes = Arc::clone(&self.cx.routes);
         let mut batches = OpenBatches::new(&routes);
+        if self.is_throttled() {
+            let Some(message) = self.take_released() else {
+                return false;
+            };
+            self.handle_message(router, &mut batches, classify(&message), Some(message));
+            self.run_actions();
+        }
         while self.conn.in_flight_bytes < limit && self.state.session.may_read() {
             let Some(event) = self.state.reader.next() else {
                 self.submit_batches(router, &mut batches);
@@ -118,6 +134,10 @@ impl<H: Host> Stream<'_, H> {
             };
             self.handle_frame(router, &mut batches, event);
             self.run_actions();
+            if self.is_throttled() {
+                self.submit_batches(router, &mut batches);
+                return false;
+            }
         }
         self.submit_batches(router, &mut batches);
         if !self.state.session.is_ended() && !self.conn.paused.contains(&self.id.1) {
@@ -132,8 +152,10 @@ impl<H: Host> Stream<'_, H> {
         batches: &mut OpenBatches<'_>,
         event: ReadEvent,
     ) {
+        let mut frame_bytes = HEADER_BYTES;
         let decoded = match event {
             ReadEvent::Frame(frame) => {
+                frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
                 ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
@@ -143,6 +165,17 @@ impl<H: Host> Stream<'_, H> {
                 Err((fatal_fault(&reason), Incoming::Unreadable { why }))
             }
         };
+        let decoded = match decoded {
+            Ok(message) if self.is_metered_closely() => match self.pass_quota(message, frame_bytes)
+            {
+                Some(message) => Ok(message),
+                None => return,
+            },
+            decoded => {
+                self.charge(Direction::In, frame_bytes as u64);
+                decoded
+            }
+        };
         let (incoming, message) = match decoded {
             Ok(message) => (classify(&message), Some(message)),
             Err((fault, incoming)) => {
@@ -150,6 +183,17 @@ impl<H: Host> Stream<'_, H> {
                 (incoming, None)
             }
         };
+        self.handle_message(router, batches, incoming, message);
+    }
+
+    #[inline]
+    fn handle_message(
+        &mut self,
+        router: &mut Router<'_, H>,
+        batches: &mut OpenBatches<'_>,
+        incoming: Incoming,
+        message: Option<ToBroker>,
+    ) {
         let class = match incoming {
             Incoming::Request(class) => class,
             _ => Requested::Repeated,
@@ -165,7 +209,8 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
                 // A request must not overtake the publishes before it.
                 self.submit_batches(router, batches);
-                if let Err(refusal) = self.serve(router, &who, class, it) {
+                let room = self.check_room(|| stores_more(&it));
+                if let Err(refusal) = room.and_then(|()| self.serve(router, &who, class, it)) {
                     self.refuse(class, refusal);
                 }
             }

@@ -16,10 +16,10 @@ use super::requests::owner_of;
 use super::stream::send;
 use crate::admin::lag::SubscriberCursor;
 use crate::auth::Grant;
-use crate::catalog::NameMap;
+use crate::catalog::{NameMap, NameSet};
 use crate::driver::core::context::{
-    Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request, Slots, Waiter,
-    WatchRead, Work,
+    Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request, Slots, Throttled,
+    Waiter, WatchRead, Work,
 };
 use crate::driver::core::host::{Host, Network};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
@@ -27,6 +27,7 @@ use crate::ids::{Generation, Offset, ShardId};
 use crate::metrics::SubscriberEnd;
 use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
+use crate::proto::quota::Direction;
 use crate::proto::replay_budget::ReplayBudget;
 use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
 use crate::proto::MonoTime;
@@ -95,6 +96,8 @@ pub(crate) struct Subscriptions {
     /// Those with something to read and no room for it.
     waiting: Vec<u64>,
     may_have_room: bool,
+    /// Those that wait for their tenant's rate.
+    throttled: NameSet<u64>,
     budget: ReplayBudget,
     /// Replays that wait for the budget, with the cost of the batch that each got last.
     replays: VecDeque<(u64, u64)>,
@@ -222,6 +225,21 @@ impl Subscriptions {
         }
     }
 
+    pub(super) fn is_throttled(&self, token: u64) -> bool {
+        self.throttled.contains(&token)
+    }
+
+    pub(super) fn release(&mut self, cx: &mut Context<impl Host>, token: u64) {
+        self.throttled.remove(&token);
+        if self
+            .running
+            .get_mut(token)
+            .is_some_and(|it| it.read.is_none())
+        {
+            self.step(cx, token);
+        }
+    }
+
     /// Room can appear without an event, as when a connection closes.
     pub fn housekeep(&mut self) {
         self.may_have_room = true;
@@ -276,7 +294,19 @@ impl Subscriptions {
             return;
         };
         let ((conn, stream), cursor) = (subscriber.events, &mut subscriber.cursor);
-        let is_full = cx.pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
+        let meter = cx.meters.by_tenant.get(&subscriber.shard.tenant);
+        let limited = meter.filter(|it| it.is_limited()).cloned();
+        if let Some(meter) = limited.as_ref().filter(|_| subscriber.read.is_none()) {
+            if !cursor.is_ending() && !meter.has_credit(Direction::Out, cx.mono) {
+                if self.throttled.insert(token) {
+                    cx.throttle(meter, Direction::Out, Throttled::Subscription(token));
+                }
+                return;
+            }
+        }
+        // Small batches keep the waits of a throttled tenant short.
+        let is_full = limited.is_some_and(|it| it.is_near_limit(Direction::Out, cx.mono))
+            || cx.pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
             || cx.pump.all_queued_bytes() >= cx.settings.client_queued_bytes;
         cursor.set_held_back(is_full);
         cursor.on_untaken(cx.pump.queued_bytes(conn, stream));
@@ -327,6 +357,7 @@ impl Subscriptions {
         if let Some(id) = subscriber.read {
             cx.cancel(subscriber.core, &subscriber.shard, id);
         }
+        self.throttled.remove(&token);
         self.snapshot_keys -= subscriber.snapshot_keys();
         cx.metrics.subscriptions.sub(1);
         cx.metrics.subscriptions_ended.inc(why);
@@ -415,6 +446,7 @@ impl Subscriber {
         let frame_bytes: usize = parts.iter().map(bytes::Bytes::len).sum();
         cx.metrics.client_frames_out.inc();
         cx.metrics.client_bytes_out.add(frame_bytes as u64);
+        cx.charge_events(&self.shard, self.connection, frame_bytes as u64);
         // Fails when the stream or the connection has ended, which follows as an event of its own.
         let _ = cx.pump.send_parts(conn, events, parts.iter().cloned());
     }

@@ -9,6 +9,7 @@ mod exchange;
 mod former;
 mod held;
 mod message;
+mod meters;
 mod retention;
 mod slots;
 mod storage;
@@ -37,6 +38,7 @@ pub(super) use message::{
     Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
     StreamReply, WatchRead, Work,
 };
+pub(super) use meters::{Admission, Meter, Throttled};
 #[doc(hidden)]
 pub use retention::{follower_bound, key_of_stream, shard_of};
 pub(super) use slots::Slots;
@@ -67,6 +69,7 @@ pub(crate) struct Context<H: Host> {
     pub wall_us: u64,
     pub agreed: agreement::Agreed,
     pub timers: timers::Timers,
+    pub meters: meters::Meters,
     /// Streams with bytes left unread by a quantum or a bound.
     pub read_again: Vec<(ConnId, StreamId)>,
 
@@ -102,6 +105,7 @@ impl<H: Host> Context<H> {
             agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
             retention: retention::State::default(),
             timers: timers::Timers::default(),
+            meters: meters::Meters::default(),
             read_again: Vec::new(),
             exchange: exchange::Exchange::new(settings.cores),
             held: held::Held::default(),

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::{Context, GroupKey, Host};
 use crate::driver::quic::{ConnId, StreamId};
-use crate::ids::NodeId;
+use crate::ids::{NodeId, TenantId};
+use crate::proto::quota::Direction;
 use crate::proto::MonoTime;
 
 /// What to do.
@@ -32,6 +33,11 @@ pub(crate) enum Timer {
     ReplicationQueue { node: NodeId },
     /// Look at a consumer group's deadlines.
     Group(GroupKey),
+    /// Release those that wait for a tenant's rate.
+    Rate {
+        tenant: TenantId,
+        direction: Direction,
+    },
     /// Go on with the compaction of a log.
     Compaction,
 }

@@ -9,6 +9,7 @@ mod liveness;
 mod multi_publish;
 mod report;
 mod survey;
+mod usage;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub(super) enum Requester {
     Forward(u64),
     Leader(u64),
     Survey,
+    Usage,
     Fence(u64),
     MultiPublishProbe(ConnectionEpoch),
 }
@@ -74,6 +76,7 @@ pub(super) struct Links {
     with_open_frames: Vec<LinkId>,
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
+    usage: usage::UsageQuestions,
     fences: fences::Fences,
 }
 
@@ -207,6 +210,10 @@ impl Links {
                         let frame = surveyor.and_then(|it| it.encode(cx, node, correlation));
                         self.write(cx, id, stream, correlation, frame);
                     }
+                    Requester::Usage => {
+                        let frame = usage::UsageQuestions::encode(cx, correlation);
+                        self.write(cx, id, stream, correlation, frame);
+                    }
                     Requester::MultiPublishProbe(_) => {
                         let frame = Extension::MultiPublishProbe(correlation).parts();
                         self.write(cx, id, stream, correlation, frame.ok());
@@ -230,6 +237,7 @@ impl Links {
                             surveyor.handle_answer(cx, link.machine.peer(), result);
                         }
                     }
+                    Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
                     Requester::MultiPublishProbe(epoch) => {
                         let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
                         if let (Some(conn), SendResult::Ok(_)) = (conn, result) {

@@ -51,21 +51,24 @@ impl Links {
             return;
         }
         for node in surveyor.machine.take_due(cx.agreed.now) {
-            let request = Request {
-                token: Requester::Survey,
-                // `Malformed`, which some peers say of every unknown kind, leaves the link open in this family.
-                family: Family::ReplicateRecords,
-                kind: ForwardKind::Authorized,
-                bytes: QUESTION_BYTES,
-                // Not behind replication, which would delay the answer.
-                pin: Some(StreamSlot(0)),
-            };
             match (self.open(cx, &node), &mut self.surveyor) {
-                (Some(link), _) => self.request(cx, link, request),
+                (Some(link), _) => self.request(cx, link, question(Requester::Survey)),
                 (None, Some(surveyor)) => surveyor.machine.on_lost(&node),
                 (None, None) => {}
             }
         }
+    }
+}
+
+pub(super) fn question(token: Requester) -> Request<Requester> {
+    Request {
+        token,
+        // `Malformed`, which some peers say of every unknown kind, leaves the link open in this family.
+        family: Family::ReplicateRecords,
+        kind: ForwardKind::Authorized,
+        bytes: QUESTION_BYTES,
+        // Not behind replication, which would delay the answer.
+        pin: Some(StreamSlot(0)),
     }
 }
 

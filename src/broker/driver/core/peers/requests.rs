@@ -206,7 +206,10 @@ impl<H: Host> Stream<'_, H> {
             Ok(Extension::Survey { correlation, known }) => {
                 let agreed = &self.cx.agreed;
                 let report = agreed.latest.report(agreed.now, self.cx.wall_us);
-                let report = report.encode(known);
+                let mut report = Vec::from(report.encode(known));
+                let usage = self.cx.state.usage.ledger().report();
+                crate::proto::quota::encode_report(&usage, &mut report);
+                let report = report.into();
                 let answer = Extension::SurveyOk {
                     correlation,
                     report,

@@ -1,0 +1,253 @@
+//! A broker's account of what each tenant uses of its cores and of its peers.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::share::share;
+use super::{Direction, Use};
+use crate::catalog::Quotas;
+use crate::ids::{NodeId, TenantId};
+use crate::proto::MonoTime;
+
+/// How long the report of a peer counts.
+const REPORT_LIFETIME: Duration = Duration::from_secs(4);
+/// Reports that it takes until all other cores of the cluster have heard of a change on one.
+const ROUNDS_TO_SPREAD: u32 = 2;
+/// Until then a core with a new connection gets an equal part of a rate, but at least one in this many.
+const MOST_PARTS: u64 = 16;
+/// A tenant may be ahead of a rate by the bytes of this many seconds, as it is when its load has spread.
+const TOLERANCE_S: u64 = 2;
+/// What it has used beyond that is taken from it over about this many seconds.
+const REPAYMENT_S: u64 = 4;
+/// Tenants that are named in metrics.
+const MAX_LABELS: usize = 256;
+
+/// What a tenant's clients have done since the broker started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub bytes: [u64; 2],
+    /// Times that a request or a subscription had to wait for the rate.
+    pub throttled: [u64; 2],
+    pub writes_refused: u64,
+    pub connections_refused: u64,
+}
+
+impl std::ops::AddAssign for Totals {
+    fn add_assign(&mut self, other: Self) {
+        for at in 0..2 {
+            self.bytes[at] += other.bytes[at];
+            self.throttled[at] += other.throttled[at];
+        }
+        self.writes_refused += other.writes_refused;
+        self.connections_refused += other.connections_refused;
+    }
+}
+
+/// A core's entry for one round.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CoreUse {
+    pub used: Use,
+    /// Since its last entry.
+    pub added: Totals,
+}
+
+/// What a core lets a tenant do until the next round.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Allowance {
+    pub bytes_per_s: [Option<u64>; 2],
+    /// The quota of stored bytes, if it has been reached.
+    pub full_at: Option<u64>,
+    /// What the other brokers leave of the quota of connections.
+    pub broker_connections: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    quotas: Quotas,
+    /// With the number of consecutive rounds in which the core had a connection.
+    cores: BTreeMap<u16, (Use, u32)>,
+    peers: BTreeMap<NodeId, (Use, MonoTime)>,
+    totals: Totals,
+    connections: Arc<AtomicU64>,
+    /// Bytes that the cluster has let pass beyond each rate, since its cores learn of each other late.
+    excess: [u64; 2],
+    /// Rounds in which reports may still show the use under earlier quotas.
+    unsettled_rounds: u32,
+    is_labelled: bool,
+}
+
+/// All tenants that have used this broker or have quotas.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    accounts: BTreeMap<TenantId, Account>,
+    labels: usize,
+    /// The totals of the tenants without a label that have been removed.
+    removed: Totals,
+    round_at: Option<MonoTime>,
+}
+
+impl Ledger {
+    /// The count of the tenant's connections to this broker, which its cores keep themselves.
+    pub fn connections(&mut self, tenant: &TenantId) -> Arc<AtomicU64> {
+        Arc::clone(&self.account(tenant).connections)
+    }
+
+    /// Takes a core's entry. `cluster_cores` is an estimate of the cores of all brokers.
+    pub fn enter(
+        &mut self,
+        (tenant, quotas): (&TenantId, Quotas),
+        (core, cluster_cores): (u16, u64),
+        entry: CoreUse,
+    ) -> Allowance {
+        let account = self.account(tenant);
+        if std::mem::replace(&mut account.quotas, quotas) != quotas {
+            (account.excess, account.unsettled_rounds) = ([0; 2], 2 * ROUNDS_TO_SPREAD);
+        }
+        account.totals += entry.added;
+        let (before, rounds) = account.cores.remove(&core).unwrap_or_default();
+        let rounds = match entry.used.connections {
+            0 => 0,
+            _ => rounds.saturating_add(1),
+        };
+        let bytes_per_s = Direction::BOTH.map(|direction| {
+            let total = account.rate(direction)?;
+            Some(match rounds > ROUNDS_TO_SPREAD {
+                // The others have not heard of the latest demand, and may be claiming the same bytes.
+                true => account.share_of_core(total, direction, before),
+                false => total / cluster_cores.clamp(1, MOST_PARTS),
+            })
+        });
+        account.cores.insert(core, (entry.used, rounds));
+        let (here, elsewhere) = (account.here(), account.elsewhere());
+        let stored_bytes = here.stored_bytes.saturating_add(elsewhere.stored_bytes);
+        let connections = quotas.connections;
+        Allowance {
+            bytes_per_s,
+            full_at: quotas.stored_bytes.filter(|quota| stored_bytes >= *quota),
+            broker_connections: connections.map(|it| it.saturating_sub(elsewhere.connections)),
+        }
+    }
+
+    /// The rows of a report to a peer.
+    pub fn report(&self) -> Vec<(TenantId, Use)> {
+        let accounts = self.accounts.iter();
+        let limited = accounts.filter(|(_, it)| !it.quotas.is_unlimited());
+        let rows = limited.map(|(tenant, it)| (tenant.clone(), it.here()));
+        rows.filter(|(_, used)| *used != Use::default()).collect()
+    }
+
+    /// Takes the report of a peer. The caller leaves out the tenants that it does not know.
+    pub fn on_report(&mut self, node: &NodeId, rows: Vec<(TenantId, Use)>, now: MonoTime) {
+        for account in self.accounts.values_mut() {
+            account.peers.remove(node);
+        }
+        for (tenant, used) in rows {
+            let peers = &mut self.account(&tenant).peers;
+            peers.insert(node.clone(), (used, now));
+        }
+    }
+
+    /// Call it about once a second, from one core.
+    pub fn end_round(&mut self, now: MonoTime, exists: impl Fn(&TenantId) -> bool) {
+        let span = now.since(self.round_at.replace(now).unwrap_or(now));
+        self.accounts.retain(|tenant, account| {
+            account.end_round(now, span);
+            // A core that still meters the tenant holds the count of its connections.
+            let stays = exists(tenant) || Arc::strong_count(&account.connections) > 1;
+            match (stays, account.is_labelled) {
+                (true, _) => {}
+                (false, true) => self.labels -= 1,
+                (false, false) => self.removed += account.totals,
+            }
+            stays
+        });
+    }
+
+    /// Each tenant with what it uses of this broker.
+    pub fn tenants(&self) -> Vec<(TenantId, Use, Totals)> {
+        let accounts = self.accounts.iter();
+        Vec::from_iter(accounts.map(|(tenant, it)| (tenant.clone(), it.here(), it.totals)))
+    }
+
+    /// The same with its quotas, for metrics: the tenants without a label are added up under `None`.
+    pub fn labelled(&self) -> Vec<(Option<TenantId>, Use, Totals, Quotas)> {
+        let (mut rows, mut others, mut totals) = (Vec::new(), Vec::new(), self.removed);
+        for (tenant, it) in &self.accounts {
+            if it.is_labelled {
+                rows.push((Some(tenant.clone()), it.here(), it.totals, it.quotas));
+            } else {
+                others.push(it.here());
+                totals += it.totals;
+            }
+        }
+        rows.push((None, others.into_iter().sum(), totals, Quotas::default()));
+        rows
+    }
+
+    fn account(&mut self, tenant: &TenantId) -> &mut Account {
+        self.accounts.entry(tenant.clone()).or_insert_with(|| {
+            let is_labelled = self.labels < MAX_LABELS;
+            self.labels += usize::from(is_labelled);
+            Account {
+                is_labelled,
+                ..Account::default()
+            }
+        })
+    }
+}
+
+impl Account {
+    fn here(&self) -> Use {
+        self.cores.values().map(|(used, _)| *used).sum()
+    }
+
+    fn elsewhere(&self) -> Use {
+        self.peers.values().map(|(used, _)| *used).sum()
+    }
+
+    /// The quota, less what is being repaid.
+    fn rate(&self, direction: Direction) -> Option<u64> {
+        let quota = direction.quota(&self.quotas)?;
+        let owed =
+            self.excess[direction as usize].saturating_sub(quota.saturating_mul(TOLERANCE_S));
+        Some(quota.saturating_sub(owed / REPAYMENT_S))
+    }
+
+    /// The share of a core that uses `own` and is not among `self.cores`.
+    fn share_of_core(&self, total: u64, direction: Direction, own: Use) -> u64 {
+        let at = direction as usize;
+        let claim = |used: &Use| (used.connections > 0).then_some(used.demand[at]);
+        let broker: Use = [self.here(), own].into_iter().sum();
+        let peers = self.peers.values().filter_map(|(used, _)| claim(used));
+        let cores = self.cores.values().filter_map(|(used, _)| claim(used));
+        share(
+            share(total, broker.demand[at], peers),
+            own.demand[at],
+            cores,
+        )
+    }
+
+    fn end_round(&mut self, now: MonoTime, span: Duration) {
+        self.peers
+            .retain(|_, (_, heard_at)| now.since(*heard_at) < REPORT_LIFETIME);
+        if self.unsettled_rounds > 0 {
+            self.unsettled_rounds -= 1;
+            return;
+        }
+        let all: Use = [self.here(), self.elsewhere()].into_iter().sum();
+        for direction in Direction::BOTH {
+            let Some(quota) = direction.quota(&self.quotas) else {
+                continue;
+            };
+            let at = direction as usize;
+            let beyond = (all.demand[at].bytes_per_s as f64 - quota as f64) * span.as_secs_f64();
+            // A tenant always keeps a part of its rate.
+            let most = quota.saturating_mul(TOLERANCE_S + REPAYMENT_S - 1);
+            self.excess[at] = self.excess[at]
+                .saturating_add_signed(beyond as i64)
+                .min(most);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Quotas of tenants, which hold for a whole cluster.
+//!
+//! Each core meters its own clients, and slows them with a [`Limiter`] for each direction. Once a second it enters
+//! their use in the broker's [`Ledger`] and gets its [`Allowance`] back. Brokers exchange the totals of their ledgers.
+
+mod ledger;
+mod limiter;
+mod report;
+mod share;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use ledger::{Allowance, CoreUse, Ledger, Totals};
+pub(crate) use limiter::Limiter;
+pub(crate) use report::{decode_report, encode_report};
+
+use crate::catalog::Quotas;
+
+/// As seen from the broker. Indexes the pairs of values in this module.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    In,
+    Out,
+}
+
+impl Direction {
+    pub const BOTH: [Self; 2] = [Self::In, Self::Out];
+
+    fn quota(self, quotas: &Quotas) -> Option<u64> {
+        match self {
+            Self::In => quotas.in_bytes_per_s,
+            Self::Out => quotas.out_bytes_per_s,
+        }
+    }
+}
+
+/// A tenant's traffic in one direction during the last second.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Demand {
+    pub bytes_per_s: u64,
+    /// It would have used more.
+    pub is_throttled: bool,
+}
+
+/// What a tenant uses of a core or of a broker.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Use {
+    /// Of the shards that are led there, so that no replica counts twice.
+    pub stored_bytes: u64,
+    pub connections: u64,
+    pub demand: [Demand; 2],
+}
+
+impl std::iter::Sum for Use {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            stored_bytes: sum.stored_bytes.saturating_add(part.stored_bytes),
+            connections: sum.connections.saturating_add(part.connections),
+            demand: [0, 1].map(|at| {
+                let (sum, part) = (sum.demand[at], part.demand[at]);
+                Demand {
+                    bytes_per_s: sum.bytes_per_s.saturating_add(part.bytes_per_s),
+                    is_throttled: sum.is_throttled || part.is_throttled,
+                }
+            }),
+        })
+    }
+}

@@ -1,0 +1,32 @@
+//! Divides a rate among brokers, or among the cores of one.
+
+use super::Demand;
+
+/// The part of `total` bytes a second that a party may use.
+///
+/// While nobody is throttled, each gets what it uses and an equal part of the rest. Otherwise the division is
+/// max-min fair: those that use little keep it, and the others get equal parts.
+pub(super) fn share(total: u64, own: Demand, others: impl Iterator<Item = Demand>) -> u64 {
+    let (mut throttled, mut rates) = (0, Vec::new());
+    for other in others {
+        match other.is_throttled {
+            true => throttled += 1,
+            false => rates.push(other.bytes_per_s),
+        }
+    }
+    let mut parties = 1 + throttled + rates.len() as u64;
+    let used = rates.iter().copied();
+    let used = used.fold(own.bytes_per_s, u64::saturating_add);
+    if throttled == 0 && !own.is_throttled && used <= total {
+        return own.bytes_per_s + (total - used) / parties;
+    }
+    rates.sort_unstable();
+    let mut left = total;
+    for rate in rates {
+        if rate > left / parties {
+            break;
+        }
+        (left, parties) = (left - rate, parties - 1);
+    }
+    left / parties
+}
