@@ -57,8 +57,9 @@ impl Judge {
                     // An earlier leader may yet get what was true when it was answered.
                     self.forget_answers_from(node, key, generation, kept);
                 }
-                if self.legacy_nodes[node] || image.base() == image.tail() {
-                    let end = image.tail().min(self.committed_tail(key));
+                // A former leader may hold nothing but records that were never committed.
+                let end = image.tail().min(self.committed_tail(key));
+                if self.legacy_nodes[node] || image.base() >= end {
                     let known = self.refilled.entry((node, key)).or_default();
                     *known = end.max(*known);
                 }
