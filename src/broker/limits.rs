@@ -1,7 +1,7 @@
 //! Every bound of the broker in one place; their relations are asserted at compile time.
 //!
 //! Units are in the names. A bound that an operator may change has its default here and its
-//! range in `config`.
+//! range in `config`. Where tenants share a bound, each may hold only its share: see `proto::shares`.
 
 /// Longest tenant, namespace, stream or cache name, in bytes: the `str` bound of the internal wire.
 pub const MAX_NAME_BYTES: usize = 512;
@@ -84,6 +84,45 @@ pub const MAX_GROUPS_PER_CORE: usize = 4096;
 /// Unsettled records, dead letters and waiting polls of one core's groups, at about 100 bytes
 /// each; past it polls are refused.
 pub const MAX_GROUP_HELD_PER_CORE: usize = 1_000_000;
+/// Consumer groups of one core with a stored position; further ones are refused.
+pub(crate) const MAX_STORED_GROUPS_PER_CORE: usize = 100_000;
+
+/// Payload bytes reserved for an answer whose size is not known yet. A larger one is requested again with its size.
+pub(crate) const USUAL_ANSWER_BYTES: usize = 16 << 10;
+
+/// A limit that tenants share. A request is refused when its tenant holds its share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Limit {
+    Groups,
+    StoredGroups,
+    GroupRecords,
+    StateKeys,
+    Snapshots,
+    Subscriptions,
+    QueuedBytes,
+    BufferedBytes,
+    CoreQueue,
+    PeerRequests,
+}
+
+impl Limit {
+    /// The cause and the remedy, for the client.
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::Groups => "the tenant holds its share of the 4096 active consumer groups of a core; an unused group leaves after ten minutes",
+            Self::StoredGroups => "the tenant holds its share of the 100,000 stored consumer groups of a core; delete unused ones",
+            Self::GroupRecords => "the tenant holds its share of the 1,000,000 unsettled records and dead letters of a core; settle or discard some",
+            Self::StateKeys => "the tenant holds its share of the 1 GiB for state keys of a core; delete keys",
+            Self::Snapshots => "the tenant holds its share of the watches that are still being sent their current values; try again",
+            Self::Subscriptions => "too many subscriptions: the tenant holds its share of max-subscriptions on this core",
+            Self::QueuedBytes => "unread answers fill the connection's or the tenant's share of client-queued-bytes; read them",
+            Self::BufferedBytes => "unfinished frames fill the connection's or the tenant's share of client-buffered-bytes",
+            Self::CoreQueue => "the queue to the shard's core is full (lane-capacity)",
+            Self::PeerRequests => "the tenant holds its share of the owner's peer-inbound-in-flight",
+        }
+    }
+}
 
 const _: () = assert!(MAX_CLIENT_FRAME_BYTES < MAX_INTERNAL_BODY_BYTES);
 const _: () = assert!((MAX_RECORD_BYTES as u64) * 4 / 3 + 4096 < MAX_CLIENT_FRAME_BYTES as u64);

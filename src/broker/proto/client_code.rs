@@ -33,7 +33,7 @@ pub enum AppendFailure {
 /// What a client is told about a failed local append.
 pub fn of_append_failure(failure: AppendFailure) -> Refusal {
     match failure {
-        AppendFailure::QueueFull => overloaded("the append queue is full"),
+        AppendFailure::QueueFull => overloaded("the append queue is full (max-queued-bytes)"),
         AppendFailure::DiskFull => overloaded("the disk is full"),
         AppendFailure::LogFailed => {
             Refusal::new(ErrorCode::Storage, "the shard's log failed earlier")
@@ -70,7 +70,10 @@ pub fn of_refused(refused: &Refused) -> Refusal {
         Refused::Peer(error) => match error.code {
             PeerCode::StaleRoute => unavailable("the owner's view is behind", "stale"),
             PeerCode::Unavailable => unavailable("the owner cannot serve yet", "not_ready"),
-            PeerCode::Overload => overloaded("the owner is shedding load"),
+            PeerCode::Overload => {
+                let message = format!("the owner is shedding load: {}", error.detail);
+                Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
+            }
             PeerCode::Unauthorized => {
                 Refusal::new(ErrorCode::Forbidden, "the owner refused the credential")
             }
@@ -91,7 +94,9 @@ pub fn of_refused(refused: &Refused) -> Refusal {
             }
         },
         Refused::NotSent(cause) => match cause {
-            NotSentCause::InFlightFull => overloaded("too much is unanswered at the owner"),
+            NotSentCause::InFlightFull => overloaded(
+                "too much is unanswered at the owner (peer-in-flight, peer-in-flight-bytes)",
+            ),
             NotSentCause::Backoff { .. } | NotSentCause::Unreachable | NotSentCause::Draining => {
                 unavailable("the owner cannot be reached", "owner_unavailable")
             }

@@ -35,6 +35,7 @@ pub mod peer;
 pub(crate) mod quota;
 pub(crate) mod replay_budget;
 pub mod replication;
+pub(crate) mod shares;
 pub(crate) mod stream;
 pub mod subscription;
 mod time;

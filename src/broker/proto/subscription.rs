@@ -321,6 +321,11 @@ impl Subscription {
         Delivery::Send { skipped_before }
     }
 
+    /// What was fetched is not sent, and will be fetched again.
+    pub(crate) fn cancel_fetch(&mut self) {
+        self.fetching = false;
+    }
+
     /// So many offsets below the cursor held nothing to send. The next delivery says so.
     pub(crate) fn on_no_events(&mut self, offsets: u64) {
         self.skipped = offsets;

@@ -418,6 +418,11 @@ impl Storage {
         self.shared.core.borrow().machine.queued_bytes()
     }
 
+    /// Bytes that may be queued and in flight.
+    pub fn max_queued_bytes(&self) -> usize {
+        self.shared.core.borrow().machine.max_queued_bytes()
+    }
+
     /// See [`SegmentPool::hurry`](crate::segment_pool::SegmentPool::hurry).
     pub(crate) fn hurry_zeroing(&self, is_hurried: bool) {
         self.shared.core.borrow().pool.hurry(is_hurried);

@@ -66,6 +66,10 @@ impl CommitMachine {
     {
         self.check_usable(log)?;
         let total = self.check_fits(log, payloads.clone(), labels)?;
+        match reserve {
+            Some(ReserveUse::Essential) => self.check_queue(total)?,
+            _ => self.check_queue_up_to(self.config.max_queued_bytes, total)?,
+        }
         self.check_space_for_records(total, reserve)?;
         let first = self.logs.get(log).tail;
         let mut first_group = None;
@@ -239,11 +243,17 @@ impl CommitMachine {
             }
             total += payload.len() + RECORD_HEADER_BYTES;
         }
-        self.check_queue(total).map(|()| total)
+        Ok(total)
     }
 
+    /// For events and essential records. They have an eighth more room, so that ordinary records cannot keep them out.
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
-        if self.queued_bytes > 0 && self.queued_bytes + total > self.config.max_queued_bytes {
+        let max = self.config.max_queued_bytes;
+        self.check_queue_up_to(max.saturating_add(max / 8), total)
+    }
+
+    fn check_queue_up_to(&mut self, max: usize, total: usize) -> Result<(), AppendError> {
+        if self.queued_bytes > 0 && self.queued_bytes + total > max {
             self.stats.refused_overloaded += 1;
             return Err(AppendError::Overloaded);
         }

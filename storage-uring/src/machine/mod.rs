@@ -422,6 +422,11 @@ impl CommitMachine {
         &self.stats
     }
 
+    /// Bytes that may be queued and in flight.
+    pub fn max_queued_bytes(&self) -> usize {
+        self.config.max_queued_bytes
+    }
+
     /// Bytes queued and in flight.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes

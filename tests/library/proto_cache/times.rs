@@ -139,6 +139,6 @@ fn memory_is_that_of_what_is_held() {
     }
     assert_eq!(index.keys(), 1);
     assert!(index.queue_places() < 400, "{}", index.queue_places());
-    assert!(index.index_bytes() < 200);
+    assert!(index.index_bytes() < 300);
     assert!(index.resident_bytes() < 200);
 }

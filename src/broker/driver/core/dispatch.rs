@@ -2,6 +2,8 @@
 
 use storage_uring::Completion;
 
+use super::caches::Admitted;
+use super::clients::Router;
 use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
 use super::groups::GroupRequest;
 use super::host::{Host, Storage};
@@ -19,7 +21,8 @@ impl<H: Host> EventLoop<H> {
             if let Some((id, reply)) = self.cx.poll_reply() {
                 self.deliver(id, reply);
             } else if let Some((ticket, request)) = self.leader.poll_released() {
-                self.serve(ticket, request);
+                // They came before those that wait for a slice, and must not queue behind them.
+                self.serve_now(ticket, request);
             } else if let Some((ticket, request)) = self.cx.poll_request() {
                 self.serve(ticket, request);
             } else if let Some((work, outcome)) = self.forwards.poll_outcome() {
@@ -35,13 +38,56 @@ impl<H: Host> EventLoop<H> {
                     Err(why) => self.groups.refuse_waiting(cx, why, |it| it.key.0 == shard),
                 }
             } else {
-                return;
+                return self.cx.end_slice();
             }
         }
     }
 
+    /// Goes on with the requests, answers and client streams that have waited for their tenant's slice.
+    pub(super) fn run_deferred(&mut self) {
+        while let Some((ticket, request)) = self.cx.poll_deferred() {
+            self.serve_now(ticket, request);
+            self.dispatch();
+        }
+        self.clients.send_answers(&mut self.cx);
+        while let Some((conn, stream)) = self.clients.poll_deferred(&mut self.cx) {
+            self.on_readable(conn, stream);
+            self.dispatch();
+        }
+        self.dispatch();
+    }
+
+    /// Call after the flush. True if there is work for the next turn.
+    pub(super) fn resume_clients(&mut self) -> bool {
+        self.clients.resume(&mut self.cx);
+        let router = Router {
+            leader: &mut self.leader,
+            links: &mut self.links,
+            forwards: &mut self.forwards,
+        };
+        let has_sent = self.clients.use_room(&mut self.cx, router);
+        if has_sent {
+            self.dispatch();
+        }
+        has_sent || self.has_deferred()
+    }
+
+    fn has_deferred(&self) -> bool {
+        self.clients.has_deferred()
+            || self.cx.deferred_requests() > 0
+            || self.cx.has_finished_reads()
+            || self.caches.has_chores()
+    }
+
     /// Work on a shard of this core, from any core.
-    pub(super) fn serve(&mut self, ticket: Ticket, mut request: Request) {
+    pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
+        match self.cx.has_turn(&request) {
+            true => self.serve_now(ticket, request),
+            false => self.cx.defer_request(ticket, request),
+        }
+    }
+
+    fn serve_now(&mut self, ticket: Ticket, mut request: Request) {
         if self.cx.is_on_etcd() {
             match self.leader.admit(&mut self.cx, ticket, request) {
                 Some(admitted) => request = admitted,
@@ -51,6 +97,12 @@ impl<H: Host> EventLoop<H> {
         let (shard, generation) = (request.shard, request.generation);
         let (logs, caches) = (&mut self.logs, &mut self.caches);
         let cx = &mut self.leader.with(&mut self.cx);
+        let admitted = |request, room| Admitted {
+            ticket,
+            generation,
+            request,
+            room,
+        };
         let accepted = match request.work {
             Work::Append(payloads, grant) => {
                 logs.handle_append(cx, ticket, &shard, generation, (payloads, grant))
@@ -72,19 +124,21 @@ impl<H: Host> EventLoop<H> {
                 return self.cx.reply(ticket, Ok(Response::Inspected(inspection)));
             }
             Work::Read(read) => logs.handle_read(cx, ticket, &shard, read),
-            Work::Cache(op) => {
-                caches.handle_request(cx, ticket, &(shard, op.log()), generation, op)
+            Work::Cache(request, room) => {
+                let key = (shard, request.log());
+                caches.handle_request(cx, &key, admitted(request, room))
             }
-            Work::GroupWrite(log, op) => {
-                caches.handle_request(cx, ticket, &(shard, log), generation, op)
+            Work::GroupWrite(log, request) => {
+                caches.handle_request(cx, &(shard, log), admitted(request, usize::MAX))
             }
-            Work::Group { group, op } => {
+            Work::Group { group, op, room } => {
                 cx.metrics.group_requests.inc();
                 let request = GroupRequest {
                     ticket,
                     key: (shard, group),
                     generation,
                     op,
+                    room,
                     since: cx.now,
                 };
                 return self.groups.handle_request(cx, caches, request);
@@ -154,10 +208,12 @@ impl<H: Host> EventLoop<H> {
                 let bounds = reply!(Read);
                 self.clients.handle_bounds(cx, request, bounds);
             }
-            Waiter::Subscription { token } => self
-                .clients
-                .subscriptions_mut()
-                .handle_read(token, reply!(Read)),
+            Waiter::Subscription { token } => {
+                let read = reply!(Read);
+                self.clients
+                    .subscriptions_mut()
+                    .handle_read(cx, token, read);
+            }
             Waiter::Peer(request) => self.peers.handle_reply(cx, request, reply),
             Waiter::Forward { token: id } => {
                 self.forwards.handle_reply(cx, &mut self.links, id, reply);

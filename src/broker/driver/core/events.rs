@@ -61,6 +61,7 @@ impl<H: Host> EventLoop<H> {
             }
             PumpEvent::Readable { conn, stream } => self.on_readable(conn, stream),
             PumpEvent::Drained { conn, stream } => {
+                cx.recount_unread((conn, stream));
                 self.clients
                     .subscriptions_mut()
                     .handle_drained(cx, conn, stream);

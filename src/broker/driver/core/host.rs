@@ -299,6 +299,9 @@ pub(crate) trait Storage {
     fn state(&self, log: LogRef) -> LogView;
     fn queue_depth(&self) -> usize;
     fn queued_bytes(&self) -> usize;
+    fn max_queued_bytes(&self) -> usize {
+        usize::MAX
+    }
     fn undos(&self) -> u64;
     fn machine_stats(&self) -> MachineStats;
     fn stats(&self) -> StorageStats;

@@ -17,7 +17,7 @@ impl<H: Host> EventLoop<H> {
                 "large batches not appended whole",
             ),
             (
-                self.cx.pending_requests(),
+                self.cx.pending_requests() + self.clients.unsent_answers(),
                 "requests to shards without an answer",
             ),
             (self.caches.pending_reads(), "cache reads not finished"),
@@ -31,7 +31,9 @@ impl<H: Host> EventLoop<H> {
                 "batches of leaders without an answer",
             ),
             (
-                self.leader.held_requests() + self.logs.waiting_stream_requests(),
+                self.leader.held_requests()
+                    + self.logs.waiting_stream_requests()
+                    + self.cx.deferred_requests(),
                 "requests that wait for their shard",
             ),
             (self.leader.uncommitted(), "writes without a majority"),

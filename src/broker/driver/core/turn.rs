@@ -27,7 +27,9 @@ impl<H: Host> EventLoop<H> {
     pub(crate) fn turn(&mut self) -> bool {
         self.cx.tick();
         self.cx.tick_leases();
+        self.cx.renew_slices();
         self.cx.metrics.loop_turns.inc();
+        self.run_deferred();
         let mut is_busy = self.cx.pump.poll_io(self.cx.now);
         while let Some(event) = self.cx.pump.next_event() {
             self.on_pump_event(event);
@@ -59,6 +61,7 @@ impl<H: Host> EventLoop<H> {
             self.housekeep();
         }
         self.clients.subscriptions_mut().run(&mut self.cx);
+        self.caches.run_chores(&mut self.leader.with(&mut self.cx));
         self.replicate();
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
@@ -82,7 +85,7 @@ impl<H: Host> EventLoop<H> {
         self.links.end_shared_frames(&mut self.cx);
         is_busy |= self.cx.pump.flush(self.cx.now);
         self.peers.resume(&mut self.cx);
-        self.clients.resume(&mut self.cx);
+        is_busy |= self.resume_clients();
         self.cx.port.flush_wakes();
         if is_housekeeping && H::PUBLISHES_STATUS {
             self.report();
@@ -112,7 +115,7 @@ impl<H: Host> EventLoop<H> {
         self.follower.housekeep(&self.cx);
         self.delete_unassigned();
         self.peers.housekeep(&mut self.cx);
-        self.clients.subscriptions_mut().housekeep();
+        self.clients.release_ended(&mut self.cx);
         self.forwards.housekeep();
         self.logs.housekeep(&mut self.leader.with(&mut self.cx));
         self.caches.housekeep(&mut self.leader.with(&mut self.cx));

@@ -9,20 +9,19 @@
 //! 75 on average. A longer key is on the heap. Of ten million keys a part that moves is 40,000, a few
 //! milliseconds.
 //!
-//! Which part a key belongs to is no secret: who crowds one part is back at a map that is not divided.
-//! Inside a part keys are hashed with a secret, as everywhere.
+//! The part of a key depends on a secret of the map, so that no client can crowd one part.
 
 use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
 use std::collections::HashMap;
-use std::hash::{Hash, Hasher};
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 
 /// Longest key without an allocation of its own.
 const INLINE_KEY_BYTES: usize = 22;
 /// What the allocator takes for a key besides its bytes.
 const HEAP_KEY_BYTES: usize = 16;
 /// Keys of a map that is not divided.
-const UNDIVIDED_KEYS: usize = 1 << 15;
+const UNDIVIDED_KEYS: usize = 1 << 13;
 const PARTS: usize = 256;
 
 /// A key as it is held for long.
@@ -50,7 +49,7 @@ impl Key {
     }
 
     /// What it takes besides its place.
-    fn heap_bytes(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         match self {
             Self::Inline(..) => 0,
             Self::Heap(key) => key.len() + HEAP_KEY_BYTES,
@@ -91,6 +90,7 @@ pub struct KeyMap<V> {
     /// Keys all parts have room for.
     room: usize,
     heap_bytes: usize,
+    secret: u64,
 }
 
 impl<V> Default for KeyMap<V> {
@@ -100,6 +100,7 @@ impl<V> Default for KeyMap<V> {
             len: 0,
             room: 0,
             heap_bytes: 0,
+            secret: 0,
         }
     }
 }
@@ -171,18 +172,31 @@ impl<V> KeyMap<V> {
         held.map(|(key, value)| (key.as_str(), value))
     }
 
-    fn place(&self, key: &[u8]) -> usize {
+    /// Whether it has several parts. From then on every key stays in its part.
+    pub fn is_divided(&self) -> bool {
+        self.parts.len() > 1
+    }
+
+    /// The entries of one part; `None` past the last.
+    pub fn part(&self, at: usize) -> Option<impl Iterator<Item = (&[u8], &V)>> {
+        let part = self.parts.get(at)?.iter();
+        Some(part.map(|(key, value)| (key.as_bytes(), value)))
+    }
+
+    /// The part that a key belongs to.
+    pub fn place(&self, key: &[u8]) -> usize {
         match self.parts.len() {
             0 | 1 => 0,
-            _ => part_of(key),
+            _ => part_of(key, self.secret),
         }
     }
 
     fn divide(&mut self) {
         let whole = std::mem::take(&mut self.parts);
+        self.secret = RandomState::new().hash_one(0u8);
         self.parts.resize_with(PARTS, HashMap::new);
         for (key, value) in whole.into_iter().flatten() {
-            let at = part_of(key.as_bytes());
+            let at = part_of(key.as_bytes(), self.secret);
             self.parts[at].insert(key, value);
         }
         self.room = self.parts.iter().map(HashMap::capacity).sum();
@@ -190,7 +204,7 @@ impl<V> KeyMap<V> {
 }
 
 /// One of [`PARTS`], evenly for keys that differ anywhere.
-fn part_of(key: &[u8]) -> usize {
+fn part_of(key: &[u8], secret: u64) -> usize {
     // The odd number nearest to 2^64 by the golden ratio: every bit of a word reaches the upper ones.
     const SPREAD: u64 = 0x9E37_79B9_7F4A_7C15;
     let words = key.chunks(8).map(|bytes| {
@@ -198,7 +212,7 @@ fn part_of(key: &[u8]) -> usize {
         word[..bytes.len()].copy_from_slice(bytes);
         u64::from_le_bytes(word)
     });
-    let mixed = words.fold(key.len() as u64, |mixed, word| {
+    let mixed = words.fold(secret ^ key.len() as u64, |mixed, word| {
         let mixed = (mixed ^ word).wrapping_mul(SPREAD);
         mixed ^ (mixed >> 32)
     });
@@ -288,7 +302,7 @@ mod tests {
         for (nth, shape) in shapes.into_iter().enumerate() {
             let mut held = [0usize; PARTS];
             for key in 0..PARTS * 400 {
-                held[part_of(shape(key).as_bytes())] += 1;
+                held[part_of(shape(key).as_bytes(), 0)] += 1;
             }
             let (least, most) = (held.iter().min(), held.iter().max());
             assert!(

@@ -26,8 +26,10 @@ mod compact;
 mod counters;
 mod index;
 mod key_map;
+mod letters;
 pub mod record;
 mod refusal;
+mod scan;
 mod values;
 pub(crate) mod watch;
 mod write;
@@ -48,6 +50,7 @@ pub use index::{LogIndex, Served, Staged, Written};
 pub(crate) use key_map::KeyMap;
 pub use record::RecordFault;
 pub use refusal::CacheFailure;
+pub(crate) use scan::Prefixes;
 pub use values::CacheIndex;
 pub(crate) use values::NO_OP_KEY;
 pub use watch::{WatchOpened, WatchStart};
@@ -189,6 +192,14 @@ impl CacheRequest {
                 *start = WatchStart::Retained;
             }
         }
+    }
+
+    /// Whether its reply may carry a stored value.
+    pub(crate) fn returns_value(&self) -> bool {
+        matches!(
+            self.operation,
+            Operation::Get | Operation::GetVersioned | Operation::Delete
+        )
     }
 
     /// Whether its reply is [`CacheReply::Versioned`].

@@ -1,5 +1,6 @@
 //! Why an operation was not done, and what the one who asked is told.
 
+use crate::limits::Limit;
 use crate::proto::client_code::{invalid, of_append_failure, of_route_refusal, AppendFailure};
 use crate::proto::outcome::PeerCode;
 use crate::proto::ownership::{RouteRefusal, Serving};
@@ -40,10 +41,15 @@ pub enum CacheFailure {
     SnapshotTooLarge,
     /// A follower runs a version that could not keep what is asked for.
     OldFollower,
+    /// The tenant holds its share of this limit.
+    Full(Limit),
+    /// The answer has so many bytes, which is more than was reserved for it. Nothing was changed.
+    NeedsRoom(u32),
 }
 
 const OVERFLOW: &str = "the counter's sum would leave the range of a signed 64-bit number";
-const INDEX_FULL: &str = "this broker holds as many keys as it may";
+const INDEX_FULL: &str =
+    "the tenant holds its share of the 1 GiB for cache keys of a core; delete keys";
 const QUORUM_TIMEOUT: &str = "no majority of the replicas held it in time";
 const LEADERSHIP_LOST: &str = "the leader of the shard changed meanwhile";
 const BAD_CONDITION: &str = "only a put, or a delete by version, can have a condition";
@@ -51,8 +57,29 @@ const SNAPSHOT_TOO_LARGE: &str = "too many keys match the watch: use a longer pr
 const OLD_FOLLOWER: &str =
     "a replica of the shard runs a version that cannot store this: upgrade every broker";
 const READ_FAILED: &str = "the value cannot be read";
+/// How a peer is told of [`CacheFailure::NeedsRoom`]; the number follows.
+const NEEDS_ROOM: &str = "bytes needed for the answer: ";
 
 impl CacheFailure {
+    /// Succeeds if an answer of `bytes` fits the room that was reserved for it.
+    pub(crate) fn check_room(bytes: usize, room: usize) -> Result<(), Self> {
+        match bytes <= room {
+            true => Ok(()),
+            false => Err(Self::NeedsRoom(u32::try_from(bytes).unwrap_or(u32::MAX))),
+        }
+    }
+
+    /// The detail of the refusal that stands for [`Self::NeedsRoom`] between brokers.
+    pub(crate) fn room_detail(bytes: u32) -> String {
+        format!("{NEEDS_ROOM}{bytes}")
+    }
+
+    /// The reverse of [`Self::room_detail`].
+    pub(crate) fn of_room_detail(detail: &str) -> Option<Self> {
+        let bytes = detail.strip_prefix(NEEDS_ROOM)?.parse().ok()?;
+        Some(Self::NeedsRoom(bytes))
+    }
+
     /// What a client is told. `is_write` says whether the operation changes anything.
     pub fn to_client(self, is_write: bool) -> Refusal {
         match self {
@@ -63,6 +90,11 @@ impl CacheFailure {
             Self::IndexFull => {
                 Refusal::new(ErrorCode::Overloaded, INDEX_FULL).with_retry_after_ms(1000)
             }
+            Self::Full(limit) => {
+                let wait_ms = if limit == Limit::CoreQueue { 50 } else { 1000 };
+                Refusal::new(ErrorCode::Overloaded, limit.text()).with_retry_after_ms(wait_ms)
+            }
+            Self::NeedsRoom(_) => Self::Full(Limit::QueuedBytes).to_client(is_write),
             Self::TooLarge => of_append_failure(AppendFailure::TooLarge),
             Self::Overflow => invalid(OVERFLOW),
             Self::BadDelta => invalid("the delta is not eight bytes"),
@@ -90,7 +122,12 @@ impl CacheFailure {
         match self {
             Self::Moved => (PeerCode::Unavailable, "ownership changed meanwhile"),
             Self::NotReady => (PeerCode::Unavailable, "the cache is being read"),
-            Self::Overloaded => (PeerCode::Overload, "the storage queue is full"),
+            Self::Overloaded => (
+                PeerCode::Overload,
+                "the append queue is full (max-queued-bytes)",
+            ),
+            Self::Full(limit) => (PeerCode::Overload, limit.text()),
+            Self::NeedsRoom(_) => (PeerCode::Overload, Limit::QueuedBytes.text()),
             Self::DiskFull => (PeerCode::Overload, "the disk is full"),
             Self::IndexFull => (PeerCode::Overload, INDEX_FULL),
             Self::TooLarge => (PeerCode::Malformed, "the record is larger than a commit"),

@@ -4,8 +4,7 @@
 //! long as it is in memory. Which values stay is the driver's bound: [`CacheIndex::evict`] lets the
 //! oldest go, and a get of one that is gone names the offset to read it from.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -14,7 +13,9 @@ use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
 use super::key_map::{Key, KeyMap};
+use super::letters::Letters;
 use super::record::{copied_version, copy_of, RecordFault, ValueRecord, HEAD_BYTES};
+use super::scan::{Prefixes, Scan, Scanned};
 use super::watch::{Held, WatchFilter};
 use super::write::{Applied, Change, Lookup, StagedWrite};
 
@@ -26,8 +27,10 @@ const SWEEP_SLACK: usize = 64;
 /// What a value in memory costs besides its own bytes: a slot of the map, its place in the queue, and the
 /// record it is a part of.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
+/// What an expiry takes in its tree, besides a long key.
+const EXPIRY_BYTES: usize = 64;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Entry {
     offset: u64,
     /// The offset of the put before compaction copied it.
@@ -64,6 +67,12 @@ impl Entry {
     fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }
+
+    fn offer_to(&self, scan: &mut Scan, key: &[u8]) {
+        if !self.is_expired(scan.began_ms) {
+            scan.offer(key, (self.version, self.offset));
+        }
+    }
 }
 
 /// The index of one shard.
@@ -81,9 +90,12 @@ pub struct CacheIndex {
     resident: VecDeque<u64>,
     resident_bytes: usize,
     sweep_resident_at: usize,
-    /// Expiries, next first; a place whose offset is outdated means nothing.
-    expiries: BinaryHeap<Reverse<(u64, u64, Key)>>,
-    sweep_expiries_at: usize,
+    /// By time and offset.
+    expiries: BTreeMap<(u64, u64), Key>,
+    expiry_bytes: usize,
+    scan: Option<Scan>,
+    /// Only for a dead-letter log.
+    letters: Option<Letters>,
     copies_keep_versions: bool,
     /// By how much the clock was set since the index was made. Its entries keep the time from before.
     clock_set_ms: i64,
@@ -96,6 +108,21 @@ impl CacheIndex {
             next_offset: base,
             ..Self::default()
         }
+    }
+
+    pub(super) fn of_dead_letters(base: u64) -> Self {
+        Self {
+            letters: Some(Letters::default()),
+            ..Self::new(base)
+        }
+    }
+
+    /// Of a dead-letter log: the keys that concern a group.
+    pub(crate) fn letters_of(&self, group: &str) -> Vec<Arc<str>> {
+        self.letters
+            .iter()
+            .flat_map(|it| it.keys_of(group))
+            .collect()
     }
 
     /// The offset of the next record to apply.
@@ -115,7 +142,7 @@ impl CacheIndex {
 
     /// Memory the keys take, values apart.
     pub fn index_bytes(&self) -> usize {
-        self.entries.bytes()
+        self.entries.bytes() + self.expiry_bytes
     }
 
     /// What the log takes, and what of it is live.
@@ -207,6 +234,39 @@ impl CacheIndex {
         })
     }
 
+    /// Whether there are too many keys to look through in one turn.
+    pub(crate) fn must_scan(&self) -> bool {
+        self.entries.is_divided()
+    }
+
+    pub(crate) fn start_scan(&mut self, prefixes: Prefixes, now_ms: u64) {
+        self.scan = Some(Scan::new(prefixes, self.next_offset, self.own_time(now_ms)));
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.is_some()
+    }
+
+    /// One slice of the scan, which may complete a prefix.
+    pub(crate) fn scan(&mut self) -> Option<Scanned> {
+        let scan = self.scan.as_mut()?;
+        if let Some(part) = self.entries.part(scan.next_part) {
+            part.for_each(|(key, entry)| entry.offer_to(scan, key));
+            scan.next_part += 1;
+            return None;
+        }
+        let scanned = scan.sort();
+        self.scan.take_if(|it| it.is_over());
+        scanned
+    }
+
+    /// The size of the value that a get or a delete would answer with.
+    pub(crate) fn value_bytes(&self, key: &str) -> usize {
+        self.entries
+            .get(key)
+            .map_or(0, |it| it.value_bytes as usize)
+    }
+
     /// Memory the values take.
     pub fn resident_bytes(&self) -> usize {
         self.resident_bytes
@@ -293,16 +353,18 @@ impl CacheIndex {
         self.stage(&Arc::from(key), record, Change::Delete)
     }
 
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        let first = self.expiries.keys().next();
+        first.is_some_and(|(at, _)| *at <= self.own_time(now_ms))
+    }
+
     /// Makes the deletes of up to `most` entries that are past their time. An entry with a write
     /// on its way is left to that write.
     pub fn stage_expired(&mut self, now_ms: u64, most: usize) -> Vec<StagedWrite> {
         let mut staged = Vec::new();
-        while staged.len() < most {
-            let is_due = self
-                .expiries
-                .peek()
-                .is_some_and(|Reverse((at, _, _))| *at <= self.own_time(now_ms));
-            let Some(Reverse((_, offset, key))) = is_due.then(|| self.expiries.pop()).flatten()
+        while staged.len() < most && self.has_expired(now_ms) {
+            let first = self.expiries.keys().next().copied();
+            let Some(((_, offset), key)) = first.and_then(|it| Some((it, self.take_expiry(it)?)))
             else {
                 break;
             };
@@ -364,10 +426,7 @@ impl CacheIndex {
         self.unstage(&write.key);
         // Its expiry may have come due, and been passed over, while the write was on its way.
         if let Some(entry) = self.entries.get(&write.key) {
-            if entry.expires_at_ms != 0 {
-                let place = (entry.expires_at_ms, entry.offset, Key::from(&*write.key));
-                self.expiries.push(Reverse(place));
-            }
+            self.add_expiry((entry.expires_at_ms, entry.offset), &write.key);
         }
     }
 
@@ -435,20 +494,21 @@ impl CacheIndex {
             value_bytes: value.len() as u32,
         };
         self.log_use.added(record_bytes(key, &entry));
-        if expires_at_ms != 0 {
-            let place = (expires_at_ms, offset, Key::from(key));
-            self.expiries.push(Reverse(place));
-        }
+        self.add_expiry((expires_at_ms, offset), key);
         if let Some(old) = self.entries.insert(key, entry) {
-            self.forget(key.len(), &old);
+            self.forget(key, &old);
+        } else if let Some(letters) = &mut self.letters {
+            letters.insert(key);
         }
         self.keep(offset, value);
-        self.sweep_expiries();
     }
 
     fn remove(&mut self, key: &str) {
         if let Some(entry) = self.entries.remove(key) {
-            self.forget(key.len(), &entry);
+            self.forget(key, &entry);
+            if let Some(letters) = &mut self.letters {
+                letters.remove(key);
+            }
         }
     }
 
@@ -459,25 +519,53 @@ impl CacheIndex {
         let entry = entry.filter(|entry| entry.offset == from);
         assert!(entry.is_some(), "CACHE-5: a copied entry changed under way");
         let Some(entry) = entry else { return };
+        let old = entry.clone();
         entry.offset = to;
         entry.version = version;
-        let expires_at_ms = entry.expires_at_ms;
         self.log_use.moved(from);
         if let Some(value) = self.let_go(from) {
             self.keep(to, value);
         }
-        if expires_at_ms != 0 {
-            let place = (expires_at_ms, to, Key::from(&**key));
-            self.expiries.push(Reverse(place));
-        }
-        self.sweep_expiries();
+        self.leave_offset(key, &old);
+        self.add_expiry((old.expires_at_ms, to), key);
     }
 
     /// Takes an entry that is replaced or removed out of the totals.
-    fn forget(&mut self, key_bytes: usize, entry: &Entry) {
-        let bytes = HEAD_BYTES + key_bytes + entry.value_bytes as usize;
-        self.log_use.removed(entry.offset, bytes);
+    fn forget(&mut self, key: &str, entry: &Entry) {
+        self.log_use.removed(entry.offset, record_bytes(key, entry));
         self.let_go(entry.offset);
+        self.leave_offset(key, entry);
+    }
+
+    /// The key no longer has this entry, which a scan that has not reached it still needs.
+    fn leave_offset(&mut self, key: &str, entry: &Entry) {
+        if entry.expires_at_ms != 0 {
+            self.take_expiry((entry.expires_at_ms, entry.offset));
+        }
+        let (entries, key) = (&self.entries, key.as_bytes());
+        if let Some(scan) = self
+            .scan
+            .as_mut()
+            .filter(|it| it.next_part <= entries.place(key))
+        {
+            entry.offer_to(scan, key);
+        }
+    }
+
+    fn add_expiry(&mut self, place @ (expires_at_ms, _): (u64, u64), key: &str) {
+        if expires_at_ms != 0 {
+            let key = Key::from(key);
+            let bytes = EXPIRY_BYTES + key.heap_bytes();
+            if self.expiries.insert(place, key).is_none() {
+                self.expiry_bytes += bytes;
+            }
+        }
+    }
+
+    fn take_expiry(&mut self, place: (u64, u64)) -> Option<Key> {
+        let key = self.expiries.remove(&place)?;
+        self.expiry_bytes -= EXPIRY_BYTES + key.heap_bytes();
+        Some(key)
     }
 
     fn unstage(&mut self, key: &Arc<str>) {
@@ -503,19 +591,6 @@ impl CacheIndex {
         let values = &self.values;
         self.resident.retain(|offset| values.contains_key(offset));
         self.sweep_resident_at = 2 * self.resident.len() + SWEEP_SLACK;
-    }
-
-    fn sweep_expiries(&mut self) {
-        if self.expiries.len() <= self.sweep_expiries_at {
-            return;
-        }
-        let entries = &self.entries;
-        self.expiries.retain(|Reverse((_, offset, key))| {
-            entries
-                .get(key.as_str())
-                .is_some_and(|entry| entry.offset == *offset)
-        });
-        self.sweep_expiries_at = 2 * self.expiries.len() + SWEEP_SLACK;
     }
 }
 

@@ -5,12 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::machine::{AfterGap, Delivery, DeliveryState, Group};
-use super::{Delivered, GroupAction, GroupRefusal, GroupReply, Member, Poll};
+use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll};
+use crate::limits::USUAL_ANSWER_BYTES;
+use crate::proto::cache::CacheFailure;
 use crate::proto::stream::Label;
 use crate::proto::MonoTime;
 
 /// Bytes of one read of a poll.
 const READ_BYTES: usize = 1 << 20;
+/// What a record takes of the room for an answer besides its payload.
+const RECORD_ROOM_BYTES: usize = 128;
+/// The same of an offset in a list of dead letters.
+const OFFSET_ROOM_BYTES: usize = 16;
 
 /// A poll that waits for work, or for its turn.
 #[derive(Debug)]
@@ -20,6 +26,8 @@ pub(super) struct WaitingPoll {
     pub until: MonoTime,
     visibility: Duration,
     member: Option<Member>,
+    /// Bytes that its client has reserved for the answer.
+    room: usize,
 }
 
 /// The poll whose records are being read.
@@ -36,6 +44,43 @@ pub(super) struct ActivePoll {
 }
 
 impl Group {
+    /// [`Self::on_request`] for a request whose answer may have `room` bytes. One that needs more is refused with
+    /// [`CacheFailure::NeedsRoom`], and has claimed nothing.
+    pub(crate) fn on_request_within(
+        &mut self,
+        now: MonoTime,
+        ticket: u64,
+        op: GroupOp,
+        room: usize,
+    ) {
+        let list = CacheFailure::check_room(self.dead.len() * OFFSET_ROOM_BYTES, room);
+        if let (GroupOp::ListDead, Err(failure)) = (&op, list) {
+            return self.answer(ticket, Err(GroupRefusal::Log(failure)));
+        }
+        self.on_request(now, ticket, op);
+        let active = self.active.as_mut().map(|it| &mut it.poll);
+        let polls = self.polls.back_mut().into_iter().chain(active);
+        polls
+            .filter(|it| it.ticket == ticket)
+            .for_each(|it| it.room = room);
+    }
+
+    /// The room for all that a poll could take, if its first read has brought more than it has room for. A poll that
+    /// has made room before takes what fits.
+    fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
+        let (most, room) = (active.poll.max_records, active.poll.room);
+        let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
+        let (first, read) = (bytes(records.first()?), &records[..records.len().min(most)]);
+        let read_bytes: usize = read.iter().map(bytes).sum();
+        let fits = read_bytes <= room || room > USUAL_ANSWER_BYTES && first <= room;
+        if fits || active.is_cancelled || !active.taken.is_empty() {
+            return None;
+        }
+        let all = read_bytes.div_ceil(read.len()) * most;
+        let all = all.min(self.limits.poll_bytes + most * RECORD_ROOM_BYTES);
+        CacheFailure::check_room(all.max(first), room).err()
+    }
+
     pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll) {
         self.has_members = true;
         if poll.reclaim {
@@ -58,6 +103,7 @@ impl Group {
                 .unwrap_or(self.limits.claim)
                 .min(self.limits.longest_claim),
             member: poll.member,
+            room: usize::MAX,
         });
     }
 
@@ -212,6 +258,10 @@ impl Group {
         let Some(mut active) = self.active.take() else {
             return;
         };
+        if let Some(failure) = self.room_needed(&active, &records) {
+            self.answer(active.poll.ticket, Err(GroupRefusal::Log(failure)));
+            return self.run_polls(now);
+        }
         let before = active.taken.len();
         let mut is_full = false;
         for (offset, payload) in (first_offset..).zip(records) {
@@ -228,8 +278,10 @@ impl Group {
                 self.advance();
                 continue;
             }
-            let has_room =
-                active.taken.is_empty() || active.bytes + payload.len() <= self.limits.poll_bytes;
+            let bytes = active.bytes + payload.len();
+            let beside = (active.taken.len() + 1) * RECORD_ROOM_BYTES;
+            let has_room = active.taken.is_empty()
+                || bytes <= self.limits.poll_bytes && bytes + beside <= active.poll.room;
             if active.taken.len() >= active.poll.max_records || !has_room {
                 is_full = true;
                 break;

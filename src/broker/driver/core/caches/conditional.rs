@@ -10,15 +10,13 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
-use super::{Cache, Caches, Done};
-use crate::driver::core::context::Ticket;
+use super::{Admitted, Cache, Caches, Done};
 use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leading;
-use crate::ids::Generation;
 use crate::proto::cache::CacheRequest;
 
 /// By key. Only a key with a write in flight has a queue.
-pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<(Ticket, Generation, CacheRequest)>>;
+pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<Admitted>>;
 
 impl Cache {
     fn is_undecided(&self, request: &CacheRequest) -> bool {
@@ -59,17 +57,18 @@ impl Caches {
         else {
             return;
         };
-        while let Some((ticket, generation, request)) = queue.pop_front() {
+        while let Some(admitted) = queue.pop_front() {
             if let Some(cache) = self
                 .caches
                 .get_mut(&log)
-                .filter(|it| it.is_undecided(&request))
+                .filter(|it| it.is_undecided(&admitted.request))
             {
-                queue.push_front((ticket, generation, request));
+                queue.push_front(admitted);
                 cache.queues.insert(Arc::clone(key), queue);
                 return;
             }
-            if let Err(failure) = self.handle_request(cx, ticket, &of, generation, request) {
+            let ticket = admitted.ticket;
+            if let Err(failure) = self.handle_request(cx, &of, admitted) {
                 cx.reply(ticket, Err(failure));
             }
         }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
-use super::{Cache, CacheKey, Caches, Done, Memory};
-use crate::driver::core::context::{Context, Failure, ReadResult, Reader, Ticket};
+use super::{Admitted, Cache, CacheKey, Caches, Done, Memory};
+use crate::driver::core::context::{Context, Failure, ReadResult, Reader};
 use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::replication::Leading;
-use crate::ids::{Generation, ShardId};
+use crate::ids::ShardId;
 use crate::proto::cache::record::ValueRecord;
-use crate::proto::cache::{CacheLog, CacheReply, CacheRequest, LogIndex};
+use crate::proto::cache::{CacheLog, CacheReply, LogIndex};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Requests that wait for one index, and the bytes they hold.
@@ -26,7 +26,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 /// A load in progress, and who waits for it.
 pub(super) struct Loading {
     since: Instant,
-    waiting: Vec<(Ticket, Generation, CacheRequest)>,
+    waiting: Vec<Admitted>,
     waiting_bytes: usize,
 }
 
@@ -48,25 +48,19 @@ impl Loading {
         now.saturating_duration_since(self.since) >= MAX_WAIT
     }
 
-    pub fn hold(
-        &mut self,
-        now: Instant,
-        ticket: Ticket,
-        generation: Generation,
-        request: CacheRequest,
-    ) -> Result<(), Failure> {
-        let bytes = self.waiting_bytes + request.held_bytes();
+    pub fn hold(&mut self, now: Instant, admitted: Admitted) -> Result<(), Failure> {
+        let bytes = self.waiting_bytes + admitted.request.held_bytes();
         if self.waiting.len() >= MAX_WAITING || bytes > MAX_WAITING_BYTES || self.is_late(now) {
             return Err(Failure::NotReady);
         }
         self.waiting_bytes = bytes;
-        self.waiting.push((ticket, generation, request));
+        self.waiting.push(admitted);
         Ok(())
     }
 
     pub fn refuse_if_late(&mut self, cx: &mut Context<impl Host>) {
         if self.is_late(cx.now) {
-            for (ticket, ..) in self.waiting.drain(..) {
+            for Admitted { ticket, .. } in self.waiting.drain(..) {
                 cx.reply(ticket, Err(Failure::NotReady));
             }
         }
@@ -147,6 +141,8 @@ impl Caches {
             Cache {
                 shard: Arc::clone(shard),
                 kind: *kind,
+                tenant: cx.tenant(&shard.tenant),
+                chores: Default::default(),
                 index: LogIndex::new(*kind, cx.storage.base(log)),
                 loading: None,
                 is_stale: false,
@@ -192,7 +188,10 @@ impl Caches {
             return;
         };
         let replayed = cache.replay(cx, log, read);
-        cache.account(cx, &mut self.memory);
+        self.account(cx, log);
+        let Some(cache) = self.caches.get_mut(&log) else {
+            return;
+        };
         if replayed == Ok(false) {
             return cache.read_chunk(cx, log, self.reads.insert((log, Purpose::Load)));
         }
@@ -204,10 +203,11 @@ impl Caches {
             Ok(()) => {
                 tracing::info!(shard = %key.0, log = ?key.1, records = cache.index.next_offset(), took = ?cx.now.saturating_duration_since(loading.since), "cache read from its log")
             }
-            Err(_) => self.remove(log),
+            Err(_) => self.remove(cx, log),
         }
-        for (ticket, generation, request) in loading.waiting {
-            let serve = |()| self.handle_request(cx, ticket, &key, generation, request);
+        for admitted in loading.waiting {
+            let ticket = admitted.ticket;
+            let serve = |()| self.handle_request(cx, &key, admitted);
             if let Err(failure) = result.and_then(serve) {
                 cx.reply(ticket, Err(failure));
             }
@@ -254,7 +254,7 @@ impl Caches {
         if let Some(index) = cache.index.values_mut() {
             index.readmit(&key, offset, &value);
         }
-        cache.account(cx, &mut self.memory);
+        self.account(cx, done.log);
         self.answer(cx, done, CacheReply::Value(Some(value)));
     }
 

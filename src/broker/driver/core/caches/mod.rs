@@ -6,13 +6,15 @@
 //! Invariant INV-5: an index changes only by replaying its log and by completions of its own
 //! appends, both in offset order; one with writes in flight is never dropped.
 //!
-//! Bounds: memory of keys and of values for the whole core. At the first, new keys are refused as
-//! overload; at the second, old values leave memory and are read from the log.
+//! Bounds: memory of keys and of values for the whole core, which tenants share. At the first, new keys are
+//! refused as overload; at the second, old values leave memory and are read from the log.
 
 mod clock;
 mod compact;
 mod conditional;
 mod load;
+mod memory;
+mod scans;
 
 use std::sync::Arc;
 
@@ -23,11 +25,12 @@ use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
-use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
 use crate::proto::cache::{
     Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
     Written,
 };
+use crate::proto::shares::{Queues, Tenant};
+use memory::Memory;
 
 /// One log of one shard.
 type CacheKey = (Arc<ShardId>, CacheLog);
@@ -37,7 +40,8 @@ pub(crate) struct Caches {
     caches: NameMap<LogRef, Cache>,
     by_key: NameMap<CacheKey, LogRef>,
     clock: clock::TtlClock,
-    memory: Memory,
+    memory: memory::Totals,
+    with_chores: Queues<LogRef>,
     /// Writes in flight. Nobody waits for the delete of an expired key.
     writes: Slots<(Staged, Option<Asker>)>,
     reads: Slots<(LogRef, load::Purpose)>,
@@ -51,6 +55,8 @@ pub(crate) struct Caches {
 struct Cache {
     shard: Arc<ShardId>,
     kind: CacheLog,
+    tenant: Tenant,
+    chores: scans::Chores,
     index: LogIndex,
     /// Set while the index lags its log.
     loading: Option<load::Loading>,
@@ -63,11 +69,12 @@ struct Cache {
     memory: Memory,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Memory {
-    keys: usize,
-    index_bytes: usize,
-    value_bytes: usize,
+/// A request, the generation it was admitted at, and the bytes of a value that its answer has room for.
+pub(crate) struct Admitted {
+    pub ticket: Ticket,
+    pub generation: Generation,
+    pub request: CacheRequest,
+    pub room: usize,
 }
 
 /// An operation that is done, and may be answered once the log is committed up to `end`.
@@ -83,37 +90,7 @@ struct Done {
 /// Who waits for a write, and whether it is conditional.
 type Asker = (Ticket, bool);
 
-impl Memory {
-    fn replace(&mut self, old: Self, new: Self) {
-        self.keys = self.keys - old.keys + new.keys;
-        self.index_bytes = self.index_bytes - old.index_bytes + new.index_bytes;
-        self.value_bytes = self.value_bytes - old.value_bytes + new.value_bytes;
-    }
-}
-
 impl Cache {
-    fn recount(&mut self, total: &mut Memory) {
-        let now = Memory {
-            keys: self.index.keys(),
-            index_bytes: self.index.index_bytes(),
-            value_bytes: self.index.resident_bytes(),
-        };
-        total.replace(std::mem::replace(&mut self.memory, now), now);
-    }
-
-    /// Updates the total, and evicts values beyond their bound.
-    fn account(&mut self, cx: &Context<impl Host>, total: &mut Memory) {
-        self.recount(total);
-        let excess = total
-            .value_bytes
-            .saturating_sub(cx.limits.cache_value_bytes);
-        // The few bytes of a group's records stay: groups are restored from memory.
-        if let (1.., CacheLog::Values, Some(index)) = (excess, self.kind, self.index.values_mut()) {
-            index.evict(excess);
-            self.recount(total);
-        }
-    }
-
     /// The generation under which expiry and compaction may write now.
     fn writable(&self, cx: &Leading<impl Host>) -> Option<Generation> {
         let is_current = self.loading.is_none() && !self.is_stale;
@@ -125,24 +102,35 @@ impl Caches {
     pub fn handle_request(
         &mut self,
         cx: &mut Leading<impl Host>,
-        ticket: Ticket,
         key: &CacheKey,
-        generation: Generation,
-        mut request: CacheRequest,
+        admitted: Admitted,
     ) -> Result<(), Failure> {
-        cx.check_leads(&key.0, generation)?;
-        let is_full = self.memory.index_bytes >= CACHE_INDEX_BYTES_PER_CORE;
+        cx.check_leads(&key.0, admitted.generation)?;
+        let is_full = self.is_full(cx, cx.tenant(&key.0.tenant), key.1);
         let now_ms = self.now_ms(cx);
         let (log, cache) = self.open(cx, key)?;
         if let Some(loading) = &mut cache.loading {
-            return loading.hold(cx.now, ticket, generation, request);
+            return loading.hold(cx.now, admitted);
         }
-        if cache.must_queue(&request) {
-            let queue = cache.queues.entry(Arc::clone(&request.key)).or_default();
-            queue.push_back((ticket, generation, request));
+        if cache.must_queue(&admitted.request) {
+            let queue = cache.queues.entry(Arc::clone(&admitted.request.key));
+            queue.or_default().push_back(admitted);
             return Ok(());
         }
+        let Admitted {
+            ticket,
+            generation,
+            mut request,
+            room,
+        } = admitted;
         request.limit_to_log(|| cx.storage.base(log));
+        if cache.hold_for_scan(ticket, &request) {
+            self.list_chores(log);
+            return Ok(());
+        }
+        if let Some(values) = cache.index.values().filter(|_| request.returns_value()) {
+            Failure::check_room(values.value_bytes(&request.key), room)?;
+        }
         let is_versioned = request.is_versioned();
         let values = cache.index.values().filter(|_| is_versioned);
         let done = Done {
@@ -277,7 +265,7 @@ impl Caches {
                 None
             }
         };
-        cache.account(cx, &mut self.memory);
+        self.account(cx, log);
         Ok((stored?, written.ok_or(Failure::StorageFailed)?))
     }
 
@@ -328,38 +316,13 @@ impl Caches {
         for loading in caches.filter_map(|cache| cache.loading.as_mut()) {
             loading.refuse_if_late(cx);
         }
-        let (m, total) = (&cx.metrics, self.memory);
+        let (m, total) = (&cx.metrics, &self.memory);
         m.cache_keys.set(total.keys as u64);
-        m.cache_index_bytes.set(total.index_bytes as u64);
-        m.cache_value_bytes.set(total.value_bytes as u64);
+        m.cache_index_bytes.set(total.index_bytes.total() as u64);
+        m.cache_value_bytes.set(total.value_bytes.total() as u64);
         if !cx.is_draining {
-            self.expire(cx);
+            self.start_expiry(cx);
             self.start_compaction(cx);
-        }
-    }
-
-    fn expire(&mut self, cx: &mut Leading<impl Host>) {
-        let Some(now_ms) = self.deletion_time_ms(cx) else {
-            return;
-        };
-        let mut deletes = Vec::new();
-        for (log, cache) in &mut self.caches {
-            let (Some(generation), Some(index)) = (cache.writable(cx), cache.index.values_mut())
-            else {
-                continue;
-            };
-            for delete in index.stage_expired(now_ms, cx.limits.expire_quantum) {
-                let staged = Staged::Value(delete);
-                cx.host.observe(Decision::CacheExpiry {
-                    shard: &cache.shard,
-                    record: staged.record(),
-                    now_ms,
-                });
-                deletes.push((*log, generation, staged));
-            }
-        }
-        for (log, generation, staged) in deletes {
-            self.write(cx, log, generation, staged, None);
         }
     }
 
@@ -370,6 +333,7 @@ impl Caches {
         for (log, cache) in &mut self.caches {
             if !cx.is_leader(&cache.shard) {
                 cache.is_stale = true;
+                cache.chores.fail_watches(cx, Failure::Moved);
                 if cache.loading.is_none() && cache.index.staged() == 0 {
                     moved.push(*log);
                 }
@@ -377,14 +341,15 @@ impl Caches {
         }
         self.fail_lost_reads(cx);
         for log in moved {
-            self.remove(log);
+            self.remove(cx, log);
         }
     }
 
     /// The next request rebuilds the index from the log.
-    fn remove(&mut self, log: LogRef) {
-        if let Some(cache) = self.caches.remove(&log) {
-            self.memory.replace(cache.memory, Memory::default());
+    fn remove(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
+        if let Some(mut cache) = self.caches.remove(&log) {
+            cache.chores.fail_watches(cx, Failure::NotReady);
+            self.memory.replace(&mut cache, Memory::default());
             self.by_key.remove(&(cache.shard, cache.kind));
         }
     }

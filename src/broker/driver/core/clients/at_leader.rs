@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use storage_uring::ReadBatch;
 
+use super::answers::Parked;
 use super::auth::Identity;
 use super::cache::check_sizes;
 use super::publish::{check_record_sizes, section};
@@ -17,11 +18,12 @@ use super::Clients;
 use crate::auth::{Action, Resource};
 use crate::catalog::{RouteTable, ShardRoute};
 use crate::driver::core::context::{
-    self, ClientQuery, Context, Failure, Page, Query, Read, ReadRequest, Reply, Response, StreamOp,
-    StreamReply, Waiter, Work,
+    self, ClientQuery, Context, Failure, Page, Query, Read, ReadRequest, Reply, Response, Room,
+    StreamOp, StreamReply, Waiter, Work,
 };
 use crate::driver::core::host::Host;
 use crate::ids::Offset;
+use crate::limits::USUAL_ANSWER_BYTES;
 use crate::metrics::AckOutcome;
 use crate::proto::client_code::{invalid, of_refused_batch};
 use crate::proto::client_session::{cursor_error, Requested};
@@ -43,6 +45,8 @@ const RECORD_JSON_BYTES: usize = 100;
 const READ_BYTES: usize = 1 << 20;
 /// Small, since a search for a time uses few of the records.
 const SEARCH_READ_BYTES: usize = 16 << 10;
+/// Room for an operator's list.
+const LIST_BYTES: usize = 1 << 20;
 
 /// Tenant, namespace and stream; then the shard if it is named, and the key.
 struct Address<'a>([&'a str; 3], Option<u32>, Option<&'a [u8]>);
@@ -187,16 +191,50 @@ impl<H: Host> Stream<'_, H> {
     pub(super) fn ask(&mut self, shard: &ShardRoute, request_id: u64, work: Work, query: Query) {
         let bytes = work.held_bytes();
         self.conn.in_flight_bytes += bytes;
-        let waiter = ClientQuery {
+        let (room, needed) = match &query {
+            Query::State(..) => (self.reserve(USUAL_ANSWER_BYTES), 0),
+            Query::Read(page) => (self.reserve(page.room_bytes()), page.room_bytes()),
+            Query::Inspect => (
+                self.cx
+                    .reserve_room(self.id.0, self.conn.usage.tenant, LIST_BYTES),
+                0,
+            ),
+            Query::Publish { .. } | Query::Commit | Query::Time(..) => (Room::default(), 0),
+        };
+        let waiter = Box::new(ClientQuery {
             origin: self.id,
             request_id,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
             bytes,
+            room,
             query,
-        };
-        self.submit(shard, work, Waiter::Query(Box::new(waiter)));
+        });
+        match needed > waiter.room.bytes {
+            true => self.park(Parked::Query(waiter), needed),
+            false => _ = self.submit(shard, work, Waiter::Query(waiter)),
+        }
     }
+}
+
+fn ask_on(cx: &mut Context<impl Host>, request: Box<ClientQuery>, work: Work) {
+    let route = cx.routes.shard(&request.shard);
+    let next = context::Request {
+        shard: Arc::clone(&request.shard),
+        generation: route.map(|it| it.generation).unwrap_or_default(),
+        work,
+    };
+    cx.request(request.core, next, Waiter::Query(request));
+}
+
+/// Repeats the read of a page or of a value of the state, which has more room now.
+pub(super) fn ask_again(cx: &mut Context<impl Host>, request: Box<ClientQuery>) {
+    let work = match &request.query {
+        Query::Read(page) => range(page.next, page.bytes_left.min(READ_BYTES)),
+        Query::State(_, at) => range(at.and_then(|it| it.held_at).unwrap_or_default(), 1),
+        _ => Work::Read(ReadRequest::Bounds),
+    };
+    ask_on(cx, request, work);
 }
 
 /// What follows from a reply.
@@ -217,26 +255,16 @@ impl Clients {
         reply: Reply,
     ) {
         let is_write = matches!(request.query, Query::Publish { .. } | Query::Commit);
-        match reply.and_then(|response| step(cx, &mut request, response)) {
-            Ok(Step::Ask(work)) if self.owns(request.origin.0) => {
-                let (shard, generation) =
-                    (Arc::clone(&request.shard), cx.routes.shard(&request.shard));
-                let generation = generation.map(|it| it.generation).unwrap_or_default();
-                let next = context::Request {
-                    shard,
-                    generation,
-                    work,
-                };
-                cx.request(request.core, next, Waiter::Query(request));
+        let result = match reply.and_then(|response| step(cx, &mut request, response)) {
+            Ok(Step::Ask(work)) if self.owns(request.origin.0) => return ask_on(cx, request, work),
+            Ok(Step::Ask(_)) => return cx.release_room(request.room),
+            Ok(Step::Answer(answer)) => Ok(answer),
+            Err(Failure::NeedsRoom(bytes)) => {
+                return self.park(cx, Parked::Query(request), bytes as usize)
             }
-            Ok(Step::Ask(_)) => {}
-            Ok(Step::Answer(answer)) => {
-                self.respond(cx, request.origin, request.bytes, |it| it.answer(answer))
-            }
-            Err(failure) => self.respond(cx, request.origin, request.bytes, |stream| {
-                stream.refuse(Requested::OneShotAtLeader, failure.to_client(is_write))
-            }),
-        }
+            Err(failure) => Err(failure.to_client(is_write)),
+        };
+        self.end_request(cx, Parked::Query(request).ending(), result);
     }
 }
 
@@ -245,7 +273,7 @@ fn step(
     request: &mut ClientQuery,
     response: Response,
 ) -> Result<Step, Failure> {
-    let (request_id, bytes) = (request.request_id, request.bytes);
+    let (request_id, bytes, room) = (request.request_id, request.bytes, request.room.bytes);
     let count = |records: usize| {
         cx.metrics.publishes_acked.inc(AckOutcome::Local);
         cx.metrics.published_records.add(records as u64);
@@ -285,12 +313,14 @@ fn step(
                 let value = CommitRecord::read(record)
                     .value_of(key)
                     .ok_or(Failure::NotReady)?;
-                state_value(request_id, *at, Some(record.slice_ref(value)))
+                Failure::check_room(value.len(), room)?;
+                // A copy, so that an answer that waits does not keep the whole commit.
+                state_value(request_id, *at, Some(Bytes::copy_from_slice(value)))
             }
             // A value that was trimmed meanwhile has been copied or replaced: the client asks again.
             Read::Trimmed { .. } | Read::Bounds { .. } | Read::Run { .. } => Err(Failure::NotReady),
         },
-        (Query::Read(page), Response::Read(read)) => page.step(request_id, read),
+        (Query::Read(page), Response::Read(read)) => page.step(request_id, room, read),
         (Query::Time(at_us, search), Response::Read(read)) => {
             let search = match (read, search) {
                 (
@@ -335,7 +365,15 @@ fn state_value(request_id: u64, at: StateAt, value: Option<Bytes>) -> Result<Ste
 }
 
 impl Page {
-    fn step(&mut self, request_id: u64, read: Read) -> Result<Step, Failure> {
+    /// What the page can come to, unless its first record is larger.
+    fn room_bytes(&self) -> usize {
+        self.bytes_left + self.max_records * RECORD_JSON_BYTES
+    }
+
+    fn step(&mut self, request_id: u64, room: usize, read: Read) -> Result<Step, Failure> {
+        if let (Read::Batch(batch), true) = (&read, self.records.is_empty()) {
+            Failure::check_room(batch.records.first().map_or(0, Bytes::len), room)?;
+        }
         let requested = Offset(self.next);
         let refusal = match read {
             Read::Batch(batch) if batch.records.is_empty() => return Err(Failure::Moved),

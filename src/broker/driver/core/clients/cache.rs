@@ -6,13 +6,14 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use super::answers::{Ending, Parked};
 use super::auth::Identity;
 use super::requests::{forwarded, found, shard_at};
 use super::stream::Stream;
 use super::{Clients, Router};
 use crate::auth::{Action, Resource};
-use crate::catalog::RouteTable;
-use crate::driver::core::context::{ClientCache, Context, Failure, Waiter, Work};
+use crate::catalog::{RouteTable, ShardRoute};
+use crate::driver::core::context::{ClientCache, Context, Failure, Room, Waiter, Work};
 use crate::driver::core::forwarding::ForwardWork;
 use crate::driver::core::host::Host;
 use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
@@ -21,7 +22,7 @@ use crate::proto::client_code::invalid;
 use crate::proto::client_session::Requested;
 use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{Outcome, PeerCode, Refused};
+use crate::proto::outcome::{Outcome, PeerCode, Refused, Target};
 use crate::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };
@@ -62,6 +63,14 @@ impl<H: Host> Stream<'_, H> {
             self.conn.cache_routes.on_misrouted(cache)?;
         }
         self.conn.in_flight_bytes += bytes;
+        let (room, again) = match request.returns_value() {
+            true => {
+                let last = self.state.usage.value_bytes;
+                let again = (Arc::clone(&shard.shard_id), request.clone());
+                (self.reserve(last + last / 4), Some(again))
+            }
+            false => (Room::default(), None),
+        };
         let taken = Box::new(ClientCache {
             origin: self.id,
             class,
@@ -72,14 +81,50 @@ impl<H: Host> Stream<'_, H> {
             key: Arc::clone(&request.key),
             request_id,
             bytes,
+            room,
+            again,
         });
-        if let Some(owner) = owner {
-            let work = ForwardWork::Cache(request, taken);
-            self.forward(router, identity, shard, owner, work);
-        } else {
-            self.submit(shard, Work::Cache(request), Waiter::Cache(taken));
-        }
+        self.send_cache(router, (shard, owner), request, taken);
         Ok(())
+    }
+
+    fn send_cache(
+        &mut self,
+        router: &mut Router<'_, H>,
+        (shard, owner): (&ShardRoute, Option<Target>),
+        request: CacheRequest,
+        taken: Box<ClientCache>,
+    ) {
+        if let Some((owner, identity)) = owner.zip(self.state.identity.clone()) {
+            let work = ForwardWork::Cache(request, taken);
+            self.forward(router, &identity, shard, owner, work);
+        } else {
+            self.submit(
+                shard,
+                Work::Cache(request, taken.room.bytes),
+                Waiter::Cache(taken),
+            );
+        }
+    }
+
+    /// Sends a get or a delete that has more room now. Returns it if that is not possible.
+    pub(super) fn send_cache_again(
+        &mut self,
+        router: &mut Router<'_, H>,
+        routes: &RouteTable,
+        taken: Box<ClientCache>,
+    ) -> Option<(Parked, Refusal)> {
+        let again = taken.again.as_ref();
+        let found =
+            again.and_then(|(shard, request)| Some((routes.shard(shard)?, request.clone())));
+        let routed = found
+            .ok_or_else(|| Failure::Moved.to_client(false))
+            .and_then(|(shard, request)| Ok(((shard, self.remote_owner(router, shard)?), request)));
+        match routed {
+            Ok((to, request)) => self.send_cache(router, to, request, taken),
+            Err(refusal) => return Some((Parked::Cache(taken), refusal)),
+        }
+        None
     }
 }
 
@@ -91,6 +136,9 @@ impl Clients {
         request: ClientCache,
         result: Result<CacheReply, Failure>,
     ) {
+        if let Err(Failure::NeedsRoom(bytes)) = result {
+            return self.park(cx, Parked::Cache(Box::new(request)), bytes as usize);
+        }
         let result = result.map_err(|failure| failure.to_client(request.op.is_write()));
         self.settle_cache(cx, request, result);
     }
@@ -101,6 +149,11 @@ impl Clients {
         request: ClientCache,
         outcome: Outcome<PeerReply>,
     ) {
+        if let Outcome::Refused(Refused::Peer(error)) = &outcome {
+            if let Some(failure) = Failure::of_room_detail(&error.detail) {
+                return self.handle_cache_reply(cx, request, Err(failure));
+            }
+        }
         let result = match outcome {
             // The delta was well formed: what is left is its sum.
             Outcome::Refused(Refused::Peer(error))
@@ -120,14 +173,17 @@ impl Clients {
     fn settle_cache(
         &mut self,
         cx: &mut Context<impl Host>,
-        request: ClientCache,
+        mut request: ClientCache,
         result: Result<CacheReply, Refusal>,
     ) {
         cx.metrics.cache_requests.add(result.is_ok().into());
-        self.respond(cx, request.origin, request.bytes, |stream| match result {
-            Ok(reply) => stream.answer(answer_of(request, reply)),
-            Err(refusal) => stream.refuse(request.class, refusal),
-        });
+        let ending = Ending {
+            origin: request.origin,
+            class: request.class,
+            bytes: request.bytes,
+            room: std::mem::take(&mut request.room),
+        };
+        self.end_request(cx, ending, result.map(|reply| answer_of(request, reply)));
     }
 }
 

@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::answers::Parked;
 use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::Clients;
 use crate::auth::{Action, Resource};
 use crate::catalog::RouteTable;
-use crate::driver::core::context::{ClientGroup, Context, Waiter, Work};
+use crate::driver::core::context::{self, ClientGroup, Context, Failure, Room, Waiter, Work};
 use crate::driver::core::host::Host;
-use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES};
+use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES};
 use crate::proto::client_code::invalid;
 use crate::proto::client_session::Requested;
 use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
@@ -152,21 +153,59 @@ impl<H: Host> Stream<'_, H> {
             return Ok(());
         }
         let features = self.state.session.offer().features();
-        let waiter = Waiter::Group(ClientGroup {
+        let room = match m.op {
+            GroupOp::Poll(_) if self.state.poll.is_none() => Room::unreserved(),
+            GroupOp::Poll(_) | GroupOp::ListDead => self.reserve(USUAL_ANSWER_BYTES),
+            _ => Room::default(),
+        };
+        self.send_group(Box::new(ClientGroup {
             origin: self.id,
             class,
             request_id: m.request_id,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
             features,
-        });
-        let (group, is_poll) = (Arc::from(m.group), matches!(m.op, GroupOp::Poll(_)));
-        let id = self.submit(shard, Work::Group { group, op: m.op }, waiter);
+            room,
+            group: Arc::from(m.group),
+            op: m.op,
+            taken_at: self.cx.now,
+        }));
+        Ok(())
+    }
+
+    pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {
+        let (mut op, route) = (taken.op.clone(), self.cx.routes.shard(&taken.shard));
+        let is_poll = matches!(op, GroupOp::Poll(_));
+        if let GroupOp::Poll(poll) = &mut op {
+            // A poll does not hold on to much room while it waits.
+            poll.wait = if taken.room.is_large() {
+                Duration::ZERO
+            } else {
+                wait_left(self.cx, &taken)
+            };
+        }
+        let request = context::Request {
+            shard: Arc::clone(&taken.shard),
+            generation: route.map(|it| it.generation).unwrap_or_default(),
+            work: Work::Group {
+                group: Arc::clone(&taken.group),
+                op,
+                room: taken.room.bytes,
+            },
+        };
+        let id = self.cx.request(taken.core, request, Waiter::Group(taken));
         if is_poll {
             self.state.poll = Some(id);
         }
-        Ok(())
     }
+}
+
+fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
+    let GroupOp::Poll(poll) = &request.op else {
+        return Duration::ZERO;
+    };
+    let wait = poll.wait.min(cx.limits.groups.longest_wait);
+    wait.saturating_sub(cx.now - request.taken_at)
 }
 
 impl Clients {
@@ -174,16 +213,31 @@ impl Clients {
         &mut self,
         cx: &mut Context<impl Host>,
         id: u64,
-        request: ClientGroup,
+        request: Box<ClientGroup>,
         result: Result<GroupReply, GroupRefusal>,
     ) {
-        self.respond(cx, request.origin, 0, |stream| {
-            stream.state.poll.take_if(|poll| *poll == id);
-            match result {
-                Ok(reply) => stream.answer(answer_of(&request, reply)),
-                Err(refusal) => stream.refuse(request.class, refusal.to_client()),
+        let streams = self.conns.get_mut(&request.origin.0).map(|it| &mut it.1);
+        if let Some(state) = streams.and_then(|it| it.get_mut(&request.origin.1)) {
+            state.poll.take_if(|poll| *poll == id);
+        }
+        match result {
+            Err(GroupRefusal::Log(Failure::NeedsRoom(bytes))) => {
+                self.park(cx, Parked::Group(request), bytes as usize)
             }
-        });
+            // Another member took the records that this one had made room for.
+            Ok(GroupReply::Records(records))
+                if records.is_empty()
+                    && request.room.is_large()
+                    && !wait_left(cx, &request).is_zero() =>
+            {
+                self.park(cx, Parked::Group(request), USUAL_ANSWER_BYTES)
+            }
+            result => {
+                let result = result.map(|reply| answer_of(&request, reply));
+                let ending = Parked::Group(request).ending();
+                self.end_request(cx, ending, result.map_err(GroupRefusal::to_client));
+            }
+        }
     }
 }
 

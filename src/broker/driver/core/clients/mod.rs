@@ -6,10 +6,12 @@
 //! by connection and by core: a stream that exceeds that is refused.
 
 mod acks;
+mod answers;
 mod at_leader;
 mod auth;
 mod batch;
 mod cache;
+mod events;
 mod group;
 mod inspect;
 mod isolation;
@@ -19,6 +21,7 @@ mod requests;
 mod stream;
 mod subscribe;
 mod subscriptions;
+mod usage;
 mod watch;
 
 use std::net::SocketAddr;
@@ -55,8 +58,8 @@ pub(super) struct Clients {
 struct Shared {
     acks: acks::AckScratch,
     subscriptions: Subscriptions,
-    /// Bytes of incomplete frames.
-    buffered_bytes: usize,
+    answers: answers::Answers,
+    usage: usage::Usage,
     /// Streams that are not read until their answers have left.
     backlogged: NameSet<(ConnId, StreamId)>,
     isolated: Option<isolation::Isolated>,
@@ -77,6 +80,8 @@ struct Connection {
     buffered_bytes: usize,
     /// Streams that are not read until something is answered.
     paused: Vec<StreamId>,
+    waiting: answers::Waiting,
+    usage: usage::ConnectionUsage,
     last_subscription_id: u64,
     cache_routes: CacheRoutes,
     watch_resumes: WatchResumes,
@@ -122,6 +127,8 @@ impl Clients {
             in_flight_bytes: 0,
             buffered_bytes: 0,
             paused: Vec::new(),
+            waiting: Default::default(),
+            usage: Default::default(),
             last_subscription_id: 0,
             cache_routes: CacheRoutes::default(),
             watch_resumes: WatchResumes::default(),
@@ -168,6 +175,7 @@ impl Clients {
     /// The client reads no more of a stream.
     pub fn handle_stream_stopped(&mut self, cx: &mut Context<impl Host>, id: (ConnId, StreamId)) {
         self.shared.subscriptions.handle_stream_stopped(cx, id);
+        cx.recount_unread(id);
         self.respond(cx, id, 0, |stream| {
             stream.state.session.on_client_deaf();
             if let Some(poll) = stream.state.poll.take() {
@@ -210,9 +218,10 @@ impl Clients {
     }
 
     pub fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
-        if let Some((client, streams)) = self.conns.remove(&conn) {
+        if let Some((mut client, streams)) = self.conns.remove(&conn) {
             cx.metrics.client_connections.set(self.conns.len() as u64);
-            self.shared.buffered_bytes -= client.buffered_bytes;
+            self.shared.usage.release(&mut client.usage);
+            cx.forget_unread(conn);
             self.shared.subscriptions.handle_closed(cx, conn);
             for poll in streams.values().filter_map(|it| it.poll) {
                 cancel_poll(cx, poll);
@@ -227,11 +236,6 @@ impl Clients {
             client.session.begin_drain(cx.mono, patience);
             streams.values_mut().for_each(|it| it.session.begin_drain());
         }
-    }
-
-    /// Call after the flush: streams whose answers have left are read again.
-    pub fn resume(&mut self, cx: &mut Context<impl Host>) {
-        cx.resume_streams(&mut self.shared.backlogged);
     }
 
     pub fn subscriptions(&self) -> &Subscriptions {
@@ -251,7 +255,7 @@ impl Clients {
     }
 
     pub fn buffered_bytes(&self) -> usize {
-        self.shared.buffered_bytes
+        self.shared.usage.buffered.total()
     }
 
     /// Answers on a stream, releases the request's bytes and resumes the connection's paused streams.
@@ -262,8 +266,9 @@ impl Clients {
         bytes: usize,
         answer: impl FnOnce(&mut Stream<'_, H>),
     ) {
-        if let Some(conn) = self.with_stream(cx, id, answer) {
+        if let Some((conn, usage)) = self.with_stream(cx, id, answer) {
             conn.in_flight_bytes -= bytes;
+            usage.recount(conn);
             conn.resume_paused(cx, id.0);
         }
     }
@@ -274,10 +279,10 @@ impl Clients {
         cx: &mut Context<H>,
         id: (ConnId, StreamId),
         input: impl FnOnce(&mut Stream<'_, H>),
-    ) -> Option<&mut Connection> {
+    ) -> Option<(&mut Connection, &mut usage::Usage)> {
         let (conn, streams) = self.conns.get_mut(&id.0)?;
         let Some(state) = streams.get_mut(&id.1) else {
-            return Some(conn);
+            return Some((conn, &mut self.shared.usage));
         };
         let mut stream = Stream {
             cx,
@@ -294,6 +299,7 @@ impl Clients {
         if stream.state.session.is_ended() {
             stream.drop_held();
             stream.count_buffered(0);
+            stream.count_unserved(0);
             if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
                 cancel_poll(cx, poll);
             }
@@ -302,7 +308,8 @@ impl Clients {
             let (conn, stream) = id;
             cx.timers.push(at, Timer::ClientStream { conn, stream });
         }
-        Some(conn)
+        self.shared.usage.recount(conn);
+        Some((conn, &mut self.shared.usage))
     }
 }
 

@@ -9,10 +9,12 @@ use super::acks::count_refused_frame;
 use super::auth::Identity;
 use super::batch::OpenBatches;
 use super::quota::{stores_more, StreamQuota};
+use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
 use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::limits::Limit;
 use crate::metrics::{ClientCode, FrameFault};
 use crate::proto::client_session::{
     classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
@@ -28,6 +30,8 @@ use crate::wire::client::{
 const ALWAYS_HELD_BYTES: usize = 128 << 10;
 /// Bytes of incomplete frames that a connection may hold before it has authenticated.
 const STRANGER_HELD_BYTES: usize = 1 << 20;
+/// Binary publishes taken between two looks at the clock.
+const PUBLISHES_PER_CHECK: u32 = 64;
 
 pub(super) struct StreamState {
     pub session: StreamSession,
@@ -37,6 +41,7 @@ pub(super) struct StreamState {
     /// The request id of a group poll that may be waiting.
     pub poll: Option<u64>,
     pub has_timer: bool,
+    pub usage: StreamUsage,
     pub quota: StreamQuota,
     reader: FrameReader,
     /// Bytes of an incomplete frame, as last counted.
@@ -61,6 +66,7 @@ impl StreamState {
             widths: None,
             poll: None,
             has_timer: false,
+            usage: StreamUsage::default(),
             quota: StreamQuota::default(),
             reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
             buffered_bytes: 0,
@@ -85,8 +91,7 @@ pub(super) struct Stream<'a, H: Host> {
 
 impl<H: Host> Stream<'_, H> {
     pub fn read(&mut self, router: &mut Router<'_, H>) {
-        if self.cx.has_unsent_backlog(self.id) {
-            self.shared.backlogged.insert(self.id);
+        if !self.may_start_reading() {
             return;
         }
         // Buffered frames first, or more would be read than is worked on.
@@ -94,8 +99,10 @@ impl<H: Host> Stream<'_, H> {
             return;
         }
         if !self.state.end_seen {
-            let ((conn, stream), reader) = (self.id, &mut self.state.reader);
-            let (bytes, end) = self.cx.read_stream(conn, stream, |it| reader.push(it));
+            let (quantum, reader) = (self.quantum_bytes(), &mut self.state.reader);
+            let (bytes, end) = self
+                .cx
+                .read_stream_up_to(self.id, quantum, |it| reader.push(it));
             self.cx.metrics.client_bytes_in.add(bytes);
             match end {
                 ReadEnd::Blocked | ReadEnd::Limit => {}
@@ -127,19 +134,26 @@ impl<H: Host> Stream<'_, H> {
             self.handle_message(router, &mut batches, classify(&message), Some(message));
             self.run_actions();
         }
+        let mut frames = 0;
         while self.conn.in_flight_bytes < limit && self.state.session.may_read() {
             let Some(event) = self.state.reader.next() else {
                 self.submit_batches(router, &mut batches);
+                self.count_unserved(0);
                 return true;
             };
+            let is_json = matches!(&event, ReadEvent::Frame(it) if it.flags.bits() == 0);
             self.handle_frame(router, &mut batches, event);
             self.run_actions();
-            if self.is_throttled() {
+            frames += 1;
+            let must_check = is_json || frames % PUBLISHES_PER_CHECK == 0;
+            if self.is_throttled() || must_check && !self.may_read_on() {
                 self.submit_batches(router, &mut batches);
+                self.count_unserved(self.state.reader.buffered_bytes());
                 return false;
             }
         }
         self.submit_batches(router, &mut batches);
+        self.count_unserved(self.state.reader.buffered_bytes());
         if !self.state.session.is_ended() && !self.conn.paused.contains(&self.id.1) {
             self.conn.paused.push(self.id.1);
         }
@@ -228,12 +242,11 @@ impl<H: Host> Stream<'_, H> {
             true => STRANGER_HELD_BYTES,
             false => self.cx.settings.client_in_flight_bytes,
         };
-        let is_core_full = self.shared.buffered_bytes > self.cx.settings.client_buffered_bytes;
+        let is_core_full = self.has_filled_buffers(self.state.buffered_bytes);
         let held = self.conn.buffered_bytes;
         if has_grown && (held > limit || is_core_full && held > ALWAYS_HELD_BYTES) {
             self.cx.metrics.requests_refused.inc(ClientCode::Overloaded);
-            let why = "too many bytes of unfinished frames are held already";
-            let refusal = Refusal::new(ErrorCode::Overloaded, why);
+            let refusal = Refusal::new(ErrorCode::Overloaded, Limit::BufferedBytes.text());
             self.state.session.give_up(refusal);
         }
     }
@@ -241,7 +254,7 @@ impl<H: Host> Stream<'_, H> {
     pub fn count_buffered(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.state.buffered_bytes, bytes);
         self.conn.buffered_bytes = self.conn.buffered_bytes - before + bytes;
-        self.shared.buffered_bytes = self.shared.buffered_bytes - before + bytes;
+        self.shared.usage.recount(self.conn);
     }
 
     fn count_fault(&self, fault: FrameFault) {
@@ -252,7 +265,12 @@ impl<H: Host> Stream<'_, H> {
         let (cx, (conn, stream)) = (&mut *self.cx, self.id);
         while let Some(action) = self.state.session.poll_action() {
             match action {
-                StreamAction::Write(Reply::Answer(answer)) => send(cx, self.id, answer.encode()),
+                StreamAction::Write(Reply::Answer(answer)) => {
+                    let frame = answer.encode();
+                    let bytes = frame.as_ref().map_or(0, Bytes::len);
+                    cx.count_unread(self.id, self.conn.usage.tenant, bytes);
+                    send(cx, self.id, frame)
+                }
                 StreamAction::Write(Reply::Ack(ack)) => send(cx, self.id, ack.encode()),
                 StreamAction::RaiseFrameLimit => self.state.reader.set_limits(ReadLimits {
                     frame_bytes: cx.settings.max_client_frame_bytes,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::auth::Identity;
+use super::events::Share;
 use super::requests::{found, shard_at};
 use super::stream::{send, Stream};
 use super::subscriptions::{Subscriber, Watch};
@@ -14,6 +15,7 @@ use crate::driver::core::context::{
 };
 use crate::driver::core::host::{Host, Network};
 use crate::ids::Offset;
+use crate::limits::Limit;
 use crate::proto::client_session::{cursor_error, subscribed, Requested};
 use crate::proto::subscription::{Opened, Readable, StartPosition, Subscription};
 use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
@@ -41,7 +43,7 @@ impl Clients {
         request: &ClientSubscribe,
         open: impl FnOnce(&mut Stream<'_, H>) -> Result<(), Refusal>,
     ) {
-        self.shared.subscriptions.starting -= 1;
+        self.shared.subscriptions.end_starting(request);
         cx.metrics.subscriptions.sub(1);
         self.respond(cx, request.origin, 0, |stream| {
             if let Err(refusal) = open(stream) {
@@ -72,7 +74,7 @@ impl<H: Host> Stream<'_, H> {
             Some(StartAt::Earliest) => (StartPosition::Earliest, ReadRequest::Bounds),
             Some(StartAt::Offset(at)) => (StartPosition::At(Offset(at)), ReadRequest::Bounds),
         };
-        if let Some(waiter) = self.begin_subscription(class, shard, start, m.queue_capacity)? {
+        if let Some(waiter) = self.begin_subscription(class, shard, (start, 1), m.queue_capacity)? {
             self.submit(shard, Work::Read(read), Waiter::Subscribe(waiter));
         }
         Ok(())
@@ -83,17 +85,19 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         class: Requested,
         shard: &ShardRoute,
-        start: StartPosition,
+        (start, weight): (StartPosition, usize),
         capacity: Option<u32>,
     ) -> Result<Option<ClientSubscribe>, Refusal> {
         if self.redirect(class, shard) {
             return Ok(None);
         }
-        if self.shared.subscriptions.len() >= self.cx.settings.max_subscriptions {
-            let why = "too many subscriptions on this core";
-            return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+        let tenant = self.cx.tenant(&shard.shard_id.tenant);
+        if !self.shared.subscriptions.try_start(self.cx, tenant, weight) {
+            return Err(Refusal::new(
+                ErrorCode::LimitExceeded,
+                Limit::Subscriptions.text(),
+            ));
         }
-        self.shared.subscriptions.starting += 1;
         self.cx.metrics.subscriptions.add(1);
         Ok(Some(ClientSubscribe {
             origin: self.id,
@@ -102,6 +106,8 @@ impl<H: Host> Stream<'_, H> {
             shard: Arc::clone(&shard.shard_id),
             start,
             capacity,
+            tenant,
+            weight,
         }))
     }
 
@@ -190,6 +196,7 @@ impl<H: Host> Stream<'_, H> {
             since: self.cx.mono,
             read: None,
             waits_for_room: false,
+            share: Share::new(request.tenant, request.weight),
         };
         self.shared.subscriptions.insert(self.cx, subscriber);
         Ok(())

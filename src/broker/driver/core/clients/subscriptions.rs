@@ -1,9 +1,7 @@
 //! Running subscriptions: a cursor each, reading the log at the subscriber's own pace.
 //!
 //! A slow subscriber costs a bounded buffer, holds up nobody and loses nothing. Three bounds are checked
-//! before each read: the bytes queued on its stream, on its connection, and for all clients of the core.
-//! Past the last two it may still have one small batch in flight, so that clients that do not read take
-//! nothing from those that do.
+//! before each read: the bytes queued on its stream, on its connection, and for its tenant ([`EventMemory`]).
 //!
 //! A subscription that starts behind the end of its log is a replay until it has caught up once. Between two reads
 //! it waits for the core's [`ReplayBudget`].
@@ -12,23 +10,26 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::events::{EventMemory, Share};
 use super::requests::owner_of;
 use super::stream::send;
 use crate::admin::lag::SubscriberCursor;
 use crate::auth::Grant;
 use crate::catalog::{NameMap, NameSet};
 use crate::driver::core::context::{
-    Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request, Slots, Throttled,
-    Waiter, WatchRead, Work,
+    ClientSubscribe, Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request,
+    Slots, Throttled, Waiter, WatchRead, Work,
 };
 use crate::driver::core::host::{Host, Network};
 use crate::driver::quic::{ConnId, StreamId, StreamMap};
 use crate::ids::{Generation, Offset, ShardId};
+use crate::limits::SNAPSHOT_KEYS_PER_CORE;
 use crate::metrics::SubscriberEnd;
 use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
 use crate::proto::quota::Direction;
 use crate::proto::replay_budget::ReplayBudget;
+use crate::proto::shares::{Activity, Pool, Queues, Tenant};
 use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
 use crate::proto::MonoTime;
 use crate::wire::client::{ClientOffer, Flags};
@@ -36,8 +37,8 @@ use crate::wire::client::{ClientOffer, Flags};
 /// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
 /// rest of the broker's work is not to wait for all of them.
 const READS_PER_TURN: usize = 1024;
-/// Bytes queued on one connection past which no further events are read for it.
-const CONNECTION_QUEUED_BYTES: usize = 16 << 20;
+/// Subscribers without room that are looked at again in one turn.
+const RECHECKS_PER_TURN: usize = 256;
 
 pub(super) struct Subscriber {
     /// As the client knows it.
@@ -59,6 +60,7 @@ pub(super) struct Subscriber {
     pub waits_for_room: bool,
     pub is_replay: bool,
     pub waits_for_budget: bool,
+    pub share: Share,
 }
 
 /// What makes a subscription the watch of a cache.
@@ -89,21 +91,28 @@ impl Watch {
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     /// Subscribe requests that wait for the bounds of their log.
-    pub(super) starting: usize,
+    starting: usize,
+    /// Starting and running ones, by their weight.
+    counted: Pool,
+    memory: EventMemory,
+    /// Those that were sent something in this turn.
+    sent: Vec<u64>,
     running: Slots<Subscriber>,
     by_stream: NameMap<ConnId, StreamMap<u64>>,
-    reads: VecDeque<(u64, Result<Read, Failure>)>,
+    reads: Queues<(u64, Result<Read, Failure>)>,
     /// Those with something to read and no room for it.
-    waiting: Vec<u64>,
+    waiting: VecDeque<u64>,
+    /// How many of them have not been looked at since there last may have been room.
+    unchecked: usize,
     may_have_room: bool,
     /// Those that wait for their tenant's rate.
     throttled: NameSet<u64>,
     budget: ReplayBudget,
     /// Replays that wait for the budget, with the cost of the batch that each got last.
-    replays: VecDeque<(u64, u64)>,
+    replays: Queues<(u64, u64)>,
     opened: u64,
     /// Of the snapshots that are still being sent.
-    snapshot_keys: usize,
+    snapshot_keys: Pool,
 }
 
 impl Subscriptions {
@@ -149,12 +158,41 @@ impl Subscriptions {
         listing.rows.truncate(listing.limit + 1);
     }
 
-    pub fn snapshot_keys(&self) -> usize {
+    /// Counts a subscription that starts, unless its tenant holds its share.
+    pub(super) fn try_start(
+        &mut self,
+        cx: &Context<impl Host>,
+        tenant: Tenant,
+        weight: usize,
+    ) -> bool {
+        let has_room = self
+            .counted
+            .has_room(tenant, cx.cap(cx.settings.max_subscriptions));
+        if has_room {
+            self.starting += 1;
+            self.counted.take(tenant, weight);
+        }
+        has_room
+    }
+
+    pub(super) fn end_starting(&mut self, request: &ClientSubscribe) {
+        self.starting -= 1;
+        self.counted.release(request.tenant, request.weight);
+    }
+
+    pub(super) fn has_room_for_snapshot(
+        &self,
+        cx: &Context<impl Host>,
+        tenant: Tenant,
+        keys: usize,
+    ) -> bool {
         self.snapshot_keys
+            .fits(tenant, keys, cx.cap(SNAPSHOT_KEYS_PER_CORE))
     }
 
     pub fn has_work(&self) -> bool {
         !self.reads.is_empty()
+            || self.unchecked > 0
             || self.may_have_room && !self.waiting.is_empty()
             || self.budget.has_credit() && !self.replays.is_empty()
     }
@@ -172,12 +210,14 @@ impl Subscriptions {
     pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, mut subscriber: Subscriber) {
         self.opened += 1;
         subscriber.serial = self.opened * u64::from(cx.settings.cores) + u64::from(cx.index);
-        self.snapshot_keys += subscriber.snapshot_keys();
+        let tenant = subscriber.share.tenant;
+        self.counted.take(tenant, subscriber.share.weight);
+        self.snapshot_keys.take(tenant, subscriber.snapshot_keys());
         let (conn, stream) = subscriber.events;
         let waits_for_budget = subscriber.waits_for_budget;
         let token = self.running.insert(subscriber);
         if waits_for_budget {
-            self.replays.push_back((token, 0));
+            self.replays.push(tenant, (token, 0));
         }
         let streams = self.by_stream.entry(conn).or_default();
         streams.insert(stream, token);
@@ -186,8 +226,35 @@ impl Subscriptions {
         self.step(cx, token);
     }
 
-    pub fn handle_read(&mut self, token: u64, read: Result<Read, Failure>) {
-        self.reads.push_back((token, read));
+    pub fn handle_read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        token: u64,
+        read: Result<Read, Failure>,
+    ) {
+        let Some(subscriber) = self.running.get_mut(token) else {
+            return;
+        };
+        let (conn, share) = (subscriber.events.0, &mut subscriber.share);
+        if let Ok(Read::Run { run, .. }) = &read {
+            share.needed = run.payload_bytes();
+            if !self.memory.try_reserve(cx, conn, share, share.needed) {
+                subscriber.read = None;
+                subscriber.cursor.cancel_fetch();
+                return self.step(cx, token);
+            }
+        }
+        share.needed = 0;
+        self.reads.push(share.tenant, (token, read));
+    }
+
+    /// Call after the flush: what has left is no longer counted.
+    pub(super) fn recount_sent(&mut self, cx: &Context<impl Host>) {
+        for token in self.sent.drain(..) {
+            if let Some(it) = self.running.get_mut(token) {
+                self.memory.recount(cx, it.events, &mut it.share);
+            }
+        }
     }
 
     /// What was queued on a stream of any kind has left.
@@ -241,43 +308,26 @@ impl Subscriptions {
     }
 
     /// Room can appear without an event, as when a connection closes.
-    pub fn housekeep(&mut self) {
+    pub fn housekeep(&mut self, cx: &Context<impl Host>) {
+        self.memory.housekeep(cx);
         self.may_have_room = true;
     }
 
     /// Once a turn: sends what was read and starts the next reads.
     pub fn run(&mut self, cx: &mut Context<impl Host>) {
-        if self.may_have_room {
-            for token in std::mem::take(&mut self.waiting) {
-                if let Some(subscriber) = self.running.get_mut(token) {
-                    subscriber.waits_for_room = false;
-                    self.step(cx, token);
-                }
-            }
-            self.may_have_room = false;
-        }
+        self.recheck_waiting(cx);
         for _ in 0..READS_PER_TURN {
-            let Some((token, read)) = self.reads.pop_front() else {
+            let Some((token, read)) = self
+                .reads
+                .pop(|it| cx.start_slice(it, Activity::Delivering))
+            else {
                 break;
             };
-            if let Some(subscriber) = self.running.get_mut(token) {
-                self.snapshot_keys -= subscriber.snapshot_keys();
-                if let (true, Ok(Read::Run { run, readable_end })) = (subscriber.is_replay, &read) {
-                    subscriber.is_replay = run.next_offset() < *readable_end;
-                    subscriber.waits_for_budget = subscriber.is_replay;
-                    let cost = ReplayBudget::cost(run.records(), run.payload_bytes());
-                    match subscriber.is_replay {
-                        true => self.replays.push_back((token, cost)),
-                        false => self.budget.spend(cost),
-                    }
-                }
-                subscriber.handle_read(cx, read);
-                self.snapshot_keys += subscriber.snapshot_keys();
-                self.step(cx, token);
-            }
+            self.send_read(cx, token, read);
         }
-        while self.budget.has_credit() {
-            let Some((token, cost)) = self.replays.pop_front() else {
+        cx.end_slice();
+        for _ in 0..READS_PER_TURN {
+            let Some((token, cost)) = self.replays.pop(|_| self.budget.has_credit()) else {
                 break;
             };
             if let Some(subscriber) = self.running.get_mut(token) {
@@ -288,12 +338,58 @@ impl Subscriptions {
         }
     }
 
-    fn step(&mut self, cx: &mut Context<impl Host>, token: u64) {
-        let subscriber = self.running.get_mut(token);
-        let Some(subscriber) = subscriber.filter(|it| !it.waits_for_budget) else {
+    fn recheck_waiting(&mut self, cx: &mut Context<impl Host>) {
+        let begins = self.unchecked == 0 && self.may_have_room;
+        if begins {
+            self.unchecked = self.waiting.len();
+        }
+        // Those that go back to waiting now have queued nothing that could leave.
+        let may_have_room = self.may_have_room && !begins;
+        for _ in 0..self.unchecked.min(RECHECKS_PER_TURN) {
+            self.unchecked -= 1;
+            let Some(token) = self.waiting.pop_front() else {
+                continue;
+            };
+            if let Some(subscriber) = self.running.get_mut(token) {
+                subscriber.waits_for_room = false;
+                self.step(cx, token);
+            }
+        }
+        self.may_have_room = may_have_room;
+    }
+
+    fn send_read(&mut self, cx: &mut Context<impl Host>, token: u64, read: Result<Read, Failure>) {
+        let Some(subscriber) = self.running.get_mut(token) else {
             return;
         };
-        let ((conn, stream), cursor) = (subscriber.events, &mut subscriber.cursor);
+        let (tenant, keys) = (subscriber.share.tenant, subscriber.snapshot_keys());
+        if let (true, Ok(Read::Run { run, readable_end })) = (subscriber.is_replay, &read) {
+            subscriber.is_replay = run.next_offset() < *readable_end;
+            subscriber.waits_for_budget = subscriber.is_replay;
+            let cost = ReplayBudget::cost(run.records(), run.payload_bytes());
+            match subscriber.is_replay {
+                true => self.replays.push(tenant, (token, cost)),
+                false => self.budget.spend(cost),
+            }
+        }
+        subscriber.handle_read(cx, read);
+        self.snapshot_keys
+            .replace(tenant, keys, subscriber.snapshot_keys());
+        self.memory.reserve(&mut subscriber.share, 0);
+        self.sent.push(token);
+        self.step(cx, token);
+    }
+
+    fn step(&mut self, cx: &mut Context<impl Host>, token: u64) {
+        let Some(subscriber) = self.running.get_mut(token) else {
+            return;
+        };
+        let (conn, share) = (subscriber.events.0, &mut subscriber.share);
+        let queued = self.memory.recount(cx, subscriber.events, share);
+        if subscriber.waits_for_budget {
+            return;
+        }
+        let cursor = &mut subscriber.cursor;
         let meter = cx.meters.by_tenant.get(&subscriber.shard.tenant);
         let limited = meter.filter(|it| it.is_limited()).cloned();
         if let Some(meter) = limited.as_ref().filter(|_| subscriber.read.is_none()) {
@@ -306,12 +402,23 @@ impl Subscriptions {
         }
         // Small batches keep the waits of a throttled tenant short.
         let is_full = limited.is_some_and(|it| it.is_near_limit(Direction::Out, cx.mono))
-            || cx.pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
-            || cx.pump.all_queued_bytes() >= cx.settings.client_queued_bytes;
+            || self.memory.is_held_back(cx, conn, share);
         cursor.set_held_back(is_full);
-        cursor.on_untaken(cx.pump.queued_bytes(conn, stream));
+        cursor.on_untaken(queued);
         let limits = cx.limits.subscriptions;
-        let (Offset(from), max_bytes) = match cursor.poll_step() {
+        let mut next = cursor.poll_step();
+        let reads = matches!(
+            next,
+            SubscriptionStep::Fetch { .. } | SubscriptionStep::AwaitRecords
+        );
+        if reads
+            && subscriber.read.is_none()
+            && !self.memory.try_reserve(cx, conn, share, share.needed)
+        {
+            cursor.cancel_fetch();
+            next = SubscriptionStep::AwaitRoom;
+        }
+        let (Offset(from), max_bytes) = match next {
             SubscriptionStep::Fetch {
                 from, max_bytes, ..
             } => (from, max_bytes),
@@ -322,7 +429,7 @@ impl Subscriptions {
             SubscriptionStep::AwaitRecords => (cursor.next_offset(), limits.batch_bytes),
             SubscriptionStep::AwaitRoom => {
                 if !std::mem::replace(&mut subscriber.waits_for_room, true) {
-                    self.waiting.push(token);
+                    self.waiting.push_back(token);
                     // What this turn queued leaves at its end, without an event if nothing holds it back.
                     self.may_have_room = true;
                 }
@@ -358,7 +465,10 @@ impl Subscriptions {
             cx.cancel(subscriber.core, &subscriber.shard, id);
         }
         self.throttled.remove(&token);
-        self.snapshot_keys -= subscriber.snapshot_keys();
+        let (keys, share) = (subscriber.snapshot_keys(), subscriber.share);
+        self.snapshot_keys.release(share.tenant, keys);
+        self.counted.release(share.tenant, share.weight);
+        self.memory.end(cx, subscriber.events, share);
         cx.metrics.subscriptions.sub(1);
         cx.metrics.subscriptions_ended.inc(why);
     }

@@ -14,14 +14,14 @@ use crate::catalog::RouteTable;
 use crate::driver::core::context::{ClientSubscribe, Context, Failure, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::ids::Offset;
-use crate::limits::SNAPSHOT_KEYS_PER_CORE;
+use crate::limits::Limit;
 use crate::proto::cache::watch::WatchFilter;
 use crate::proto::cache::{CacheReply, CacheRequest, Operation, WatchStart};
 use crate::proto::client_code::invalid;
 use crate::proto::client_session::Requested;
 use crate::proto::subscription::{Readable, StartPosition};
 use crate::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
-use crate::wire::client::{ErrorCode, Refusal};
+use crate::wire::client::Refusal;
 use crate::wire::routing::{shard_for_key, Routing};
 
 impl<H: Host> Stream<'_, H> {
@@ -62,7 +62,9 @@ impl<H: Host> Stream<'_, H> {
         };
         check_sizes(key.len(), 0)?;
         let shard = shard_at(route, shard)?;
-        if let Some(waiter) = self.begin_subscription(class, shard, position, None)? {
+        // A watch keeps its key in memory, so one with a long key counts as several.
+        let weight = 1 + key.len() / 1024;
+        if let Some(waiter) = self.begin_subscription(class, shard, (position, weight), None)? {
             let (key, operation) = (Arc::<str>::from(key), Operation::Watch { is_prefix, start });
             let filter = WatchFilter {
                 key: Arc::clone(&key),
@@ -70,7 +72,7 @@ impl<H: Host> Stream<'_, H> {
             };
             self.submit(
                 shard,
-                Work::Cache(CacheRequest { key, operation }),
+                Work::Cache(CacheRequest { key, operation }, 0),
                 Waiter::Watch(Box::new((waiter, filter))),
             );
         }
@@ -105,10 +107,11 @@ impl<H: Host> Stream<'_, H> {
             (start, opened.snapshot) = (StartPosition::At(Offset(0)), None);
         }
         let values = opened.snapshot.as_ref().map(|it| it.len());
-        if self.shared.subscriptions.snapshot_keys() + values.unwrap_or(0) > SNAPSHOT_KEYS_PER_CORE
+        let subscriptions = &self.shared.subscriptions;
+        if values
+            .is_some_and(|keys| !subscriptions.has_room_for_snapshot(self.cx, request.tenant, keys))
         {
-            let why = "too many watches are still being sent their current values";
-            return Err(Refusal::new(ErrorCode::Overloaded, why).with_retry_after_ms(1000));
+            return Err(Failure::Full(Limit::Snapshots).to_client(false));
         }
         let (end, is_retained) = (Offset(opened.end), request.start == StartPosition::Earliest);
         let log = Readable {

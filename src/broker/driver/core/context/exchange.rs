@@ -2,7 +2,8 @@
 //!
 //! For a shard of this core both wait in local queues, which the loop empties after every input.
 //! A request that finds the queue to another core full is refused as overload. A reply never is: it
-//! waits in a backlog that cannot grow beyond the requests the other core has outstanding here.
+//! waits in a backlog that cannot grow beyond the requests the other core has outstanding here. Another
+//! tenant may have filled the queue, so each of several has some places in the backlog too.
 //!
 //! Invariant INV-2: a waiter gets one reply; a request id that was used names nothing.
 
@@ -12,6 +13,11 @@ use std::sync::Arc;
 use super::{Context, CoreMessage, Failure, Reply, Request, Slots, Waiter, Work};
 use crate::driver::core::host::{Host, Mesh};
 use crate::ids::{Generation, ShardId};
+use crate::limits::Limit;
+use crate::proto::shares::{Pool, Tenant};
+
+/// Requests that wait for a full queue to another core, of all tenants together.
+const BACKLOG_REQUESTS: usize = 4096;
 
 /// Where a reply goes: the requesting core, and the request id there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -27,8 +33,9 @@ pub(super) struct Exchange {
     reads: usize,
     requests: VecDeque<(Ticket, Request)>,
     replies: VecDeque<(u64, Reply)>,
-    /// By receiving core.
-    backlog: Vec<VecDeque<CoreMessage>>,
+    /// By receiving core, each with the tenant whose place it takes.
+    backlog: Vec<VecDeque<(CoreMessage, Option<Tenant>)>>,
+    places: Pool,
 }
 
 impl Exchange {
@@ -45,21 +52,33 @@ impl<H: Host> Context<H> {
     pub fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
         let is_read = waiter.is_read();
         let ticket = self.ticket(waiter);
+        let tenant = self
+            .has_several_tenants()
+            .then(|| self.tenant(&request.shard.tenant));
+        let cap = self.cap(BACKLOG_REQUESTS);
         match self.send_request(core, ticket, request) {
             Ok(()) => {}
             Err(message) if is_read => self.defer(core, message),
-            Err(_) => {
-                self.metrics.lane_full.inc();
-                self.reply(ticket, Err(Failure::Overloaded));
-            }
+            Err(message) => match tenant.filter(|it| self.exchange.places.has_room(*it, cap)) {
+                Some(tenant) => {
+                    self.exchange.places.take(tenant, 1);
+                    self.exchange.backlog[usize::from(core)].push_back((message, Some(tenant)));
+                }
+                None => {
+                    self.metrics.lane_full.inc();
+                    self.reply(ticket, Err(Failure::Full(Limit::CoreQueue)));
+                }
+            },
         }
         ticket.id
     }
 
     /// Withdraws a read or a poll, unless it has been answered.
     pub fn cancel(&mut self, core: u16, shard: &Arc<ShardId>, id: u64) {
-        if self.take_waiter(id).is_none() {
-            return;
+        match self.take_waiter(id) {
+            Some(Waiter::Group(poll)) => self.release_room(poll.room),
+            Some(_) => {}
+            None => return,
         }
         let request = Request {
             shard: Arc::clone(shard),
@@ -120,10 +139,13 @@ impl<H: Host> Context<H> {
 
     pub fn send_backlog(&mut self) {
         for (core, queue) in self.exchange.backlog.iter_mut().enumerate() {
-            while let Some(message) = queue.pop_front() {
+            while let Some((message, tenant)) = queue.pop_front() {
                 if let Err(message) = self.port.try_send(core, message) {
-                    queue.push_front(message);
+                    queue.push_front((message, tenant));
                     break;
+                }
+                if let Some(tenant) = tenant {
+                    self.exchange.places.release(tenant, 1);
                 }
                 self.metrics.lane_sent.inc();
             }
@@ -150,6 +172,6 @@ impl<H: Host> Context<H> {
     }
 
     fn defer(&mut self, to: u16, message: CoreMessage) {
-        self.exchange.backlog[usize::from(to)].push_back(message);
+        self.exchange.backlog[usize::from(to)].push_back((message, None));
     }
 }

@@ -9,6 +9,7 @@ use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::ShardId;
 use crate::proto::cache::record::{is_copy, is_delete};
+use crate::proto::shares::Tenant;
 
 /// Rounds of housekeeping for which a disk refuses publishes until it is reported as full. Retention may be about
 /// to make room.
@@ -19,16 +20,23 @@ const LEADERS_KNOW_AFTER: u32 = FULL_AFTER + 2;
 #[derive(Default)]
 pub(super) struct Held {
     by_shard: NameMap<Arc<ShardId>, Vec<LogRef>>,
-    kinds: NameMap<LogRef, LogKind>,
+    kinds: NameMap<LogRef, (LogKind, Tenant)>,
     full_rounds: u32,
 }
 
 impl<H: Host> Context<H> {
     pub(super) fn note_held(&mut self, shard: &Arc<ShardId>, kind: LogKind, log: LogRef) {
-        if self.held.kinds.insert(log, kind).is_none() {
+        let tenant = self.tenant(&shard.tenant);
+        if self.held.kinds.insert(log, (kind, tenant)).is_none() {
             let logs = self.held.by_shard.entry(Arc::clone(shard));
             logs.or_default().push(log);
         }
+    }
+
+    /// Whose data a log holds. Positions and dead letters are the broker's bookkeeping, and count as nobody's.
+    pub fn tenant_of_log(&self, log: LogRef) -> Option<Tenant> {
+        let (kind, tenant) = self.held.kinds.get(&log)?;
+        (!matches!(kind, LogKind::Cursors | LogKind::DeadLetters)).then_some(*tenant)
     }
 
     pub fn held_shards(&self) -> impl Iterator<Item = (&Arc<ShardId>, &[LogRef])> {
@@ -64,7 +72,7 @@ impl<H: Host> Context<H> {
         mut records: impl Iterator<Item = &'a [u8]> + Clone,
         writer: &Writer,
     ) -> Option<ReserveUse> {
-        match (self.held.kinds.get(&log)?, writer) {
+        match (self.held.kinds.get(&log)?.0, writer) {
             (LogKind::Cursors | LogKind::DeadLetters, _) => Some(ReserveUse::Essential),
             (LogKind::Cache, _) if records.clone().all(is_delete) => Some(ReserveUse::Essential),
             // Compaction and retention copy a little in order to free more.

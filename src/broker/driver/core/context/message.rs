@@ -89,10 +89,13 @@ pub enum Work {
     Read(ReadRequest),
     Watch(WatchRead),
     Inspect(Inspection),
-    Cache(CacheRequest),
+    /// With the bytes of a value that its answer has room for.
+    Cache(CacheRequest, usize),
     Group {
         group: Arc<str>,
         op: GroupOp,
+        /// Bytes that its answer has room for.
+        room: usize,
     },
     /// A consumer group's write to one of its two logs.
     GroupWrite(CacheLog, CacheRequest),
@@ -117,7 +120,7 @@ impl Work {
         match self {
             Self::Append(payloads, _) => payloads.as_wire().len(),
             Self::Stream(op, _) => op.held_bytes(),
-            Self::Cache(op) | Self::GroupWrite(_, op) => op.held_bytes(),
+            Self::Cache(op, _) | Self::GroupWrite(_, op) => op.held_bytes(),
             Self::Read(_)
             | Self::Watch(_)
             | Self::Inspect(_)

@@ -4,6 +4,8 @@
 //! The context never calls a part. It queues, and the loop delivers.
 
 mod agreement;
+mod answers;
+mod disk_reads;
 mod event_run;
 mod exchange;
 mod former;
@@ -14,6 +16,7 @@ mod retention;
 mod slots;
 mod storage;
 mod streams;
+mod tenants;
 mod timers;
 mod waiter;
 
@@ -31,6 +34,7 @@ use crate::metrics::CoreMetrics;
 use crate::proto::MonoTime;
 
 pub(crate) use agreement::SharedAgreement;
+pub(super) use answers::Room;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
@@ -73,6 +77,9 @@ pub(crate) struct Context<H: Host> {
     /// Streams with bytes left unread by a quantum or a bound.
     pub read_again: Vec<(ConnId, StreamId)>,
 
+    answers: answers::Answers,
+    disk_reads: disk_reads::DiskReads,
+    tenants: tenants::Tenants,
     exchange: exchange::Exchange,
     held: held::Held,
     io: storage::LogIo,
@@ -107,6 +114,9 @@ impl<H: Host> Context<H> {
             timers: timers::Timers::default(),
             meters: meters::Meters::default(),
             read_again: Vec::new(),
+            answers: answers::Answers::default(),
+            disk_reads: disk_reads::DiskReads::default(),
+            tenants: tenants::Tenants::of(&setup.catalog),
             exchange: exchange::Exchange::new(settings.cores),
             held: held::Held::default(),
             io: storage::LogIo::default(),
@@ -129,6 +139,7 @@ impl<H: Host> Context<H> {
     pub fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
         self.routes = Arc::new(RouteTable::build(catalog, &self.me, self.settings.cores));
         self.verifier.replace_keys(catalog);
+        self.tenants.add(catalog);
         self.reset_retention();
     }
 

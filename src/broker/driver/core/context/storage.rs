@@ -1,13 +1,13 @@
 //! The logs a core has open, and whose each write and disk read in flight is.
 //!
-//! Bound: disk reads take a quarter of the queue depth at most; the rest wait their turn.
+//! Tenants share the append queue. The broker's bookkeeping has room beyond it.
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
-    AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError,
+    AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError, ReserveUse,
 };
 
 use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
@@ -15,9 +15,7 @@ use crate::admin::ShardFailure;
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, Offset, ShardId, ShardKind};
-
-/// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
-const MAX_DISK_READS: usize = 192;
+use crate::proto::shares::{Pool, Tenant};
 
 /// Whose write it is.
 pub(crate) enum Writer {
@@ -101,22 +99,15 @@ pub(crate) enum Reader {
 
 pub(crate) type ReadResult = Result<ReadBatch, ReadError>;
 
-struct DiskRead {
-    shard: Arc<ShardId>,
-    log: LogRef,
-    from: u64,
-    max_bytes: usize,
-    reader: Reader,
-}
-
 #[derive(Default)]
 pub(super) struct LogIo {
     main_logs: NameMap<Arc<ShardId>, LogRef>,
     shards: NameMap<LogRef, Arc<ShardId>>,
     failures: NameMap<Arc<ShardId>, ShardFailure>,
-    writes: Slots<Writer>,
-    reads: Slots<DiskRead>,
-    queued_reads: VecDeque<DiskRead>,
+    /// Each with the bytes that it counts as in `queued_bytes`.
+    writes: Slots<(Writer, Tenant, usize)>,
+    /// Counted only while there are several tenants.
+    queued_bytes: Pool,
 }
 
 impl<H: Host> Context<H> {
@@ -201,11 +192,42 @@ impl<H: Host> Context<H> {
             true => self.reserve_use(log, records.clone(), &writer),
             false => None,
         };
-        let token = self.io.writes.insert(writer);
-        let queued =
+        let (tenant, bytes) = self.queue_share(log, records.clone())?;
+        self.io.queued_bytes.take(tenant, bytes);
+        let token = self.io.writes.insert((writer, tenant, bytes));
+        let append = |reserve| {
+            let records = records.clone();
             self.storage
-                .append((log, reserve), generation, now_us, records, labels, token);
+                .append((log, reserve), generation, now_us, records, labels, token)
+        };
+        let queued = match append(reserve) {
+            Err(AppendError::Overloaded) if self.tenant_of_log(log).is_none() => {
+                append(Some(ReserveUse::Essential))
+            }
+            queued => queued,
+        };
         queued.inspect_err(|_| _ = self.take_writer(token))
+    }
+
+    /// What records take of their tenant's share of the append queue.
+    fn queue_share<'a>(
+        &self,
+        log: LogRef,
+        records: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<(Tenant, usize), AppendError> {
+        let shared = self.has_several_tenants().then(|| self.tenant_of_log(log));
+        let Some(tenant) = shared.flatten() else {
+            return Ok((Tenant::NONE, 0));
+        };
+        let bytes = records.map(|it| it.len() + RECORD_HEADER_BYTES).sum();
+        let (pool, cap) = (
+            &self.io.queued_bytes,
+            self.cap(self.storage.max_queued_bytes()),
+        );
+        match pool.held_by(tenant) == 0 || pool.fits(tenant, bytes, cap) {
+            true => Ok((tenant, bytes)),
+            false => Err(AppendError::Overloaded),
+        }
     }
 
     /// The same for a control event.
@@ -215,62 +237,19 @@ impl<H: Host> Context<H> {
         event: ControlEvent<'_>,
         writer: Writer,
     ) -> Result<(), AppendError> {
-        let token = self.io.writes.insert(writer);
+        let token = self.io.writes.insert((writer, Tenant::NONE, 0));
         let queued = self.storage.control(log, event, self.wall_us, token);
         queued.inspect_err(|_| _ = self.take_writer(token))
     }
 
     pub fn take_writer(&mut self, token: u64) -> Option<Writer> {
-        self.io.writes.remove(token)
+        let (writer, tenant, bytes) = self.io.writes.remove(token)?;
+        self.io.queued_bytes.release(tenant, bytes);
+        Some(writer)
     }
 
     pub fn pending_writes(&self) -> usize {
         self.io.writes.len()
-    }
-
-    /// Reads durable records, committed or not.
-    pub fn read_disk(
-        &mut self,
-        shard: &Arc<ShardId>,
-        log: LogRef,
-        from: u64,
-        max_bytes: usize,
-        reader: Reader,
-    ) {
-        self.io.queued_reads.push_back(DiskRead {
-            shard: Arc::clone(shard),
-            log,
-            from,
-            max_bytes,
-            reader,
-        });
-        self.start_disk_read();
-    }
-
-    fn start_disk_read(&mut self) {
-        // The rest of the ring is for commits and for reading ahead.
-        if self.io.reads.len() >= (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS) {
-            return;
-        }
-        if let Some(read) = self.io.queued_reads.pop_front() {
-            let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
-            let token = self.io.reads.insert(read);
-            self.storage.start_read(log, from, max_bytes, token);
-        }
-    }
-
-    pub fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
-        let (token, result) = self.storage.poll_read()?;
-        let read = self.io.reads.remove(token)?;
-        self.start_disk_read();
-        match &result {
-            Ok(_) | Err(ReadError::Trimmed { .. }) => {}
-            Err(error) => {
-                tracing::error!(shard = %read.shard, from = read.from, %error, "a read failed")
-            }
-        }
-        let end = self.storage.durable_tail(read.log);
-        Some((read.reader, result.map(|batch| clip(batch, end))))
     }
 }
 

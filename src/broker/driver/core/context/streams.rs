@@ -18,10 +18,21 @@ impl<H: Host> Context<H> {
         &mut self,
         conn: ConnId,
         stream: StreamId,
+        each: impl FnMut(Bytes),
+    ) -> (u64, ReadEnd) {
+        self.read_stream_up_to((conn, stream), READ_QUANTUM_BYTES, each)
+    }
+
+    /// The same with a quantum that may be smaller.
+    pub fn read_stream_up_to(
+        &mut self,
+        (conn, stream): (ConnId, StreamId),
+        max_bytes: usize,
         mut each: impl FnMut(Bytes),
     ) -> (u64, ReadEnd) {
+        let max_bytes = max_bytes.min(READ_QUANTUM_BYTES);
         let mut bytes = 0;
-        let end = self.pump.read_each(conn, stream, READ_QUANTUM_BYTES, |it| {
+        let end = self.pump.read_each(conn, stream, max_bytes, |it| {
             bytes += it.len() as u64;
             each(it);
         });
@@ -32,7 +43,11 @@ impl<H: Host> Context<H> {
     }
 
     pub fn has_unsent_backlog(&self, (conn, stream): (ConnId, StreamId)) -> bool {
-        self.pump.queued_bytes(conn, stream) >= MAX_UNSENT_BYTES
+        Self::is_backlog(self.pump.queued_bytes(conn, stream))
+    }
+
+    pub fn is_backlog(queued_bytes: usize) -> bool {
+        queued_bytes >= MAX_UNSENT_BYTES
     }
 
     /// Takes the streams without a backlog out of `paused`, to be read again.

@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::Room;
 use crate::driver::quic::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::proto::cache::watch::WatchFilter;
+use crate::proto::cache::CacheRequest;
 use crate::proto::client_session::{OwedId, Requested};
 use crate::proto::forward::ForwardOp;
+use crate::proto::group::GroupOp;
+use crate::proto::shares::Tenant;
 use crate::proto::stream::{StateAt, TimeSearch};
 use crate::proto::subscription::StartPosition;
 use crate::wire::client::messages::StreamRecord;
@@ -21,7 +25,7 @@ pub(crate) enum Waiter {
     Query(Box<ClientQuery>),
     Watch(Box<(ClientSubscribe, WatchFilter)>),
     Cache(Box<ClientCache>),
-    Group(ClientGroup),
+    Group(Box<ClientGroup>),
     Subscription {
         token: u64,
     },
@@ -94,6 +98,9 @@ pub(crate) struct ClientCache {
     pub key: Arc<str>,
     pub request_id: Option<u64>,
     pub bytes: usize,
+    pub room: Room,
+    /// Of a get or a delete, which is sent again if its answer needs more room.
+    pub again: Option<(Arc<ShardId>, CacheRequest)>,
 }
 
 /// A group request taken from a client and not answered yet.
@@ -105,6 +112,11 @@ pub(crate) struct ClientGroup {
     pub core: u16,
     pub shard: Arc<ShardId>,
     pub features: Features,
+    pub room: Room,
+    /// For sending it again if its answer needs more room.
+    pub group: Arc<str>,
+    pub op: GroupOp,
+    pub taken_at: Instant,
 }
 
 /// A subscribe request that waits for the bounds of its log.
@@ -116,6 +128,9 @@ pub(crate) struct ClientSubscribe {
     pub start: StartPosition,
     /// Batches that the client wants queued for it at most.
     pub capacity: Option<u32>,
+    /// Whose share of `max-subscriptions` it counts against, and as how many.
+    pub tenant: Tenant,
+    pub weight: usize,
 }
 
 /// A request for a shard's leader, or of an operator, that is not answered yet.
@@ -126,6 +141,7 @@ pub(crate) struct ClientQuery {
     pub core: u16,
     pub shard: Arc<ShardId>,
     pub bytes: usize,
+    pub room: Room,
     pub query: Query,
 }
 
@@ -160,5 +176,7 @@ pub(crate) struct PeerRequest {
     /// It came as kind 34, and is answered with a version.
     pub is_conditional: bool,
     pub replication_bytes: usize,
+    /// Whose forward it is.
+    pub tenant: Tenant,
     pub read_at: Instant,
 }

@@ -44,6 +44,16 @@ impl ForwardBody {
         }
     }
 
+    /// The bytes of the answer, if they are many.
+    pub(super) fn large_answer_bytes(&self) -> Option<u32> {
+        match &self.work {
+            ForwardWork::Cache(_, client) if client.room.is_large() => {
+                client.room.bytes.try_into().ok()
+            }
+            ForwardWork::Cache(..) | ForwardWork::Publish(..) => None,
+        }
+    }
+
     /// Whether it travels as kind 34, which has no older layout.
     pub(super) fn is_versioned(&self) -> bool {
         matches!(&self.work, ForwardWork::Cache(request, _) if request.is_versioned())
@@ -113,8 +123,12 @@ impl ForwardBody {
                 let ack = AckMode::OnCommit;
                 forward_publish_parts_in(scratch, correlation, &shard, ack, payloads, credential)
             }
-            ForwardWork::Cache(request, _) => {
-                let (op, ttl_ms, value) = request.wire_parts();
+            ForwardWork::Cache(request, client) => {
+                let (op, mut ttl_ms, value) = request.wire_parts();
+                if request.returns_value() {
+                    // Other brokers read this field only for a put; ours take it as the room for the answer.
+                    ttl_ms = client.room.bytes as u64;
+                }
                 let mut op = CacheOp {
                     correlation,
                     shard,

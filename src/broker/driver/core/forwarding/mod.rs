@@ -19,7 +19,7 @@ use super::context::{
     peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
 };
 use super::host::Host;
-use super::links::{ForwardEvent, Links, Publish, Requester};
+use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::driver::quic::{ConnId, StreamId};
@@ -48,6 +48,8 @@ struct Pending {
     held: Option<ForwardKind>,
     /// Cache operations have none.
     chain: Option<ChainId>,
+    /// What the current attempt takes of its link.
+    place: Option<LinkPlace>,
 }
 
 #[derive(Default)]
@@ -101,6 +103,7 @@ impl Forwards {
             sent_at: cx.now,
             held: None,
             chain,
+            place: None,
         });
         self.step(cx, links, id, step);
         // At once: the next publish of the chain must see which stream this one took.
@@ -270,7 +273,13 @@ impl Forwards {
             Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
-            Err(failure) => SendResult::Error(PeerError::bare(failure.to_peer().0)),
+            Err(failure) => SendResult::Error(PeerError {
+                detail: match failure {
+                    Failure::NeedsRoom(bytes) => Failure::room_detail(bytes).into(),
+                    _ => failure.to_peer().1.into(),
+                },
+                ..PeerError::bare(failure.to_peer().0)
+            }),
         };
         self.handle_result(cx, links, id, ForwardKind::Authorized, result);
     }
@@ -281,11 +290,20 @@ impl Forwards {
         links: &mut Links,
         id: u64,
         sent_as: ForwardKind,
-        result: SendResult<PeerReply>,
+        mut result: SendResult<PeerReply>,
     ) {
         let Some(pending) = self.pending.get_mut(id) else {
             return;
         };
+        if let Some(place) = pending.place.take() {
+            links.release_place(place);
+        }
+        if let SendResult::Error(error) = &mut result {
+            // This code ends the forward: the client's side has to reserve more before it is sent again.
+            if Failure::of_room_detail(&error.detail).is_some() {
+                error.code = PeerCode::Malformed;
+            }
+        }
         let is_unsupported =
             matches!(&result, SendResult::Error(it) if it.code == PeerCode::UnsupportedKind);
         if is_unsupported && pending.body.drop_version() {
@@ -323,6 +341,8 @@ impl Forwards {
         }
         match &outcome {
             Outcome::Done { .. } => m.forwards_acked.add(n),
+            Outcome::Refused(Refused::Peer(error))
+                if Failure::of_room_detail(&error.detail).is_some() => {}
             Outcome::Refused(Refused::Peer(error)) => {
                 m.forwards_refused.add(peer_code(error.code), n)
             }
@@ -391,6 +411,8 @@ impl Pending {
             return Err(NotSentCause::Unreachable);
         }
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
+        let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
+        self.place = Some(place.ok_or(NotSentCause::InFlightFull)?);
         let is_retry = self.machine.attempts() > 1;
         if is_retry {
             cx.metrics.forwards_retried.add(self.body.requests());
@@ -398,11 +420,13 @@ impl Pending {
         self.sent_at = cx.now;
         let mut pin = self.chain.and_then(|chain| orders.pin(chain, id));
         // The next of the chain may come before this one is written, so the stream is chosen now.
-        if pin.is_none() && (is_retry || !links.is_up(link)) {
+        // A large answer must not hold up the answers on a stream for small requests either.
+        let answer_bytes = self.body.large_answer_bytes();
+        if pin.is_none() && (is_retry || !links.is_up(link) || answer_bytes.is_some()) {
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.body.origin);
             let limits = &cx.settings.link_limits;
             let streams = Streams::new(limits.streams, limits.large_request_bytes);
-            pin = Some(streams.by_key(bytes, hash));
+            pin = Some(streams.by_key(answer_bytes.unwrap_or(bytes), hash));
         }
         if let (Some(chain), Some(slot)) = (self.chain, pin) {
             orders.note_slot(chain, slot);
@@ -429,7 +453,7 @@ impl Pending {
             ForwardWork::Publish(payloads, _) => {
                 Work::Append(payloads.clone(), Arc::clone(&self.body.grant))
             }
-            ForwardWork::Cache(request, _) => Work::Cache(request.clone()),
+            ForwardWork::Cache(request, client) => Work::Cache(request.clone(), client.room.bytes),
         };
         let shard = Arc::clone(&self.body.shard_id);
         let core = cx.routes.shard(&shard).map_or(cx.index, |it| it.core.0);

@@ -8,7 +8,7 @@
 //! so claims and polls go on.
 //!
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
-//! be loaded. Past any of them requests are refused.
+//! be loaded. Past its share of any of them, a tenant's requests are refused.
 
 mod report;
 mod run;
@@ -20,17 +20,18 @@ use std::time::{Duration, Instant};
 use storage_uring::LogRef;
 
 use super::caches::Caches;
-use super::context::{Context, Failure, GroupKey, Response, Slots, Ticket};
+use super::context::{Context, Failure, GroupKey, Slots, Ticket};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
-use crate::limits::{MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use crate::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
 use crate::proto::cache::CacheLog;
 use crate::proto::group::entry::{restore, KnownEnds};
 use crate::proto::group::progress::Progress;
 use crate::proto::group::{Group, GroupAction, GroupOp, GroupRefusal};
 use crate::proto::replication::leader::Readable;
+use crate::proto::shares::{Pool, Tenant};
 use crate::proto::MonoTime;
 
 /// Requests of one core that wait for the logs of their groups, and for how long.
@@ -42,7 +43,7 @@ pub(crate) struct Groups {
     /// When the gauge of the largest lag is updated next.
     lag_due: crate::proto::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
-    running: usize,
+    running: Pool,
     last_serial: u64,
     /// Writes in flight of ended groups, which are not restored before their logs show them.
     ending: NameMap<GroupKey, usize>,
@@ -51,12 +52,15 @@ pub(crate) struct Groups {
     /// The group and number of each poll, to cancel it.
     polls: NameMap<Ticket, (GroupKey, u64)>,
     waiting: Vec<GroupRequest>,
-    /// Records that all groups hold, as last counted.
-    held: usize,
+    /// Records that the groups hold.
+    held: Pool,
 }
 
 struct Running {
     machine: Group,
+    tenant: Tenant,
+    /// Its records, as they are counted in the pool.
+    held: usize,
     /// Tells it from earlier machines of the same group, whose reads may still return.
     serial: u64,
     writes_in_flight: usize,
@@ -69,6 +73,7 @@ pub(crate) struct GroupRequest {
     pub key: GroupKey,
     pub generation: Generation,
     pub op: GroupOp,
+    pub room: usize,
     pub since: Instant,
 }
 
@@ -81,9 +86,44 @@ impl Groups {
     ) {
         match self.open(cx, caches, &request.key, request.generation) {
             Ok(Some(log)) => self.serve(cx, log, request),
-            Ok(None) if self.waiting.len() < MAX_WAITING => self.waiting.push(request),
+            Ok(None) if self.may_wait(cx, &request.key.0) => self.waiting.push(request),
             Ok(None) => cx.reply(request.ticket, Err(Failure::NotReady)),
             Err(failure) => cx.reply(request.ticket, Err(failure)),
+        }
+    }
+
+    fn may_wait(&self, cx: &Context<impl Host>, shard: &ShardId) -> bool {
+        let own = self
+            .waiting
+            .iter()
+            .filter(|it| it.key.0.tenant == shard.tenant);
+        cx.cap(MAX_WAITING).admits(own.count(), self.waiting.len())
+    }
+
+    /// Whether the tenant may have one more group in memory.
+    fn check_room(
+        &self,
+        cx: &Context<impl Host>,
+        caches: &Caches,
+        (shard, group): &GroupKey,
+    ) -> Result<Tenant, Limit> {
+        let tenant = cx.tenant(&shard.tenant);
+        let cursors = caches.index(&(Arc::clone(shard), CacheLog::Cursors));
+        let is_stored = cursors
+            .and_then(|it| it.values())
+            .is_some_and(|it| it.contains(group));
+        if !self.running.has_room(tenant, cx.cap(MAX_GROUPS_PER_CORE)) {
+            Err(Limit::Groups)
+        } else if !self
+            .held
+            .has_room(tenant, cx.cap(2 * MAX_GROUP_HELD_PER_CORE))
+        {
+            // Twice what stops polls, so that a group can still be restored to have its records settled.
+            Err(Limit::GroupRecords)
+        } else if !is_stored && !caches.has_room_for_group(cx, tenant) {
+            Err(Limit::StoredGroups)
+        } else {
+            Ok(tenant)
         }
     }
 
@@ -111,12 +151,12 @@ impl Groups {
         if !is_loaded || self.ending.contains_key(key) {
             return Ok(None);
         }
-        if self.running >= MAX_GROUPS_PER_CORE {
-            return Err(Failure::Overloaded);
-        }
+        let tenant = self.check_room(cx, caches, key).map_err(Failure::Full)?;
         self.last_serial += 1;
         let running = Running {
             machine: restore_group(cx, caches, key, log)?,
+            tenant,
+            held: 0,
             serial: self.last_serial,
             writes_in_flight: 0,
             generation,
@@ -124,17 +164,17 @@ impl Groups {
         };
         let groups = self.shards.entry(Arc::clone(shard)).or_default();
         groups.insert(Arc::clone(group), running);
-        self.running += 1;
-        cx.metrics.groups.set(self.running as u64);
+        self.running.take(tenant, 1);
+        cx.metrics.groups.set(self.running.total() as u64);
         Ok(Some(log))
     }
 
     fn serve(&mut self, cx: &mut Leading<impl Host>, log: LogRef, request: GroupRequest) {
         let (ticket, key) = (request.ticket, request.key);
         let is_poll = matches!(request.op, GroupOp::Poll(_));
-        if is_poll && self.held >= MAX_GROUP_HELD_PER_CORE {
-            let refused = Response::Group(Err(GroupRefusal::UnsettledFull));
-            return cx.reply(ticket, Ok(refused));
+        let cap = cx.cap(MAX_GROUP_HELD_PER_CORE);
+        if is_poll && !self.held.has_room(cx.tenant(&key.0.tenant), cap) {
+            return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
         let number = self.requests.insert(ticket);
         if is_poll {
@@ -144,7 +184,7 @@ impl Groups {
         let is_draining = cx.is_draining;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
-            group.on_request(now, number, request.op);
+            group.on_request_within(now, number, request.op, request.room);
             if is_draining {
                 group.end_waits();
                 group.save();
@@ -187,14 +227,18 @@ impl Groups {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.shards.retain(|_, groups| {
-            groups.retain(|_, running| !running.machine.is_idle(cx.mono));
+            groups.retain(|_, running| {
+                let is_idle = running.machine.is_idle(cx.mono);
+                if is_idle {
+                    self.running.release(running.tenant, 1);
+                    self.held.release(running.tenant, running.held);
+                }
+                !is_idle
+            });
             !groups.is_empty()
         });
-        let groups = self.shards.values().flat_map(BTreeMap::values);
-        self.running = groups.clone().count();
-        self.held = groups.map(|running| running.machine.held()).sum();
-        cx.metrics.groups.set(self.running as u64);
-        cx.metrics.group_held.set(self.held as u64);
+        cx.metrics.groups.set(self.running.total() as u64);
+        cx.metrics.group_held.set(self.held.total() as u64);
     }
 
     /// The broker stops: polls no longer wait for records, nor acks for their write.
@@ -240,7 +284,8 @@ impl Groups {
         let Some(mut running) = self.shards.get_mut(shard).and_then(|it| it.remove(group)) else {
             return;
         };
-        self.running -= 1;
+        self.running.release(running.tenant, 1);
+        self.held.release(running.tenant, running.held);
         if running.writes_in_flight > 0 {
             self.ending.insert(key.clone(), running.writes_in_flight);
         }
@@ -289,8 +334,11 @@ fn restore_group(
     let index = |kind| caches.index(&(Arc::clone(shard), kind))?.values();
     let cursor = index(CacheLog::Cursors).and_then(|cursors| cursors.resident(group));
     let cursor = cursor.map(|value| value.as_ref());
-    let letters = index(CacheLog::DeadLetters).into_iter();
-    let letters = letters.flat_map(|letters| letters.iter());
+    let letters = index(CacheLog::DeadLetters);
+    let keys = letters.map(|it| it.letters_of(group)).unwrap_or_default();
+    let letters = keys
+        .iter()
+        .map(|key| (&**key, letters.and_then(|it| it.resident(key))));
     let restored = restore(group, &ends, cursor, letters);
     let restored = restored.map_err(|fault| {
         tracing::error!(%shard, %group, %fault, "a consumer group cannot be read from its logs");

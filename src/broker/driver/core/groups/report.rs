@@ -9,7 +9,7 @@ use storage_uring::LogKind;
 use super::{Caches, Groups, Host, Leading, Storage};
 use crate::admin::lag::{CoreLag, GroupLag};
 use crate::driver::core::context::log_name;
-use crate::ids::ShardKind;
+use crate::ids::{ShardId, ShardKind};
 use crate::proto::cache::CacheLog;
 use crate::proto::group::entry::of_position_value;
 
@@ -26,15 +26,37 @@ impl Groups {
             return;
         }
         self.lag_due = cx.mono + LAG_PERIOD;
-        let mut lag = CoreLag::default();
-        self.list_lag(cx, caches, &mut lag);
-        let largest = lag.groups.iter().map(|it| it.lag_records).max();
+        let mut largest = 0;
+        self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, _, records| {
+            largest = records.max(largest)
+        });
         let health = cx.state.metrics().health(cx.index.into());
-        health.group_lag_records.set(largest.unwrap_or(0));
+        health.group_lag_records.set(largest);
     }
 
     /// Adds the groups and the ends of the streams that this core serves.
     pub fn list_lag(&self, cx: &mut Leading<impl Host>, caches: &mut Caches, lag: &mut CoreLag) {
+        let mut groups = Vec::new();
+        self.each_lag(cx, caches, lag, |shard, group, offset, lag_records| {
+            groups.push(GroupLag {
+                shard: Arc::clone(shard),
+                group: group.to_owned(),
+                offset,
+                lag_records,
+            })
+        });
+        groups.sort_unstable_by(|a, b| (&a.shard, &a.group).cmp(&(&b.shard, &b.group)));
+        lag.groups.append(&mut groups);
+    }
+
+    /// Gives `each` the shard, name, position and lag of every group, and `lag` the ends of the streams.
+    fn each_lag(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        lag: &mut CoreLag,
+        mut each: impl FnMut(&Arc<ShardId>, &str, Option<u64>, u64),
+    ) {
         for route in Arc::clone(&cx.routes).shards() {
             let shard = &route.shard_id;
             if !route.is_local || route.core.0 != cx.index || shard.kind != ShardKind::Stream {
@@ -56,21 +78,18 @@ impl Groups {
                 continue;
             }
             let running = self.shards.get(shard).into_iter().flat_map(BTreeMap::keys);
-            let mut offsets: BTreeMap<&str, _> = running.map(|group| (&**group, None)).collect();
             let stored = caches.index(&key).and_then(|index| index.values());
-            for (group, value) in stored.into_iter().flat_map(|index| index.iter()) {
-                offsets.insert(
+            let new = running.filter(|group| stored.is_none_or(|it| !it.contains(group)));
+            let stored = stored.into_iter().flat_map(|index| index.iter());
+            for (group, value) in stored.chain(new.map(|group| (&**group, None))) {
+                let offset = value.and_then(|value| Some(of_position_value(value).ok()?.0));
+                each(
+                    shard,
                     group,
-                    value.and_then(|value| Some(of_position_value(value).ok()?.0)),
+                    offset,
+                    end.saturating_sub(offset.unwrap_or(0).max(base)),
                 );
             }
-            lag.groups
-                .extend(offsets.into_iter().map(|(group, offset)| GroupLag {
-                    shard: Arc::clone(shard),
-                    group: group.to_owned(),
-                    offset,
-                    lag_records: end.saturating_sub(offset.unwrap_or(0).max(base)),
-                }));
         }
     }
 }

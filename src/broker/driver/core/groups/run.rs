@@ -34,7 +34,10 @@ impl Groups {
             let (machine, generation) = (&mut running.machine, running.generation);
             let Some(action) = machine.poll_action() else {
                 let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
-                return cx.timers.arm(&mut running.timer_at, at, timer);
+                cx.timers.arm(&mut running.timer_at, at, timer);
+                let (tenant, held) = (running.tenant, running.machine.held());
+                let counted = std::mem::replace(&mut running.held, held);
+                return self.held.replace(tenant, counted, held);
             };
             cx.host.observe(Decision::Group {
                 shard,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::liveness::Liveness;
 use super::multi_publish::{OpenFrame, Support};
+use super::places::{with_own_requests, Places};
 use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::driver::core::context::{Context, Timer};
@@ -27,6 +28,7 @@ pub(super) struct Link {
     pub errors: LinkErrors,
     pub timer_at: Option<MonoTime>,
     pub liveness: Liveness,
+    pub places: Places,
     pub conn: Option<Connection>,
 }
 
@@ -43,11 +45,16 @@ pub(super) struct Connection {
 impl Link {
     pub fn new(cx: &mut Context<impl Host>, node: &NodeId, addr: Option<SocketAddr>) -> Self {
         Self {
-            machine: PeerLink::new(node.clone(), cx.settings.link_limits, cx.host.random_u64()),
+            machine: PeerLink::new(
+                node.clone(),
+                with_own_requests(cx.settings.link_limits),
+                cx.host.random_u64(),
+            ),
             addr,
             errors: LinkErrors::default(),
             timer_at: None,
             liveness: Liveness::default(),
+            places: Places::default(),
             conn: None,
         }
     }

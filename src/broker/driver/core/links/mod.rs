@@ -7,6 +7,7 @@ mod fences;
 mod link;
 mod liveness;
 mod multi_publish;
+mod places;
 mod report;
 mod survey;
 mod usage;
@@ -33,6 +34,7 @@ use link::Link;
 use multi_publish::Support;
 
 pub(super) use multi_publish::Publish;
+pub(super) use places::LinkPlace;
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);

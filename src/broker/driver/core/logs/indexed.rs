@@ -22,6 +22,8 @@ use crate::driver::core::context::{
 use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::replication::Leading;
 use crate::ids::{Generation, ShardId};
+use crate::limits::Limit;
+use crate::proto::shares::{Pool, Tenant};
 use crate::proto::stream::{Carry, Labels, Sequenced, StreamIndex};
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
@@ -45,8 +47,30 @@ pub(crate) struct StreamRequest {
 pub(super) struct Indexes {
     pub by_log: NameMap<LogRef, Indexed>,
     /// Of all of them.
-    memory: Memory,
+    memory: Totals,
     pub last_read: u64,
+}
+
+#[derive(Default)]
+struct Totals {
+    producers: Pool,
+    state_bytes: Pool,
+}
+
+impl Totals {
+    fn replace(&mut self, tenant: Tenant, old: Memory, new: Memory) {
+        self.producers.replace(tenant, old.producers, new.producers);
+        self.state_bytes
+            .replace(tenant, old.state_bytes, new.state_bytes);
+    }
+
+    /// Whether the state of the log's tenant may take no further key.
+    fn is_full(&self, cx: &Context<impl Host>, log: LogRef) -> bool {
+        let (tenant, max) = (cx.tenant_of_log(log), cx.limits.stream_index.state_bytes);
+        !self
+            .state_bytes
+            .has_room(tenant.unwrap_or_default(), cx.cap(max))
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -58,6 +82,7 @@ struct Memory {
 pub(super) struct Indexed {
     pub index: StreamIndex,
     pub carry: Carry,
+    tenant: Tenant,
     counted: Memory,
     /// The storage's count of undone writes, and the log's start, when the index was made.
     undos: u64,
@@ -96,14 +121,13 @@ impl Indexed {
         }
     }
 
-    fn recount(&mut self, total: &mut Memory) {
+    fn recount(&mut self, total: &mut Totals) {
         let now = Memory {
             producers: self.index.producers(),
             state_bytes: self.index.state_bytes(),
         };
         let before = std::mem::replace(&mut self.counted, now);
-        total.producers = total.producers - before.producers + now.producers;
-        total.state_bytes = total.state_bytes - before.state_bytes + now.state_bytes;
+        total.replace(self.tenant, before, now);
     }
 
     fn take_waiting(&mut self) -> Vec<StreamRequest> {
@@ -169,7 +193,7 @@ impl Indexed {
                     .next()
                     .filter(|_| *role == RecordRole::Commit);
                 if commit.is_some_and(|record| is_full && self.index.lacks_key_of(record)) {
-                    return Err(Failure::IndexFull);
+                    return Err(Failure::Full(Limit::StateKeys));
                 }
                 append(cx, log, request, payloads, *role)?;
                 if let Some(record) = commit {
@@ -302,8 +326,7 @@ impl Logs {
         cx.check_leads(&request.shard, request.generation)?;
         let log = cx.main_log(&request.shard)?;
         cx.check_settled(log)?;
-        let limits = cx.limits.stream_index;
-        let is_full = self.indexes.memory.state_bytes >= limits.state_bytes;
+        let is_full = self.indexes.memory.is_full(cx, log);
         let indexed = self.indexes.open(cx, log, request.generation);
         indexed.forget_undone(cx, log);
         let is_write = !matches!(request.op, StreamOp::State { .. });
@@ -349,7 +372,7 @@ impl Logs {
         serial: u64,
         read: ReadResult,
     ) {
-        let is_full = self.indexes.memory.state_bytes >= cx.limits.stream_index.state_bytes;
+        let is_full = self.indexes.memory.is_full(cx, log);
         let indexed = self.indexes.by_log.get_mut(&log);
         if indexed
             .as_ref()
@@ -403,7 +426,7 @@ impl Logs {
                 indexed.reads_to_start = indexed.read.is_some();
                 indexed.refuse_waiting(cx, Failure::NotReady);
             }
-            let is_short = memory.state_bytes >= cx.limits.stream_index.state_bytes;
+            let is_short = memory.is_full(cx, *log);
             let is_trimmed = cx.storage.base(*log) > indexed.base;
             let reads_again = match indexed.index.lacks_keys() {
                 true => is_trimmed || !is_short,
@@ -414,8 +437,10 @@ impl Logs {
                 indexed.recount(memory);
             }
         }
-        cx.metrics.producers.set(memory.producers as u64);
-        cx.metrics.stream_state_bytes.set(memory.state_bytes as u64);
+        cx.metrics.producers.set(memory.producers.total() as u64);
+        cx.metrics
+            .stream_state_bytes
+            .set(memory.state_bytes.total() as u64);
         self.carry_all(cx);
     }
 }
@@ -432,6 +457,7 @@ impl Indexes {
         self.by_log.entry(log).or_insert_with(|| Indexed {
             index: StreamIndex::new(cx.take_inherited_end(log, generation), limits),
             carry: Carry::default(),
+            tenant: cx.tenant_of_log(log).unwrap_or_default(),
             counted: Memory::default(),
             undos: cx.storage.undos(),
             base: cx.storage.base(log),
@@ -465,25 +491,27 @@ impl Indexes {
         }
     }
 
-    /// Updates the totals. Past the bound, the shard with the most producers forgets some.
+    /// Updates the totals. Past the bound, the largest shard of the tenant with the most producers forgets some.
     pub fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
         if let Some(indexed) = self.by_log.get_mut(&log) {
             indexed.recount(&mut self.memory);
         }
-        while self.memory.producers > cx.limits.stream_index.producers {
+        while self.memory.producers.total() > cx.limits.stream_index.producers {
+            let tenant = self.memory.producers.largest();
             let Some(largest) = self
                 .by_log
                 .values_mut()
+                .filter(|it| it.tenant == tenant)
                 .max_by_key(|it| it.counted.producers)
             else {
                 return;
             };
-            let before = self.memory.producers;
+            let before = self.memory.producers.total();
             largest.index.forget_oldest_producers();
             largest.recount(&mut self.memory);
             cx.metrics
                 .producers_forgotten
-                .add((before - self.memory.producers) as u64);
+                .add((before - self.memory.producers.total()) as u64);
         }
     }
 
@@ -497,8 +525,8 @@ impl Indexes {
             } else {
                 indexed.refuse_waiting(cx, Failure::Moved);
                 cx.storage.exempt_from_limit(*log, 0);
-                self.memory.producers -= indexed.counted.producers;
-                self.memory.state_bytes -= indexed.counted.state_bytes;
+                self.memory
+                    .replace(indexed.tenant, indexed.counted, Memory::default());
             }
             is_led
         });

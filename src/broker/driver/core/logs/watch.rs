@@ -11,16 +11,19 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
 use crate::driver::core::context::{
-    clip, Context, EventRun, Failure, Read, ReadResult, Reader, Reply, Response, Ticket, WatchRead,
+    clip, Context, EventRun, Failure, Read, ReadResult, Reader, Reply, Request, Response, Ticket,
+    WatchRead, Work,
 };
 use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::replication::Leading;
-use crate::ids::ShardId;
+use crate::ids::{Generation, ShardId};
 use crate::proto::cache::watch::{changed_key, event_of, Held, WatchFilter};
 use crate::wire::client::encode_message;
 
 /// A snapshot's values are scattered, so much of a longer read would be in vain.
 const SNAPSHOT_READ_BYTES: usize = 64 << 10;
+/// Bytes of changes that are encoded for the watchers of one batch at once. Further watchers read it in their tenant's turn.
+const ENCODED_BYTES: usize = 256 << 10;
 
 /// The watchers of one log that wait for a change.
 #[derive(Default)]
@@ -299,13 +302,32 @@ impl Logs {
             return;
         };
         watchers.next = batch.next_offset;
-        let mut further = Vec::new();
+        let (mut further, mut encoded_bytes) = (Vec::new(), 0);
+        let max_bytes = cx.limits.subscriptions.held_back_batch_bytes;
         for ((is_prefix, key), indexes) in watchers.matches(batch) {
-            let shared = changes(batch, indexes.into_iter());
+            let shared =
+                (encoded_bytes < ENCODED_BYTES).then(|| changes(batch, indexes.into_iter()));
+            encoded_bytes += shared.as_ref().map_or(0, |it| it.payload_bytes());
             for ticket in watchers.by_filter[usize::from(is_prefix)][key].clone() {
-                match watchers.remove(ticket) {
-                    Some(asked) if asked.1 > batch.first_offset => further.push((ticket, asked)),
-                    _ => cx.reply(ticket, run(&shared)),
+                match (watchers.remove(ticket), &shared) {
+                    (Some(asked), _) if asked.1 > batch.first_offset => {
+                        further.push((ticket, asked))
+                    }
+                    (_, Some(shared)) => cx.reply(ticket, run(shared)),
+                    (Some((filter, _)), None) => {
+                        let from = batch.first_offset;
+                        let request = Request {
+                            shard: Arc::clone(shard),
+                            generation: Generation(0),
+                            work: Work::Watch(WatchRead::Changes {
+                                filter,
+                                from,
+                                max_bytes,
+                            }),
+                        };
+                        cx.defer_request(ticket, request);
+                    }
+                    (None, None) => {}
                 }
             }
         }

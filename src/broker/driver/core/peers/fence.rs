@@ -9,6 +9,7 @@ use crate::driver::core::host::Host;
 use crate::ids::{CorrelationId, Namespace, ShardId, StreamName, TenantId};
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::kind_of;
+use crate::proto::shares::Tenant;
 use crate::wire::internal::{Kind, ReplicaLog, ShardRef};
 
 impl<H: Host> Stream<'_, H> {
@@ -27,14 +28,14 @@ impl<H: Host> Stream<'_, H> {
         let Some(id) = named() else {
             return self.refuse(kind, correlation, (PeerCode::Malformed, "not a name"));
         };
-        self.state.in_flight += 1;
-        self.load.in_flight += 1;
+        self.load.take(self.cx, self.state, Tenant::NONE);
         let waiter = Waiter::Peer(PeerRequest {
             origin: self.id,
             kind,
             correlation,
             is_conditional: false,
             replication_bytes: 0,
+            tenant: Tenant::NONE,
             read_at: self.cx.now,
         });
         let core = core_of(&id, self.cx.settings.cores).0;

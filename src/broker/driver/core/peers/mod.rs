@@ -5,6 +5,7 @@
 
 mod admission;
 mod fence;
+mod load;
 mod requests;
 mod stream;
 
@@ -18,12 +19,13 @@ use super::context::{Context, PeerRequest, Reply};
 use super::host::{Host, Network};
 use super::replication::Leader;
 use crate::admin::{AcceptedPeersSnapshot, CertificateConnections};
-use crate::catalog::{NameMap, NameSet};
+use crate::catalog::NameMap;
 use crate::driver::quic::{CloseReason, ConnId, StreamId, StreamMap};
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole, HandshakeFault};
 use crate::proto::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
 use admission::{Holder, PeerAdmission};
+use load::Load;
 use stream::{Stream, StreamState};
 
 /// Close codes of the internal protocol's connections; for people reading a capture.
@@ -62,13 +64,6 @@ impl Connection {
         let greeted = || Arc::from(self.handshake.peer().unwrap_or(""));
         Arc::clone(self.name.get_or_insert_with(greeted))
     }
-}
-
-/// Of all peers together.
-#[derive(Default)]
-struct Load {
-    in_flight: usize,
-    paused: NameSet<(ConnId, StreamId)>,
 }
 
 impl Peers {
@@ -151,6 +146,7 @@ impl Peers {
         request: PeerRequest,
         reply: Reply,
     ) {
+        self.load.release(request.tenant);
         let answered = self.with_stream(cx, request.origin, |it| it.handle_reply(&request, reply));
         if answered.is_none() {
             cx.metrics.peer_answers_dropped.inc();
@@ -183,9 +179,16 @@ impl Peers {
 
     /// Call after the flush: paused streams are read again as soon as there is room.
     pub fn resume(&mut self, cx: &mut Context<impl Host>) {
-        if self.load.in_flight < cx.settings.peer_inbound_in_flight {
-            cx.resume_streams(&mut self.load.paused);
-        }
+        let is_full = [false, true].map(|it| self.load.is_full(cx, it));
+        self.load.paused.retain(|&id| {
+            let state = self.conns.get(&id.0).and_then(|it| it.1.get(&id.1));
+            let must_wait = state.is_some_and(|it| is_full[usize::from(it.is_replication)])
+                || cx.has_unsent_backlog(id);
+            if !must_wait {
+                cx.read_again.push(id);
+            }
+            must_wait
+        });
     }
 
     pub fn handle_closed(&mut self, conn: ConnId, reason: &CloseReason) {
@@ -226,11 +229,10 @@ impl Peers {
     }
 
     fn remove(&mut self, conn: ConnId) -> Option<Connection> {
-        let (peer, streams) = self.conns.remove(&conn)?;
+        let (peer, _) = self.conns.remove(&conn)?;
         if let Some(holder) = &peer.holder {
             self.admission.leave(holder);
         }
-        self.load.in_flight -= streams.values().map(|it| it.in_flight).sum::<usize>();
         Some(peer)
     }
 
@@ -247,7 +249,7 @@ impl Peers {
     }
 
     pub fn in_flight(&self) -> usize {
-        self.load.in_flight
+        self.load.in_flight()
     }
 
     pub fn snapshot(&self, cx: &Context<impl Host>) -> AcceptedPeersSnapshot {

@@ -14,6 +14,7 @@ use crate::driver::core::replication::Leader;
 use crate::ids::{
     CorrelationId, Generation, Namespace, Offset, ShardId, ShardKind, StreamName, TenantId,
 };
+use crate::limits::Limit;
 use crate::metrics::{self, FrameFault, InternalKind};
 use crate::proto::cache::{CacheReply, CacheRequest};
 use crate::proto::convert::forward_op_of;
@@ -24,11 +25,12 @@ use crate::proto::ownership::{
 use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::types::kind_of;
 use crate::proto::replication::ReplicateAnswer;
+use crate::proto::shares::Tenant;
 use crate::proto::stream::is_valid_commit;
 use crate::wire::internal::{
-    publish_ok_frame, replicate_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk, Credential,
-    Extension, Kind, Message, MultiPublish, NotLeader, RecordRole, Records, ReplicaLog, ShardRef,
-    Text,
+    publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk,
+    Credential, Extension, Kind, Message, MultiPublish, NotLeader, RecordRole, Records, ReplicaLog,
+    ShardRef, Text,
 };
 
 /// What a credential stands for, if it allows the request.
@@ -74,8 +76,13 @@ impl<H: Host> Stream<'_, H> {
             true => Action::CacheWrite,
             false => Action::CacheRead,
         };
+        // Of a get or a delete, `ttl_ms` is the room that the sender has reserved for the answer, if any.
+        let room = usize::try_from(m.ttl_ms)
+            .ok()
+            .filter(|it| *it > 0)
+            .unwrap_or(usize::MAX);
         let (id, work) = ((kind, m.correlation, is_conditional), |_| {
-            request.map(Work::Cache)
+            request.map(|request| Work::Cache(request, room))
         });
         self.serve_forward(leader, id, &m.shard, (m.credential, action), work);
     }
@@ -309,8 +316,17 @@ impl<H: Host> Stream<'_, H> {
         work: Work,
         replication_bytes: usize,
     ) {
-        self.state.in_flight += 1;
-        self.load.in_flight += 1;
+        let tenant = match work {
+            Work::Replicate { .. } => Tenant::NONE,
+            _ => self.cx.tenant(&route.shard_id.tenant),
+        };
+        if !self.load.take(self.cx, self.state, tenant) {
+            return self.refuse(
+                kind,
+                correlation,
+                Failure::Full(Limit::PeerRequests).to_peer(),
+            );
+        }
         self.conn.replication_bytes += replication_bytes;
         let waiter = PeerRequest {
             origin: self.id,
@@ -318,6 +334,7 @@ impl<H: Host> Stream<'_, H> {
             correlation,
             is_conditional,
             replication_bytes,
+            tenant,
             read_at: self.cx.now,
         };
         let request = Request {
@@ -330,7 +347,6 @@ impl<H: Host> Stream<'_, H> {
 
     pub fn handle_reply(&mut self, request: &PeerRequest, reply: Reply) {
         self.state.in_flight -= 1;
-        self.load.in_flight -= 1;
         self.conn.replication_bytes -= request.replication_bytes;
         let (kind, correlation) = (request.kind, request.correlation);
         let is_publish = kind == Kind::AuthorizedForwardPublish;
@@ -377,6 +393,16 @@ impl<H: Host> Stream<'_, H> {
                 | Response::Stream(_)
                 | Response::Inspected(_),
             ) => self.cx.metrics.internal_faults.inc(),
+            Err(Failure::NeedsRoom(bytes)) => {
+                let detail = Failure::room_detail(bytes);
+                self.answer(&refusal(
+                    kind,
+                    correlation,
+                    PeerCode::Overload,
+                    Offset(0),
+                    &detail,
+                ));
+            }
             Err(Failure::NotReady) if is_publish => self.refuse(
                 kind,
                 correlation,

@@ -32,6 +32,8 @@ pub(super) struct StreamState {
     /// The reader may hold whole frames.
     has_unread: bool,
     pub in_flight: usize,
+    /// Its last request was no forward.
+    pub is_replication: bool,
 }
 
 impl StreamState {
@@ -43,6 +45,7 @@ impl StreamState {
             peer_finished: false,
             has_unread: false,
             in_flight: 0,
+            is_replication: false,
         }
     }
 }
@@ -98,8 +101,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     pub fn is_full(&self) -> bool {
-        self.load.in_flight >= self.cx.settings.peer_inbound_in_flight
-            || self.cx.has_unsent_backlog(self.id)
+        self.load.is_full(self.cx, self.state.is_replication) || self.cx.has_unsent_backlog(self.id)
     }
 
     /// False when the stream must not be read on now.

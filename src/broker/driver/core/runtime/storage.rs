@@ -111,6 +111,7 @@ impl Storage for Disk {
         fn state(&self, log: LogRef) -> LogView;
         fn queue_depth(&self) -> usize;
         fn queued_bytes(&self) -> usize;
+        fn max_queued_bytes(&self) -> usize;
         fn undos(&self) -> u64;
         fn machine_stats(&self) -> MachineStats;
         fn stats(&self) -> StorageStats;

@@ -496,7 +496,8 @@ impl StreamSession {
         }
     }
 
-    fn can_answer(&self) -> bool {
+    /// Whether the client would get an answer.
+    pub(crate) fn can_answer(&self) -> bool {
         let has_way_back = self.direction == StreamDirection::Bidirectional;
         has_way_back && !self.client_deaf && self.state != State::Ended
     }

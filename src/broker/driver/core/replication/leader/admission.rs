@@ -2,7 +2,7 @@
 //! or lacks its lease, and writes for a `quorum` shard that is still on one disk. One that is refused
 //! here has not been applied.
 //!
-//! Bounds: [`MAX_HELD`] and [`MAX_HELD_BYTES`] for a core, and [`MAX_WAIT`].
+//! Bounds: [`MAX_HELD`] and [`MAX_HELD_BYTES`] for a core, which tenants share, and [`MAX_WAIT`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use crate::driver::core::host::Host;
 use crate::ids::{NodeId, ShardId};
 use crate::proto::cache::Operation;
 use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
+use crate::proto::shares::{Pool, Tenant};
 use crate::proto::MonoTime;
 
 const MAX_HELD: usize = 65_536;
@@ -51,7 +52,7 @@ impl Need {
             // Cache writes and commits too: an earlier leader may still answer with the old value.
             Work::Append(..)
             | Work::Stream(..)
-            | Work::Cache(_)
+            | Work::Cache(..)
             | Work::Group { .. }
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
             Work::GroupWrite(..) => Some(Self::Writable),
@@ -70,7 +71,7 @@ fn is_write(work: &Work) -> bool {
     match work {
         Work::Append(..) | Work::Group { .. } => true,
         Work::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
-        Work::Cache(op) => op.forward_op().is_write(),
+        Work::Cache(op, _) => op.forward_op().is_write(),
         _ => false,
     }
 }
@@ -79,7 +80,7 @@ fn is_write(work: &Work) -> bool {
 fn takes_space(work: &Work) -> bool {
     match work {
         Work::Append(..) | Work::Stream(..) => is_write(work),
-        Work::Cache(op) => matches!(
+        Work::Cache(op, _) => matches!(
             op.operation,
             Operation::Put { .. } | Operation::PutIf { .. } | Operation::CounterAdd { .. }
         ),
@@ -90,7 +91,7 @@ fn takes_space(work: &Work) -> bool {
 fn is_conditional_write(work: &Work) -> bool {
     match work {
         Work::Stream(op, _) => matches!(op, StreamOp::Append { .. }),
-        Work::Cache(op) => op.condition().is_some(),
+        Work::Cache(op, _) => op.condition().is_some(),
         _ => false,
     }
 }
@@ -107,6 +108,7 @@ pub(super) struct OlderReleases {
 #[derive(Default)]
 pub(super) struct HeldQueue {
     requests: Vec<(Ticket, Request)>,
+    tenant: Tenant,
     /// All are refused together then, so that none overtakes a refused one.
     pub until: Option<MonoTime>,
 }
@@ -114,8 +116,8 @@ pub(super) struct HeldQueue {
 /// The held requests of a core.
 #[derive(Default)]
 pub(super) struct Held {
-    count: usize,
-    bytes: usize,
+    count: Pool,
+    bytes: Pool,
     released: VecDeque<(Ticket, Request)>,
     /// The `quorum` shards led here that wait for their second replica, and their writes.
     on_one_disk: NameMap<Arc<ShardId>, HeldQueue>,
@@ -138,11 +140,15 @@ impl Held {
         ticket: Ticket,
         request: Request,
     ) {
-        let bytes = self.bytes + request.work.held_bytes();
-        if self.count >= MAX_HELD || bytes > MAX_HELD_BYTES {
+        let (tenant, bytes) = (cx.tenant(&request.shard.tenant), request.work.held_bytes());
+        if !self.count.has_room(tenant, cx.cap(MAX_HELD))
+            || !self.bytes.fits(tenant, bytes, cx.cap(MAX_HELD_BYTES))
+        {
             return cx.reply(ticket, Err(Failure::NotReady));
         }
-        (self.count, self.bytes) = (self.count + 1, bytes);
+        self.count.take(tenant, 1);
+        self.bytes.take(tenant, bytes);
+        queue.tenant = tenant;
         queue.requests.push((ticket, request));
         queue.until.get_or_insert(cx.mono + MAX_WAIT);
     }
@@ -172,7 +178,7 @@ impl Held {
             }
         } else {
             if matches!(request.work, Work::Cancel) {
-                self.count -= queue.cancel(ticket);
+                self.count.release(queue.tenant, queue.cancel(ticket));
             }
             passed = Some(request);
         }
@@ -181,12 +187,12 @@ impl Held {
     }
 
     fn take(&mut self, queue: &mut HeldQueue) -> Vec<(Ticket, Request)> {
-        let requests = std::mem::take(queue).requests;
-        self.count -= requests.len();
-        self.bytes -= requests
-            .iter()
-            .map(|(_, it)| it.work.held_bytes())
-            .sum::<usize>();
+        let HeldQueue {
+            requests, tenant, ..
+        } = std::mem::take(queue);
+        self.count.release(tenant, requests.len());
+        let bytes = requests.iter().map(|(_, it)| it.work.held_bytes());
+        self.bytes.release(tenant, bytes.sum());
         requests
     }
 
@@ -274,7 +280,7 @@ impl<H: Host> Leader<H> {
         let Some(need) = Need::of(&request.work, led.assignment.is_quorum) else {
             if matches!(request.work, Work::Cancel) {
                 for queue in &mut led.held {
-                    self.held.count -= queue.cancel(ticket);
+                    self.held.count.release(queue.tenant, queue.cancel(ticket));
                 }
             }
             return Some(request);
@@ -365,7 +371,7 @@ impl<H: Host> Leader<H> {
     }
 
     pub fn held_requests(&self) -> usize {
-        self.held.count
+        self.held.count.total()
     }
 
     /// Shards this broker no longer follows, and when it last heard from their leaders.

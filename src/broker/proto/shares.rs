@@ -1,0 +1,320 @@
+//! How tenants share what a core has: [`Pool`] for amounts, [`Queues`] for order, [`Slices`] for time.
+//!
+//! A pool uses dynamic thresholds: a tenant may take more while it holds less than [`HELD_TO_FREE`] times what is
+//! free. The first tenant to take all it can gets three quarters of a limit, the next three quarters of the rest, and
+//! so on. Tenants that compete converge on equal shares. Nothing is set aside for a tenant that takes nothing.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+const HELD_TO_FREE: usize = 3;
+
+/// A tenant's time for one [`Activity`] in a turn, while other tenants use the core.
+const CONTENDED_SLICE: Duration = Duration::from_micros(100);
+/// The same while it is alone. The loop must still turn for heartbeats and leases.
+const SOLE_SLICE: Duration = Duration::from_millis(10);
+/// How long after its last work a tenant counts as using the core.
+const ACTIVE_FOR: Duration = Duration::from_secs(1);
+/// A longer overrun is not charged: the process has probably been stopped.
+const MAX_DEBT: Duration = Duration::from_millis(50);
+
+/// A tenant's number on one core.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Tenant(pub usize);
+
+impl Tenant {
+    /// Stands for the broker itself, and for clients that have not authenticated.
+    pub const NONE: Self = Self(0);
+}
+
+/// The size of a limit, and whether the catalog has several tenants that share it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Cap {
+    pub max: usize,
+    pub is_shared: bool,
+}
+
+impl Cap {
+    /// Whether a tenant that holds `own` of `total` may take more.
+    pub fn admits(self, own: usize, total: usize) -> bool {
+        let free = self.max.saturating_sub(total);
+        free > 0 && (!self.is_shared || own < free.saturating_mul(HELD_TO_FREE))
+    }
+}
+
+fn entry<T: Default>(by_tenant: &mut Vec<T>, Tenant(index): Tenant) -> &mut T {
+    if index >= by_tenant.len() {
+        by_tenant.resize_with(index + 1, T::default);
+    }
+    &mut by_tenant[index]
+}
+
+/// What each tenant holds of one limit.
+#[derive(Debug, Default)]
+pub(crate) struct Pool {
+    total: usize,
+    by_tenant: Vec<usize>,
+}
+
+impl Pool {
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    pub fn held_by(&self, Tenant(index): Tenant) -> usize {
+        self.by_tenant.get(index).copied().unwrap_or(0)
+    }
+
+    /// Whether the tenant may take something more. What it then takes may exceed its share.
+    pub fn has_room(&self, tenant: Tenant, cap: Cap) -> bool {
+        self.fits(tenant, 1, cap)
+    }
+
+    /// Whether all of `amount` is within the tenant's share.
+    pub fn fits(&self, tenant: Tenant, amount: usize, cap: Cap) -> bool {
+        let rest = amount.saturating_sub(1);
+        cap.admits(self.held_by(tenant) + rest, self.total + rest)
+    }
+
+    pub fn take(&mut self, tenant: Tenant, amount: usize) {
+        self.replace(tenant, 0, amount);
+    }
+
+    pub fn release(&mut self, tenant: Tenant, amount: usize) {
+        self.replace(tenant, amount, 0);
+    }
+
+    /// Something that the tenant holds has changed its size.
+    #[inline]
+    pub fn replace(&mut self, tenant: Tenant, old: usize, new: usize) {
+        if old != new {
+            let held = entry(&mut self.by_tenant, tenant);
+            *held = *held - old + new;
+            self.total = self.total - old + new;
+        }
+    }
+
+    /// The tenant that holds most.
+    pub fn largest(&self) -> Tenant {
+        let all = (0..self.by_tenant.len()).map(Tenant);
+        all.max_by_key(|it| self.held_by(*it)).unwrap_or_default()
+    }
+}
+
+/// A queue for each tenant, served round robin.
+#[derive(Debug)]
+pub(crate) struct Queues<T> {
+    by_tenant: Vec<VecDeque<T>>,
+    /// The tenants whose queues are not empty.
+    waiting: VecDeque<Tenant>,
+    len: usize,
+}
+
+impl<T> Default for Queues<T> {
+    fn default() -> Self {
+        Self {
+            by_tenant: Vec::new(),
+            waiting: VecDeque::new(),
+            len: 0,
+        }
+    }
+}
+
+impl<T> Queues<T> {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn holds(&self, Tenant(index): Tenant) -> bool {
+        self.len > 0 && self.by_tenant.get(index).is_some_and(|it| !it.is_empty())
+    }
+
+    pub fn push(&mut self, tenant: Tenant, item: T) {
+        let queue = entry(&mut self.by_tenant, tenant);
+        if queue.is_empty() {
+            self.waiting.push_back(tenant);
+        }
+        queue.push_back(item);
+        self.len += 1;
+    }
+
+    /// The oldest item of the next tenant that `may_go`.
+    pub fn pop(&mut self, mut may_go: impl FnMut(Tenant) -> bool) -> Option<T> {
+        for _ in 0..self.waiting.len() {
+            let tenant = self.waiting.pop_front()?;
+            let queue = &mut self.by_tenant[tenant.0];
+            let item = may_go(tenant).then(|| queue.pop_front()).flatten();
+            if !queue.is_empty() {
+                self.waiting.push_back(tenant);
+            }
+            if item.is_some() {
+                self.len -= 1;
+                return item;
+            }
+        }
+        None
+    }
+}
+
+/// A kind of work. Each has a slice of its own, so that a tenant's publishers cannot starve its subscribers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Activity {
+    /// Reading and decoding frames of clients.
+    Receiving,
+    /// Requests at their shards.
+    Serving,
+    /// Encoding answers.
+    Answering,
+    /// Encoding events.
+    Delivering,
+    /// What the disk has read for clients.
+    Reading,
+    /// Scans of a cache's keys.
+    Scanning,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    /// By activity, the time used and not yet covered by a slice.
+    spent: [Duration; Activity::Scanning as usize + 1],
+    turn: u64,
+}
+
+/// Deficit round robin over a core's time. A tenant that overruns its slice sits out turns until it has made up for
+/// that. Turns without other work take microseconds, so no time is left unused.
+#[derive(Debug, Default)]
+pub(crate) struct Slices {
+    accounts: Vec<Account>,
+    turn: u64,
+    running: Option<(Tenant, Activity, Instant)>,
+    last_active: Option<(Tenant, Instant)>,
+    contended_until: Option<Instant>,
+}
+
+impl Slices {
+    pub fn on_turn(&mut self, now: Instant) {
+        self.turn += 1;
+        self.contended_until.take_if(|until| *until <= now);
+    }
+
+    /// Whether several tenants have used the core lately.
+    pub fn is_contended(&self) -> bool {
+        self.contended_until.is_some()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub fn note_active(&mut self, tenant: Tenant, now: Instant) {
+        if tenant == Tenant::NONE {
+            return;
+        }
+        match self.last_active.replace((tenant, now)) {
+            Some((other, at)) if other != tenant && now < at + ACTIVE_FOR => {
+                self.contended_until = Some(at + ACTIVE_FOR);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Whether the tenant has time left in this turn. If so, it is charged from `now` until the next call.
+    pub fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
+        self.stop(now);
+        self.note_active(tenant, now);
+        let slice = match self.is_contended() {
+            true => CONTENDED_SLICE,
+            false => SOLE_SLICE,
+        };
+        let account = entry(&mut self.accounts, tenant);
+        let turns = self.turn - std::mem::replace(&mut account.turn, self.turn);
+        if turns > 0 {
+            let credit = slice.saturating_mul(u32::try_from(turns).unwrap_or(u32::MAX));
+            account.spent = account.spent.map(|it| it.saturating_sub(credit));
+        }
+        let has_time = account.spent[activity as usize] < slice;
+        self.running = has_time.then_some((tenant, activity, now));
+        has_time
+    }
+
+    pub fn stop(&mut self, now: Instant) {
+        if let Some((tenant, activity, since)) = self.running.take() {
+            let spent = &mut self.accounts[tenant.0].spent[activity as usize];
+            *spent = MAX_DEBT.min(*spent + now.saturating_duration_since(since));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: Tenant = Tenant(1);
+    const B: Tenant = Tenant(2);
+
+    fn fill(pool: &mut Pool, tenant: Tenant, cap: Cap) -> usize {
+        while pool.has_room(tenant, cap) {
+            pool.take(tenant, 1);
+        }
+        pool.held_by(tenant)
+    }
+
+    #[test]
+    fn each_tenant_leaves_room_and_a_sole_one_takes_all() {
+        let cap = |is_shared| Cap {
+            max: 4096,
+            is_shared,
+        };
+        let mut pool = Pool::default();
+        let taken = [1, 2, 3, 4].map(|it| fill(&mut pool, Tenant(it), cap(true)));
+        assert_eq!(taken, [3072, 768, 192, 48]);
+        assert_eq!(fill(&mut Pool::default(), A, cap(false)), 4096);
+    }
+
+    #[test]
+    fn competing_tenants_converge_on_equal_shares() {
+        let (max, is_shared) = (700, true);
+        let (mut pool, cap) = (Pool::default(), Cap { max, is_shared });
+        fill(&mut pool, A, cap);
+        for tenant in [A, B].into_iter().cycle().take(2000) {
+            fill(&mut pool, tenant, cap);
+            pool.release(tenant, 1);
+        }
+        assert!(pool.held_by(A).abs_diff(pool.held_by(B)) < 10, "{pool:?}");
+    }
+
+    #[test]
+    fn queues_take_turns_and_keep_each_tenants_order() {
+        let mut queues = Queues::default();
+        for (tenant, item) in [(A, 1), (A, 2), (A, 3), (B, 4), (B, 5)] {
+            queues.push(tenant, item);
+        }
+        assert_eq!(queues.pop(|_| false), None);
+        assert_eq!(queues.pop(|it| it == B), Some(4));
+        let rest: Vec<_> = std::iter::from_fn(|| queues.pop(|_| true)).collect();
+        assert_eq!(rest, [1, 5, 2, 3]);
+        assert!(queues.is_empty() && !queues.holds(A));
+    }
+
+    #[test]
+    fn an_overrun_is_made_up_for_while_others_go_on() {
+        let (mut slices, start) = (Slices::default(), Instant::now());
+        slices.note_active(B, start);
+        assert!(slices.start(A, Activity::Serving, start));
+        let now = start + 10 * CONTENDED_SLICE;
+        assert!(slices.start(A, Activity::Delivering, now));
+        let mut turns_sat_out = 0;
+        while !slices.start(A, Activity::Serving, now) {
+            assert!(slices.start(B, Activity::Serving, now));
+            slices.on_turn(now);
+            turns_sat_out += 1;
+        }
+        assert_eq!(turns_sat_out, 10);
+        slices.on_turn(now + ACTIVE_FOR);
+        assert!(!slices.is_contended());
+    }
+}
