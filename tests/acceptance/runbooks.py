@@ -286,7 +286,11 @@ def run_isolated(name, programs):
 def main(args):
     if args[:1] == ["--isolated"] and os.getpid() == 1:
         title, run = RUNBOOKS[args[1]]
-        return run(steps(title))
+        try:
+            return run(steps(title))
+        except subprocess.TimeoutExpired:
+            run_step("felix-uring status --check $admins >&2 || true")
+            raise
     if not shutil.which("etcd"):
         return "etcd is not on the PATH"
     programs, names = Path(args[0] if args else ROOT / "target/release"), args[1:] or list(RUNBOOKS)

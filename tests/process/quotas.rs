@@ -245,6 +245,8 @@ async fn usage(brokers: &Brokers, node: usize) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn use_is_shown_by_tenant_and_by_stream() {
     let brokers = cluster();
+    // Otherwise a fast machine's acknowledgements would count as much as a slow one's records.
+    set_quota(&brokers, "in_bytes_per_s", RATE);
     let mut load = Load::default();
     load.publish(&brokers, 2, FIRST).await;
     load.replay(&brokers, 0, FIRST).await;
