@@ -289,7 +289,7 @@ def main(args):
         try:
             return run(steps(title))
         except subprocess.TimeoutExpired:
-            shell("set +x; . ./shell.state && felix-uring status --check $admins >&2 || true")
+            shell("set +x; . ./shell.state && felix-uring status --check $admins | grep -E '^node|problem' >&2 || true")
             raise
     if not shutil.which("etcd"):
         return "etcd is not on the PATH"
