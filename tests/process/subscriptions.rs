@@ -108,6 +108,25 @@ async fn one_budget_holds_for_all_slow_clients_and_none_of_them_loses_a_record()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_reads_gets_large_records_while_another_holds_the_whole_budget() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.extra_args.push("--client-queued-bytes=1048576".into());
+    });
+    // More than the 16 MiB that the test client takes without reading.
+    let (token, count, size) = (brokers.token(), 6, 4 * MIB);
+    let stalled = Client::connect(&brokers, 0).await;
+    let _unread = stalled.subscribe(&token, FIRST, StartAt::Latest).await;
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&token).await;
+    for number in 0..count {
+        stream.must_publish(FIRST, record(number, size)).await;
+    }
+    brokers.wait_metric(0, "felix_client_queued_bytes", 2.0 * MIB as f64);
+    let mut events = client.subscribe(&token, FIRST, StartAt::Earliest).await;
+    assert_all(&events.take(count as usize).await, count, size);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriptions_and_connections_have_limits_that_are_told() {
     let brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--max-subscriptions=2".into());

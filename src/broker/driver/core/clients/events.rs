@@ -2,8 +2,10 @@
 //!
 //! Within its tenant's share of `client-queued-bytes`, a subscriber gets whole batches. Past it, it gets one small batch
 //! at a time, so that clients that do not read take nothing from those that do. A record that is larger than such a batch
-//! is sent only while the tenant is within half as much again; otherwise it is dropped, and read again once there is room.
+//! is sent while the tenant is within half as much again, and beyond that one at a time to a connection with nothing
+//! queued. Otherwise it is dropped, and read again once there is room.
 
+use crate::catalog::NameSet;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
 use crate::driver::quic::{ConnId, StreamId};
@@ -25,6 +27,8 @@ pub(super) struct Share {
     reserved: usize,
     /// Bytes of the batch that was dropped last, until it has been read again.
     pub needed: usize,
+    /// Its connection, while its reservation is the one that this connection may have past the tenant's limit.
+    over_limit: Option<ConnId>,
 }
 
 impl Share {
@@ -35,6 +39,7 @@ impl Share {
             queued: 0,
             reserved: 0,
             needed: 0,
+            over_limit: None,
         }
     }
 }
@@ -42,6 +47,8 @@ impl Share {
 #[derive(Default)]
 pub(super) struct EventMemory {
     bytes: Pool,
+    /// Connections that have a reservation past their tenant's limit.
+    over_limit: NameSet<ConnId>,
     /// Streams of ended subscriptions on which something is still queued.
     ended: Vec<((ConnId, StreamId), Share)>,
 }
@@ -70,11 +77,20 @@ impl EventMemory {
             || share.reserved > 0 && share.reserved >= bytes
             || cx.pump.conn_queued_bytes(conn) < CONNECTION_QUEUED_BYTES
                 && (bytes <= SMALL_BYTES || self.bytes.has_room(share.tenant, cap));
+        // Clients that do not read may hold the tenant's memory for ever.
+        if !fits && cx.pump.conn_queued_bytes(conn) == 0 && self.over_limit.insert(conn) {
+            share.over_limit = Some(conn);
+            self.reserve(share, bytes);
+            return true;
+        }
         self.reserve(share, if fits { bytes } else { 0 });
         fits
     }
 
     pub fn reserve(&mut self, share: &mut Share, bytes: usize) {
+        if let Some(conn) = share.over_limit.take_if(|_| bytes == 0) {
+            self.over_limit.remove(&conn);
+        }
         let before = std::mem::replace(&mut share.reserved, bytes);
         self.bytes.replace(share.tenant, before, bytes);
     }
