@@ -12,6 +12,32 @@
 //! * No queue here is unbounded; a full one hands the item back to the sender and is counted.
 //! * A sleeping receiver is always woken after [`mesh::MeshPort::flush_wakes`]; no wake can fall
 //!   between its last look at the lanes and its going to sleep.
+//!
+//! # Example
+//!
+//! Core 0 sends a message to core 1, which sleeps until it arrives.
+//!
+//! ```
+//! use shard_executor::rt::{spawn_core, CoreSpec};
+//! use shard_executor::Mesh;
+//!
+//! // Two cores, and room for 16 messages on each lane.
+//! let mut ports = Mesh::<u64>::new(2, 16);
+//! let (mut first, mut second) = (ports.remove(0), ports.remove(0));
+//!
+//! let core = spawn_core(CoreSpec::new(1), move || async move {
+//!     let mut received = Vec::new();
+//!     while received.is_empty() {
+//!         std::future::poll_fn(|cx| second.poll_readable(cx)).await;
+//!         second.drain(16, |from, message| received.push((from, message)));
+//!     }
+//!     received
+//! });
+//!
+//! assert!(first.try_send(1, 42).is_ok());
+//! first.flush_wakes();
+//! assert_eq!(core.unwrap().join().unwrap(), [(0, 42)]);
+//! ```
 
 mod doorbell;
 pub mod inbox;

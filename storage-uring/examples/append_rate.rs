@@ -1,5 +1,5 @@
-//! Rates of one core log beside raw writes of the same sizes; for work on the storage, where `felix-bench
-//! append` would take too long to build. The shapes whose name contains WORD, or all.
+//! Measures one core log beside raw writes of the same sizes. For work on the storage, where `felix-bench append`
+//! would take too long to build. Runs the workloads whose name contains WORD, or all.
 //!
 //! `cargo run --release -p storage-uring --example append_rate -- DIR [SECONDS] [ROUNDS] [CPU] [EARLY_KIB] [WORD]`
 

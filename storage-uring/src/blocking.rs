@@ -23,7 +23,7 @@ pub(crate) struct BlockingCore {
 }
 
 impl BlockingCore {
-    /// Continues the log of `core` in the smallest segments.
+    /// Continues the core log of `core`, with segments of the smallest size.
     pub fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
         Self::open_with(recovered, core, None)
     }
@@ -34,7 +34,7 @@ impl BlockingCore {
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,
     ) -> Result<Self, StorageError> {
-        // No cores: where a log is written now says nothing about where a broker places it.
+        // A core count of 0 tells recovery that this directory says nothing about which core a log belongs to.
         let config = StorageConfig {
             segment_bytes: MIN_SEGMENT_BYTES,
             commits_in_flight: 1,
@@ -64,7 +64,7 @@ impl BlockingCore {
         Ok(())
     }
 
-    /// Carries out one action or waits for one answer; false when there was nothing to do.
+    /// Carries out one action or waits for one event of the segment thread. Returns false if there was nothing to do.
     pub fn step(&mut self) -> Result<bool, StorageError> {
         if let Some(action) = self.machine.poll_action(0) {
             self.carry_out(action)?;

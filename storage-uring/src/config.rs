@@ -1,4 +1,4 @@
-//! What a core's storage needs to be told, and what it makes of it.
+//! Configuration of a core's storage, with its defaults and bounds.
 
 use std::path::PathBuf;
 
@@ -23,10 +23,10 @@ pub enum SyncMethod {
 /// Whether the zeros of a new segment are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentZeros {
-    /// Written beforehand, as far as the device has time for them: a commit is one write then. Not while commits
-    /// are large, nor while one waits for the segment.
+    /// Zeros are written in advance while the device has spare time, so that a commit is a single write. They are
+    /// skipped while commits are large, or while one waits for the segment.
     WhileTheyPay,
-    /// Segments are only allocated; a commit costs one of the file system's journal, too.
+    /// Segments are only allocated, so each commit also costs a commit of the file system's journal.
     Never,
 }
 
@@ -37,41 +37,41 @@ pub struct StorageConfig {
     pub dir: PathBuf,
     /// This core.
     pub core_index: u16,
-    /// Cores of this start. The core of a log must be a function of its name and this number.
+    /// Number of cores in this run. The core of a log must be a function of its name and this number.
     pub core_count: u16,
-    /// Size of a segment file.
+    /// Size of a segment file: a multiple of 4096 from 256 KiB to 2 GiB.
     pub segment_bytes: u64,
     /// Bytes after which a commit group takes no further record.
     pub commit_max_bytes: usize,
-    /// Bytes gathered that are worth a commit of their own while the caller is still appending: large enough
-    /// that the device's cost of a write does not show, small enough that the device need not stand idle.
+    /// Queued bytes at which a commit starts while the caller is still appending. Should be large enough to hide the
+    /// fixed cost of a write, and small enough to keep the device busy.
     pub early_commit_bytes: usize,
-    /// How long a group may wait for company; 0 commits whenever a slot is free.
+    /// How long a group may wait for more appends. With 0 it is committed as soon as `commits_in_flight` allows.
     pub commit_max_delay_us: u32,
-    /// Groups on their way to the device, 1 to 4.
+    /// Most groups in flight to the device, 1 to 4.
     pub commits_in_flight: usize,
     /// How a commit becomes durable.
     pub sync: SyncMethod,
     /// Whether to bypass the page cache. Off only where the probe says it is impossible.
     pub direct_io: bool,
-    /// Largest single transfer.
+    /// Largest single read or write, in bytes; a multiple of 4096.
     pub max_transfer_bytes: usize,
-    /// Bound of bytes appended and not yet durable.
+    /// Most bytes that may be appended and not yet durable.
     pub max_queued_bytes: usize,
     /// Files kept ready to become segments.
     pub prewritten_segments: usize,
-    /// Whether their zeros are written.
+    /// Whether the zeros of those files are written or only allocated.
     pub segment_zeros: SegmentZeros,
-    /// Fewer ready files than this start the making of new ones, until all are ready again.
+    /// When fewer files than this are ready, new ones are created until there are `prewritten_segments` again.
     pub refill_below_segments: usize,
     /// Bytes of durable groups kept in memory for readers.
     pub recent_bytes: usize,
-    /// Reads of older data under way at once.
+    /// Most disk reads in flight at once. Further reads fail as overloaded.
     pub max_reads: usize,
     /// Entries of the ring: the most reads, writes and flushes the kernel has at once.
     pub queue_depth: u32,
-    /// Free space that is never used for segments, but for the first of a start, which then takes nothing but
-    /// events: they give space back.
+    /// Free space that ordinary segments leave. Only rewrites and reserve segments, which take the writes that free
+    /// space, may use it.
     pub reserve_bytes: u64,
     /// Free space below which the low-space warning is given.
     pub low_space_bytes: u64,

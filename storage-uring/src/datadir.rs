@@ -4,16 +4,16 @@
 //! <data>/lock                            flock held while a broker runs; holds its process id
 //! <data>/meta                            uuid, format version, boot epoch
 //! <data>/core-log/<core>/seg-<seq>.fxl   segments, sequence in 16 hex digits
-//! <data>/core-log/<core>/freed           segments that were given back
+//! <data>/core-log/<core>/freed           list of freed segments
 //! <data>/core-log/<core>/end-<numbers>   what the last start is known to have written
 //! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
-//! <data>/core-log/<core>/spare-<n>.fxs   zeroed files on their way to becoming segments
+//! <data>/core-log/<core>/spare-<n>.fxs   zeroed files, ready to become segments
 //! <data>/core-log/<core>/seg-<seq>.short   a start found this segment shorter than it was made
 //! <data>/core-log/<core>/rewrite-<seq>.fxs  a rewritten segment that has not taken its place yet
 //! ```
 //!
 //! The boot epoch is raised and made durable before anything is written, so that what a former start left
-//! half done can always be told from what this one writes.
+//! half done can be distinguished from what this one writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -32,15 +32,15 @@ use crate::format::{
 const META_MAGIC: u64 = u64::from_le_bytes(*b"FXLMETA1");
 const CRC_AT: usize = ALIGN - 4;
 
-/// Highest sequence of a segment: so many of the smallest were never written to any device. What has a higher
-/// number in its name is no segment.
+/// Highest sequence of a segment; no device could be written that often. A file with a higher number in its name is
+/// not a segment.
 pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 
 /// Paths inside a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     dir: PathBuf,
-    /// Where the core directories are that are symbolic links.
+    /// The targets of the core directories that are symbolic links.
     linked: BTreeMap<u16, PathBuf>,
 }
 
@@ -53,7 +53,8 @@ impl Layout {
         }
     }
 
-    /// Follows links once, so that a core on another disk outlives the disk that holds its link.
+    /// Resolves symbolic links once, so that a core on another disk keeps working if the disk that holds its link
+    /// fails.
     fn with_links_resolved(mut self) -> Result<Self, StorageError> {
         for core in self.cores()? {
             if let Ok(target) = self.core(core).read_link() {
@@ -88,12 +89,12 @@ impl Layout {
         self.core(core).join(format!("seg-{seq:016x}.fxl"))
     }
 
-    /// The record of a core's freed segments.
+    /// The file that lists a core's freed segments.
     pub fn freed(&self, core: u16) -> PathBuf {
         self.core(core).join("freed")
     }
 
-    /// A segment while it is rewritten.
+    /// The temporary file into which a segment is rewritten.
     pub fn rewriting(&self, core: u16, seq: u64) -> PathBuf {
         self.core(core).join(format!("rewrite-{seq:016x}.fxs"))
     }
@@ -105,7 +106,7 @@ impl Layout {
         for entry in read_dir(&root)? {
             let name = entry.to_str();
             let core: Option<u16> = name.and_then(|name| name.parse().ok());
-            // Other spellings of the number, and what is no directory, are none of ours.
+            // Ignore other spellings of the number, such as `01`, and entries that are not directories.
             let Some(core) = core.filter(|core| name == Some(core.to_string().as_str())) else {
                 continue;
             };
@@ -129,7 +130,8 @@ impl Layout {
         Ok(seqs)
     }
 
-    /// Fails when something that is no file has the name of one: it is not ours, and neither can be read nor goes.
+    /// Fails if a directory or special file has the name of one of the broker's files: recovery could neither read nor
+    /// remove it.
     pub fn check_files(&self, core: u16) -> Result<(), StorageError> {
         let dir = self.core(core);
         for name in read_dir(&dir)? {
@@ -137,12 +139,12 @@ impl Layout {
             let path = dir.join(name);
             let found = match std::fs::metadata(&path) {
                 Ok(found) => found,
-                // A running broker took it away.
+                // A running broker removed it after it was listed.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(StorageError::io("looking at", path, error)),
             };
             let is_odd = match parse_segment_name(name) {
-                // Reading a pipe waits for whoever writes it.
+                // A segment must be a regular file: reading a pipe would block.
                 Some(_) => !found.is_file(),
                 None => found.is_dir() && is_name_of_file(name),
             };
@@ -153,7 +155,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Segments of a core that a start found shorter than they were made.
+    /// The segments of a core that an earlier recovery found shorter than they were created.
     pub fn shortened(&self, core: u16) -> Result<BTreeSet<u64>, StorageError> {
         let names = read_dir(&self.core(core))?;
         let names = names.iter().filter_map(|name| name.to_str());
@@ -162,8 +164,8 @@ impl Layout {
             .collect())
     }
 
-    /// Takes back what was said of segments that were put back whole, or are gone, since: a start may shorten what
-    /// has their names now.
+    /// Removes the `.short` files of segments that have since been restored or removed. Otherwise recovery's own
+    /// truncation of such a segment would later look like damage.
     pub fn forget_restored(&self, core: u16) -> Result<(), StorageError> {
         let dir = self.core(core);
         for seq in self.shortened(core)? {
@@ -180,8 +182,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Says for every later start, durably, that a segment was shorter than it was made before any start
-    /// could have shortened it.
+    /// Durably records, in a `.short` file, that a segment was too short before any recovery truncated it.
     pub fn note_shortened(&self, core: u16, seq: u64) -> Result<(), StorageError> {
         let dir = self.core(core);
         let path = dir.join(format!("seg-{seq:016x}.short"));
@@ -190,7 +191,7 @@ impl Layout {
             .map_err(|error| StorageError::io("creating", path, error))
     }
 
-    /// Files of a core directory that are no segments yet: spares and rewritten ones, whole or not.
+    /// The temporary files of a core directory: spares and unfinished rewrites.
     pub fn spares(&self, core: u16) -> Result<Vec<PathBuf>, StorageError> {
         let dir = self.core(core);
         let names = read_dir(&dir)?;
@@ -219,11 +220,11 @@ fn is_short(path: &Path) -> std::io::Result<bool> {
     }
     let mut block = [0; ALIGN];
     file.read_exact_at(&mut block, 0)?;
-    // What has no header to compare with is as it was found.
+    // Without a readable header the full length is unknown, so the segment still counts as short.
     Ok(SegmentHeader::decode(&block).map_or(true, |header| len < header.segment_bytes))
 }
 
-/// Whether a directory has this name. One that cannot be looked at is an error: it may be one.
+/// Whether `path` is a directory. If it cannot be examined that is an error, since it may be one.
 fn is_dir(path: &Path) -> Result<bool, StorageError> {
     match std::fs::metadata(path) {
         Ok(found) => Ok(found.is_dir()),
@@ -263,21 +264,22 @@ fn parse_name(name: &str, suffix: &str) -> Option<u64> {
         .filter(|seq| (1..=SEQUENCE_MAX).contains(seq))
 }
 
-/// Cores a set of them has room for: what is above is not noted.
+/// Capacity of a `CoreSet`. Cores with higher numbers are not recorded.
 const CORES_NOTED: usize = 1024;
 const CORES_AT: usize = 40;
 const MARKED_AT: usize = CORES_AT + CORES_NOTED / 8;
 
-/// Cores whose directory was made, durably: one that is missing is lost. Empty in directories of older builds.
+/// The cores whose directory was durably created, so that a missing one is known to be lost. Empty in data directories
+/// of older builds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CoreSet {
     present: [u64; CORES_NOTED / 64],
-    /// Those with an end marker. A build that keeps no markers clears these bits, which voids stale ones.
+    /// The cores with an end marker. A build without markers clears these bits, which invalidates the stale markers.
     marked: [u64; CORES_NOTED / 64],
 }
 
 impl CoreSet {
-    /// Adds a core that has an end marker; false when it was there or has no room.
+    /// Adds a core that has an end marker. Returns false if it was in the set already or its number is too high.
     fn add(&mut self, core: u16) -> bool {
         let Some(word) = self.marked.get_mut(usize::from(core / 64)) else {
             return false;
@@ -372,7 +374,7 @@ impl Meta {
         })
     }
 
-    /// Fails when a directory is gone that was there when this was written.
+    /// Fails if a directory that `meta` records is missing.
     fn check_cores(&self, layout: &Layout) -> Result<(), StorageError> {
         let of_cores = self.cores.iter().map(|core| layout.core(core));
         for dir in std::iter::once(layout.core_logs()).chain(of_cores) {
@@ -426,8 +428,8 @@ pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Makes the entry of `dir` in `parent` durable. A parent that may be entered and not read cannot be opened for
-/// that; the whole file system is synced instead.
+/// Makes the entry of `dir` in `parent` durable. If the parent lacks read permission it cannot be opened for a sync,
+/// so the whole file system is synced instead.
 fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
     match sync_dir(parent) {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -449,7 +451,7 @@ pub struct DataDir {
     pub layout: Layout,
     /// Identity, and the epoch of this start.
     pub meta: Meta,
-    /// Cores whose directory is noted.
+    /// The cores that the `meta` file currently records.
     noted: Mutex<CoreSet>,
     _lock: File,
 }
@@ -462,8 +464,8 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// Creates the directory if need be and locks it, for a start of the next epoch: nothing may be written
-    /// before that is raised.
+    /// Creates the directory if need be, locks it, and picks the next boot epoch. No log may be written until `raise`
+    /// has stored it.
     pub(crate) fn lock(dir: &Path) -> Result<Self, StorageError> {
         let layout = Layout::new(dir);
         std::fs::create_dir_all(dir).map_err(|error| StorageError::io("creating", dir, error))?;
@@ -492,12 +494,13 @@ impl DataDir {
 
     /// Makes the epoch of this start durable.
     pub(crate) fn raise(&self) -> Result<(), StorageError> {
-        // Where there is a meta file there is a directory for core logs, whatever survives a power cut.
+        // Sync first, so that after a power cut `meta` never exists without the `core-log` directory.
         let dir = self.layout.dir();
         sync_dir(dir).map_err(|error| StorageError::io("syncing", dir, error))?;
         self.meta.write(&self.layout)?;
         if let Some(parent) = self.layout.dir().parent() {
-            // The directory's own entry; a relative path without a parent is the caller's own directory.
+            // Make the data directory's own entry durable. A bare relative path has the working directory as its
+            // parent.
             let parent = if parent.as_os_str().is_empty() {
                 Path::new(".")
             } else {
@@ -510,8 +513,8 @@ impl DataDir {
 }
 
 impl DataDir {
-    /// Notes that a core has a directory and an end marker, once both are durable. It is an aid
-    /// against a loss, and nothing depends on it: it does not keep a start on a full disk from coming up.
+    /// Records in `meta` that a core has a directory and an end marker, once both are durable. This only helps to
+    /// detect a loss, so a failure is just logged and a start on a full disk still succeeds.
     pub(crate) fn note_core(&self, core: u16) {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let mut cores = *noted;
@@ -521,7 +524,7 @@ impl DataDir {
         match (Meta { cores, ..self.meta }).write(&self.layout) {
             Ok(()) => *noted = cores,
             Err(error) => {
-                tracing::warn!(core, %error, "that the core has a directory is not noted")
+                tracing::warn!(core, %error, "cannot record that this core has a directory")
             }
         }
     }
@@ -632,7 +635,7 @@ mod tests {
             data_dir.note_core(core);
         }
         drop(data_dir);
-        // Fewer cores, more cores: what a start does not serve stays noted.
+        // Recorded cores stay recorded across starts that do not use them.
         for epoch in 2..4 {
             let again = DataDir::open(dir.path()).expect("opens");
             assert_eq!(again.meta.boot_epoch, epoch);

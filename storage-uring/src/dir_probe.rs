@@ -1,7 +1,7 @@
-//! Asks a directory whether it can carry a core log, before anything is stored in it.
+//! Checks whether a directory can hold a core log, before anything is stored in it.
 //!
-//! Finds out whether O_DIRECT works, which alignment it needs, how large one transfer may be, and which mount
-//! it is; a refusal says what to do.
+//! Finds out whether O_DIRECT works, which alignment it needs, how large one transfer may be, and which mount it is
+//! on. Each error names a remedy.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -13,23 +13,23 @@ use serde::Serialize;
 use crate::format::ALIGN;
 use crate::slab::SlabWriter;
 
-/// Largest transfer used when the device does not say less.
+/// Largest transfer, unless the device reports a lower limit.
 const TRANSFER_MAX: usize = 1 << 20;
 
-/// What a directory can do.
+/// What the file system and device under a directory support.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DirProbe {
     /// Whether an O_DIRECT write and read of a block worked.
     pub direct_io: bool,
-    /// Memory alignment the file system asks for; 0 when it does not say.
+    /// Memory alignment that direct I/O requires, in bytes; 0 if the kernel does not report it.
     pub memory_align: u32,
-    /// Offset and length alignment it asks for; 0 when it does not say.
+    /// Offset and length alignment that direct I/O requires, in bytes; 0 if the kernel does not report it.
     pub offset_align: u32,
     /// Largest single transfer to use.
     pub max_transfer_bytes: usize,
     /// Kind of file system.
     pub fs_type: String,
-    /// Where it is mounted.
+    /// The file system's mount point.
     pub mount: PathBuf,
     /// Free bytes.
     pub free_bytes: u64,
@@ -50,7 +50,7 @@ pub enum ProbeError {
         fs_type: String,
         /// Mount point.
         mount: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         reason: String,
     },
     /// The device needs a larger alignment than the format has.
@@ -73,7 +73,7 @@ pub enum ProbeError {
     Io {
         /// The directory.
         dir: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -101,7 +101,7 @@ pub fn probe(dir: &Path) -> Result<DirProbe, ProbeError> {
                 reason,
             });
         }
-        // A full disk does not keep a broker from serving reads; direct I/O shows when space returns.
+        // A full disk must not keep a broker from serving reads, so assume that direct I/O works.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => {}
         Err(error) => return Err(io(error)),
     }
@@ -180,7 +180,7 @@ fn max_transfer(dir: &Path) -> usize {
         libc::major(device),
         libc::minor(device)
     );
-    // A partition has no queue of its own; its disk is one up.
+    // A partition has no `queue` of its own; that of its disk is in the parent directory.
     let candidates = [
         format!("{node}/queue/max_sectors_kb"),
         format!("{node}/../queue/max_sectors_kb"),

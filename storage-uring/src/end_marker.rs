@@ -1,4 +1,5 @@
-//! The end marker of a core directory: what must be there, so that a lost end is known to be lost.
+//! The end marker of a core directory: records how far the core log is known to reach, so that recovery can detect a
+//! lost end.
 //!
 //! It is an empty file whose name holds the numbers. A rename replaces it atomically and needs no free space.
 //!
@@ -17,7 +18,8 @@ pub(crate) struct EndMarker {
     pub next_segment: u64,
     /// Every group up to this one was durable.
     pub durable_group: u64,
-    /// The log reached this segment. Numbers alone do not show its loss: undone groups before it may have the same.
+    /// The log reached this segment. Group numbers alone would not reveal its loss, because undone groups in the
+    /// segment before may have the same numbers.
     pub durable_segment: u64,
 }
 
@@ -92,7 +94,7 @@ impl EndMarker {
         self.replace(&newest, dir)
     }
 
-    /// As [`Self::store`] where the present marker is known.
+    /// Like [`Self::store`], for a caller that knows the current marker, `old`.
     pub fn replace(&self, old: &Self, dir: &Path) -> io::Result<()> {
         std::fs::rename(dir.join(old.file_name()), dir.join(self.file_name()))
     }

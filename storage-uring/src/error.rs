@@ -53,14 +53,14 @@ pub enum StorageError {
         /// The empty directory.
         dir: PathBuf,
     },
-    /// Something else has the name of a file.
+    /// A directory or special file has the name of one of the broker's files.
     #[error("{} is not a regular file; move it out of the data directory", path.display())]
     NotAFile {
-        /// What has the name.
+        /// The offending path.
         path: PathBuf,
     },
-    /// Nothing can be numbered behind the newest segment.
-    #[error("{} holds a segment with the highest number there is; no broker came that far: look for a file that does not belong there", dir.display())]
+    /// The newest segment has the highest possible sequence number.
+    #[error("{} holds a segment with the highest possible number, which no broker reaches: look for a file that does not belong there", dir.display())]
     SequencesUsedUp {
         /// The core's directory.
         dir: PathBuf,
@@ -72,7 +72,7 @@ pub enum StorageError {
         what: &'static str,
         /// On which path.
         path: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// A configuration value is out of range.
@@ -140,7 +140,7 @@ pub enum AppendError {
     /// The queue of bytes not yet durable is full. Retry later.
     #[error("the storage queue is full")]
     Overloaded,
-    /// No space is left for another segment. Refuse the write; it heals when space returns.
+    /// No space is left for another segment. Refuse the write; appends succeed again when space returns.
     #[error("the disk is full")]
     DiskFull,
     /// The core log failed. Do not retry on this broker before a restart.
@@ -149,9 +149,9 @@ pub enum AppendError {
     /// The batch or a record can never fit.
     #[error("a record of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Size asked for.
+        /// Size of the record or label, in bytes.
         bytes: u64,
-        /// Largest size possible.
+        /// Largest size allowed, in bytes.
         limit: u64,
     },
     /// The log is refused because of damage found by recovery.
@@ -160,7 +160,7 @@ pub enum AppendError {
     /// A control event names an offset outside the log, or a leader whose name is too long.
     #[error("the offset is outside the log")]
     OutOfRange,
-    /// The log accepted a later generation before. Never retry: the one who asked was deposed.
+    /// The log has accepted a later generation, so the caller is a fenced leader. Never retry.
     #[error("the log accepted generation {accepted} before")]
     StaleGeneration {
         /// The accepted generation.
@@ -171,11 +171,11 @@ pub enum AppendError {
 /// A queued append did not become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// A write or flush failed, and the core log is finished until a restart; or the space ran out when a
-    /// first part of the records was stored already, and stays. What of it survives is unknown to the caller.
+    /// A write or flush failed, and the core log is unusable until a restart; or the disk filled up after the first
+    /// part of the batch was stored. Any prefix of the records may survive.
     #[error("storage failed")]
     StorageFailed,
-    /// The space ran out before the bytes were whole on disk; the append is undone as a whole.
+    /// The disk filled up before the records were stored. The whole append is undone.
     #[error("the disk is full")]
     DiskFull,
 }
@@ -186,9 +186,9 @@ pub enum ReadError {
     /// The offset is below the log's base.
     #[error("offset {offset} was trimmed, the oldest is {base}")]
     Trimmed {
-        /// Offset asked for.
+        /// The requested offset.
         offset: u64,
-        /// First offset held.
+        /// The log start offset.
         base: u64,
     },
     /// The stored bytes are not the ones that were written. Refuse the read; never serve them.

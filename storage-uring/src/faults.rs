@@ -1,6 +1,6 @@
-//! Faults on purpose: lets tests of the whole broker make a device misbehave.
+//! Fault injection: lets tests of the whole broker make a device misbehave.
 //!
-//! Applied by the driver where it talks to the kernel; costs one check when there is no plan.
+//! Applied by the driver where it calls the kernel; costs one check when there is no plan.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub enum FaultOp {
     SyncSpare,
     /// Syncs of the directory of a core's log.
     SyncDirectory,
-    /// Syncs of rewritten segments, before they take their place.
+    /// Syncs of rewritten segments, before they replace the old file.
     SyncRewritten,
     /// Handing queued operations to the ring.
     Submit,
@@ -31,15 +31,15 @@ pub enum FaultOp {
 /// Number of kinds of operations.
 const KINDS: usize = 8;
 
-/// What happens instead.
+/// What an injected fault does to an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultEffect {
-    /// The operation is not carried out and answers this error number.
+    /// The operation is not carried out, and fails with this errno.
     Error(i32),
     /// Only this many bytes are stored; 0 stores nothing.
     Short(usize),
-    /// The answer comes later by this many milliseconds.
+    /// The result is delayed by this many milliseconds.
     DelayMs(u64),
 }
 
@@ -48,7 +48,7 @@ pub enum FaultEffect {
 pub struct FaultRule {
     /// The operation.
     pub op: FaultOp,
-    /// First operation of this kind it applies to, counted from 1.
+    /// The first operation of this kind that the rule applies to, counted from 1.
     pub nth: u64,
     /// How many operations it applies to.
     pub count: u64,
@@ -80,7 +80,7 @@ impl FaultState {
         }
     }
 
-    /// The fault of the next operation of this kind. `syncs` says that a write is a flush, too.
+    /// Counts an operation and returns its fault, if any. With `syncs`, a write also counts as a flush.
     pub fn next(&mut self, op: FaultOp, syncs: bool) -> Option<FaultEffect> {
         let is_flush = op == FaultOp::Write && syncs;
         self.counts[op as usize] += 1;
@@ -93,7 +93,7 @@ impl FaultState {
         self.plan.rules.iter().find(matches).map(|rule| rule.effect)
     }
 
-    /// The error the next operation of this kind ends with, if a rule says so; delays are waited for.
+    /// Counts a blocking operation and returns its injected error, if any. Sleeps for an injected delay.
     pub fn error_of_next(&mut self, op: FaultOp) -> std::io::Result<()> {
         match self.next(op, false) {
             Some(FaultEffect::Error(errno)) => Err(std::io::Error::from_raw_os_error(errno)),
@@ -107,7 +107,7 @@ impl FaultState {
 }
 
 impl FaultEffect {
-    /// The delay, if that is what it is.
+    /// The duration, if this effect is a delay.
     pub fn delay(self) -> Option<Duration> {
         match self {
             Self::DelayMs(ms) => Some(Duration::from_millis(ms)),

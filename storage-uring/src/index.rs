@@ -1,7 +1,8 @@
 //! Sparse index of one log: an entry every `INDEX_EVERY_BYTES` of records.
 //!
-//! Extents between two entries are found by walking the back pointers in their headers, so memory stays
-//! small however fragmented a log is among its neighbours. An idle log holds no entries.
+//! The extents from one entry up to the next form an *interval*. They are found by walking the back pointers in their
+//! headers, so memory stays small however fragmented a log is among its neighbours. A log without records holds no
+//! entries.
 //!
 //! Invariants: entries ascend by offset; the first entry's offset is at or below the log's base.
 
@@ -22,25 +23,25 @@ pub struct IndexEntry {
     pub prev: Place,
 }
 
-/// Intervals that lie close together in one segment, for a reader that wants many records at once.
+/// Consecutive index intervals that lie close together in one segment, so that one disk read covers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stretch {
-    /// The intervals as one.
+    /// The intervals, merged into one.
     pub interval: Interval,
-    /// Its oldest extent.
+    /// The oldest extent of the stretch.
     pub first: Place,
-    /// Where a later extent of the log begins, if it is in the same segment and not far.
+    /// The extent that follows the stretch, if it is nearby in the same segment. The read can end there.
     pub next: Option<Place>,
 }
 
 impl Stretch {
-    /// Bytes from the start of its oldest extent to the start of its newest.
+    /// Bytes from the start of the stretch's oldest extent to the start of its newest.
     pub fn span_bytes(&self) -> u64 {
         u64::from(self.interval.newest.position - self.first.position)
     }
 }
 
-/// What a log knows about where its records are.
+/// The sparse index of one log, from offsets to locations on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogIndex {
     entries: Vec<IndexEntry>,
@@ -48,7 +49,7 @@ pub struct LogIndex {
     last: Option<Place>,
 }
 
-/// Where a read has to start walking back, and from which offset on it is not interested.
+/// The extents between two index entries: where a read starts walking back, and the offset at which it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
     /// Newest extent of the interval.
@@ -58,8 +59,8 @@ pub struct Interval {
 }
 
 impl LogIndex {
-    /// Notes a record extent that became durable. Where its pointer leads to another extent than the newest one
-    /// held, that one was cut off and may be unreadable by now: nobody walks through it.
+    /// Notes a record extent that became durable. If its back pointer `prev` is not the newest extent in the index, it
+    /// leads to truncated data that may be unreadable by now. A new entry then keeps readers from following it.
     #[inline]
     pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
@@ -88,14 +89,14 @@ impl LogIndex {
         self.last = Some(Place { position, ..first });
     }
 
-    /// Adds the index of records that follow the ones held.
+    /// Appends the index of the records that follow this index's records.
     pub fn append(&mut self, mut later: LogIndex) {
         if self.entries.is_empty() {
             *self = later;
             return;
         }
         if let (Some(first), Some(last)) = (later.entries.first_mut(), self.last) {
-            // Its own pointer may lead to an extent that was cut off and can no longer be read.
+            // The extent's own back pointer may lead to a truncated extent that can no longer be read.
             first.prev = last;
         }
         self.entries.extend(later.entries);
@@ -103,7 +104,7 @@ impl LogIndex {
         self.last = later.last.or(self.last);
     }
 
-    /// Forgets everything at or above `offset`; the log was cut back.
+    /// Forgets everything at or above `offset`, to which the log was truncated.
     pub fn on_truncate(&mut self, offset: u64) {
         let keep = self.entries.partition_point(|entry| entry.offset < offset);
         if let Some(first_cut) = self.entries.get(keep) {
@@ -111,10 +112,11 @@ impl LogIndex {
             self.entries.truncate(keep);
             self.bytes_since_entry = INDEX_EVERY_BYTES;
         }
-        // Without such an entry `last` stays: its back pointers lead to what is kept, and readers skip what was cut.
+        // If no entry was dropped, `last` stays: its back pointers lead to the kept records, and readers skip the
+        // truncated ones.
     }
 
-    /// Forgets everything; the log starts anew.
+    /// Forgets everything, because the log was emptied.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -149,8 +151,8 @@ impl LogIndex {
         }
     }
 
-    /// The interval that holds `offset` and those behind it that start within `reach` bytes of its first
-    /// extent; none when its extents are spread further than that.
+    /// The interval that holds `offset`, and the following ones that lie within `reach` bytes of its first extent.
+    /// `None` if that first interval alone is spread wider.
     pub fn stretch(&self, offset: u64, tail: u64, reach: u64) -> Option<Stretch> {
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
         let first = self.entries.get(after.checked_sub(1)?)?.place;
@@ -161,7 +163,8 @@ impl LogIndex {
         };
         let later = &self.entries[after..];
         let near = later.partition_point(|entry| is_near(entry.place));
-        // The entry up to which is read: the last near one, or, when all are near, the end of the log.
+        // The stretch ends at the tail if all later entries are near, and otherwise with the last interval that is
+        // wholly near.
         let (interval, next) = match later.get(near) {
             None => {
                 let newest = self.last?;
@@ -212,7 +215,7 @@ mod tests {
         let mut index = LogIndex::default();
         let mut prev = Place::NONE;
         for i in 0..8u64 {
-            // Two hundred bytes apart, the last three far behind the others.
+            // Extents 200 bytes apart, with the last three far after the others.
             let far = if i < 5 { 0 } else { 100_000 };
             let here = place(4096 + i as u32 * 200 + far);
             index.on_extent(i * 10, here, prev, INDEX_EVERY_BYTES);
@@ -237,7 +240,7 @@ mod tests {
         assert_eq!(stretch(0, 200_000), of(105_496, 80, 4096, None));
         assert_eq!(LogIndex::default().stretch(0, 0, 100), None);
 
-        // The second interval leads far away behind its first extent: the stretch ends before it.
+        // The second interval has an extent far from its first, so the stretch ends before that interval.
         let mut index = LogIndex::default();
         index.on_extent(0, place(4096), Place::NONE, INDEX_EVERY_BYTES);
         index.on_extent(10, place(5000), place(4096), INDEX_EVERY_BYTES / 2);
@@ -248,12 +251,12 @@ mod tests {
         assert_eq!(index.stretch(10, 40, 2000), None);
     }
 
-    /// What was cut may since be damaged: only what is held is walked.
+    /// Truncated extents may since have been damaged, so a walk must not visit them.
     #[test]
-    fn records_behind_a_cut_do_not_lead_back_through_what_was_cut() {
+    fn records_after_a_truncation_do_not_link_to_truncated_ones() {
         let mut index = LogIndex::default();
         index.on_extent(0, place(4096), Place::NONE, 100);
-        // An extent of offsets 10..20 at 5000 was cut and is not here.
+        // The extent at 5000, with offsets 10..20, was truncated and is not in the index.
         let mut later = LogIndex::default();
         later.on_extent(10, place(6000), place(5000), 100);
         index.append(later);
@@ -262,7 +265,7 @@ mod tests {
         assert_eq!(newest(15), Some(place(6000)));
     }
 
-    /// The same where the cut shows in no event between, as a group that was undone does not.
+    /// The same when no event records the truncation, as with an undone group.
     #[test]
     fn an_extent_whose_pointer_leads_past_the_newest_held_is_a_beginning() {
         let mut index = LogIndex::default();
@@ -271,7 +274,7 @@ mod tests {
         let newest = |index: &LogIndex, offset| index.interval(offset, 30).map(|it| it.newest);
         assert_eq!(newest(&index, 5), Some(place(4096)));
         assert_eq!(newest(&index, 15), Some(place(6000)));
-        // What was cut behind such a beginning does not lead back through what it skips, either.
+        // After a further truncation, walks still avoid the skipped extent.
         index.on_truncate(4);
         assert_eq!(index.last(), place(4096));
         index.on_extent(4, place(8000), place(6000), 100);

@@ -1,12 +1,75 @@
 //! O_DIRECT log storage with group commit across the shards of a core.
 //!
-//! Every core writes one *core log*: a sequence of pre-written segment files into which all shards of the
-//! core append. A commit is one aligned, synced write, however many shards take part in it. The layouts are
-//! in [`mod@format`] (and byte by byte in `docs/storage-format.md`), the decisions in [`machine`] (sans-IO),
-//! start-up in [`recovery`], the device in `driver` (feature `runtime`).
+//! Every core writes one *core log*: a sequence of pre-written segment files into which all shards of the core append.
+//! A commit is one aligned, synced write, however many shards take part in it. The layouts are in [`mod@format`] (and
+//! byte by byte in `docs/storage-format.md`), the decisions in [`machine`] (sans-IO), start-up in [`recovery`], and
+//! the io_uring driver in `Storage` (feature `runtime`).
 //!
-//! What this crate does not do: replicate, route, authorise. It stores records per log, in order, and says
-//! when they are durable.
+//! The crate stores records per log, in order, and reports when they are durable. It does not replicate, route or
+//! authorise.
+//!
+//! # Terms
+//!
+//! - A *log* is one shard's sequence of records. Its *base* is the log start offset, its *tail* the log end offset.
+//! - A *group* is what one commit writes. It consists of *extents*, each with consecutive records or one event of one
+//!   log.
+//! - An *event* ([`ControlEvent`]) changes a log without appending. A *state extent* is a snapshot of the result of
+//!   all earlier events.
+//! - A *generation* is a leader epoch. A log rejects an *accept* or *begin* event of a generation below the accepted
+//!   one.
+//! - The *boot epoch* counts the starts of a data directory.
+//! - The *sweep* applies retention, and frees or rewrites segments. The *scrub* rereads sealed segments to find
+//!   damage.
+//!
+//! # Example
+//!
+//! Append a record, wait until it is durable, and read it back.
+//!
+//! ```
+//! # #[cfg(feature = "runtime")] {
+//! use shard_executor::rt::{spawn_core, CoreSpec};
+//! use storage_uring::{recover, LogKind, LogName, Storage, StorageConfig};
+//!
+//! // The file system must support O_DIRECT.
+//! let dir = tempfile::tempdir_in(".").unwrap();
+//! let config = StorageConfig {
+//!     segment_bytes: 1 << 20,
+//!     commit_max_bytes: 64 << 10,
+//!     ..StorageConfig::new(dir.path(), 0, 1) // core 0 of 1
+//! };
+//! let recovered = recover(dir.path(), 1).unwrap();
+//!
+//! let core = spawn_core(CoreSpec::new(0), move || async move {
+//!     let storage = Storage::open(config, recovered).await.unwrap();
+//!     let name = LogName {
+//!         kind: LogKind::Stream,
+//!         tenant: "acme".into(),
+//!         namespace: "prod".into(),
+//!         name: "orders".into(),
+//!         shard: 0,
+//!     };
+//!     let log = storage.open_log(&name).unwrap();
+//!
+//!     let (generation, now_us, token) = (1, 1_000, 7);
+//!     let records = [b"hello".as_slice()].into_iter();
+//!     let offsets = storage.append(log, generation, now_us, records, token).unwrap();
+//!     storage.kick();
+//!
+//!     let mut completions = Vec::new();
+//!     storage.poll_completions(&mut completions);
+//!     while completions.is_empty() {
+//!         storage.signal().wait_take().await;
+//!         storage.poll_completions(&mut completions);
+//!     }
+//!     assert!(completions[0].result.is_ok());
+//!
+//!     let batch = storage.read(log, offsets.start, 4096).await.unwrap();
+//!     assert_eq!(&batch.records[0][..], b"hello");
+//!     storage.close().await.unwrap();
+//! });
+//! core.unwrap().join().unwrap();
+//! # }
+//! ```
 
 // Items that only the simulated device uses.
 #![cfg_attr(all(feature = "broker-only", not(feature = "sim")), allow(dead_code))]

@@ -21,7 +21,7 @@ pub enum LogKind {
     Cache = 2,
     /// Positions of consumer groups of a stream shard.
     Cursors = 3,
-    /// Offsets given up on by consumer groups.
+    /// Offsets that consumer groups have moved to their dead letters.
     DeadLetters = 4,
     /// Deltas and checkpoints of a cache shard's counters.
     Counters = 5,
@@ -93,7 +93,7 @@ impl LogName {
         out.push(self.kind as u8);
         out.extend_from_slice(&self.shard.to_le_bytes());
         for part in [&self.tenant, &self.namespace, &self.name] {
-            // INV: `check` bounds the whole encoding by MAX_NAME_BYTES before a name reaches the disk.
+            // INV: `fits` bounds the whole encoding by MAX_NAME_BYTES before a name reaches the disk.
             out.extend_from_slice(&(part.len().min(usize::from(u16::MAX)) as u16).to_le_bytes());
             out.extend_from_slice(part.as_bytes());
         }

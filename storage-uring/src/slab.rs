@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use crate::format::ALIGN;
 
-/// Slabs of whole huge pages lie on huge pages where the system gives them: handing a group of 1 MiB to the
+/// A slab whose size is a multiple of this uses huge pages if the system has them. Handing a group of 1 MiB to the
 /// kernel then pins one page instead of 256.
 const HUGE_PAGE: usize = 2 << 20;
 
@@ -24,14 +24,14 @@ const HUGE_PAGE: usize = 2 << 20;
 #[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
-/// A pool prepares none until it has filled so many, which an idle broker never does.
+/// A pool faults in no slabs ahead until it has filled this many, which an idle broker never does.
 const SLABS_BEFORE_PREPARING: usize = 3;
 
 /// Slabs of huge pages made by this process so far.
 static MADE: AtomicU64 = AtomicU64::new(0);
 
-/// How many slabs of huge pages, which no allocator sees, this process has made. A storage at work uses the
-/// ones it has again.
+/// How many huge-page slabs this process has mapped. They bypass the allocator, so allocation tests count them here;
+/// in a steady state the number does not grow.
 pub fn huge_slabs_made() -> u64 {
     MADE.load(Ordering::Relaxed)
 }
@@ -90,8 +90,8 @@ impl Slab {
         let before = raw.align_offset(HUGE_PAGE);
         // SAFETY: the offset is below HUGE_PAGE and the mapping is longer by that than what is kept.
         let start = unsafe { raw.add(before) };
-        // SAFETY: the ends given back are whole pages of the mapping that nobody has a pointer into; the
-        // advice changes no contents, and a system without huge pages gives small ones, which work as well.
+        // SAFETY: the unmapped ends are whole pages of the mapping that nothing points into. The advice changes no
+        // contents, and a system without huge pages uses small ones.
         unsafe {
             if before > 0 {
                 libc::munmap(raw.cast(), before);
@@ -108,7 +108,7 @@ impl Slab {
 impl Drop for Slab {
     fn drop(&mut self) {
         if Self::is_huge(self.len) {
-            // SAFETY: mapped in `new` with this length, and the last one who could use it is gone.
+            // SAFETY: mapped in `new` with this length, and no reference to the slab is left.
             unsafe { libc::munmap(self.start.as_ptr().cast(), self.len) };
             return;
         }
@@ -243,7 +243,7 @@ impl Draft {
         self.len == 0
     }
 
-    /// Gives up writing.
+    /// Makes the bytes immutable and shareable.
     pub fn freeze(self) -> Region {
         Region {
             slab: self.slab,
@@ -260,7 +260,7 @@ pub(crate) struct Unfaulted(Arc<Slab>);
 
 #[cfg(feature = "runtime")]
 impl Unfaulted {
-    /// Blocks. A kernel before 5.14 refuses, and then the first write waits as it would have.
+    /// Faults the pages in, which blocks. A kernel before 5.14 refuses; the first write then faults them in.
     pub fn fault_in(self) {
         // SAFETY: the mapping lives as long as `self`, and the advice changes no contents, so a writer may use it meanwhile.
         unsafe {
@@ -278,7 +278,7 @@ pub struct SlabPool {
     slab_bytes: usize,
     keep: usize,
     retired: VecDeque<Arc<Slab>>,
-    /// New slabs for when no idle one is left.
+    /// New slabs, faulted in ahead, for when no idle one is left.
     prepared: VecDeque<Arc<Slab>>,
     /// The last slab that was taken was a new one.
     is_growing: bool,
@@ -303,7 +303,7 @@ impl SlabPool {
 
     /// An idle slab, or a new one.
     pub fn take(&mut self) -> SlabWriter {
-        // Oldest first; a slab pinned by a slow reader moves to the back and is looked at again later.
+        // Oldest first; a slab pinned by a slow reader moves to the back and is checked again later.
         for _ in 0..self.retired.len().min(8) {
             let Some(mut slab) = self.retired.pop_front() else {
                 break;
@@ -332,7 +332,7 @@ impl SlabPool {
         })
     }
 
-    /// Gives a filled slab back; it is reused when its regions are gone.
+    /// Returns a filled slab to the pool; it is reused when its regions are gone.
     pub fn retire(&mut self, writer: SlabWriter) {
         if writer.slab.len != self.slab_bytes {
             return;

@@ -17,25 +17,25 @@ pub struct StorageStats {
     pub spare_segments: u64,
     /// Segments made since the start.
     pub segments_made: u64,
-    /// Files made for segments whose zeros were not all written.
+    /// Segment files that were wholly or partly allocated instead of written with zeros.
     pub segments_allocated: u64,
     /// Freed segments whose file was used again.
     pub segments_recycled: u64,
-    /// Attempts to give a segment back that failed.
+    /// Failed attempts to free a segment.
     pub free_failures: u64,
     /// Attempts to rewrite a segment that failed.
     pub rewrite_failures: u64,
     /// Segments that hold groups.
     pub segments: u64,
-    /// Bytes of their files.
+    /// Total file size of those segments, in bytes.
     pub segment_bytes: u64,
-    /// Bytes of records that are not given up, as far as the sweep knows.
+    /// Bytes of untrimmed records, as of the reclaim sweep's last pass over each segment.
     pub held_bytes: u64,
     /// New files thrown away because a sync failed.
     pub segment_sync_failures: u64,
     /// Free bytes of the file system.
     pub free_bytes: u64,
-    /// Whether that is below the low-space mark.
+    /// Whether the free space is below `low_space_bytes`.
     pub low_space: bool,
     /// Whether the last attempt to make a segment found no space.
     pub no_space: bool,
@@ -45,19 +45,19 @@ pub struct StorageStats {
     pub reads: u64,
     /// Bytes of those reads.
     pub read_bytes: u64,
-    /// Reads answered by one that was made before it was asked for.
+    /// Reads that were served by read-ahead.
     pub reads_ahead: u64,
-    /// Reads the device refused, also where the answer was found without them.
+    /// Device reads that failed, even if a retry then found the records.
     pub read_failures: u64,
-    /// Such reads under way.
+    /// Disk reads of records that are in flight.
     pub active_reads: u64,
     /// Logs open on this core.
     pub logs: u64,
-    /// Entries of all their indexes.
+    /// Entries in the indexes of those logs.
     pub index_entries: u64,
     /// Why the core log failed, if it did.
     pub failure: Option<String>,
-    /// All logs after a failure; else those that recovery refused or in which a reader met damage.
+    /// All logs if the core log has failed; otherwise those that recovery refused or in which a read found damage.
     pub failed_logs: Vec<String>,
 }
 

@@ -1,11 +1,11 @@
-//! What each segment of a core log is still good for.
+//! The segment table: what each segment of a core log holds of each log.
 //!
-//! One entry a log and segment. The machine keeps it up to date as groups become durable; recovery builds
-//! the same from the bytes.
+//! There is one entry per log and segment. The machine keeps the table up to date as groups become durable; recovery
+//! rebuilds it from disk.
 //!
-//! A segment is needed by a log while the log's base is below the end of what the segment holds of it. A
-//! truncation lowers that end to the cut and no further: extents that were cut are not data, but the back
-//! pointers of what was appended afterwards lead through them until the base passes the cut.
+//! A log needs a segment while its base is below the entry's end offset. A truncation lowers that end to the new tail
+//! and no further: truncated extents are no longer data, but the back pointers of later appends lead through them
+//! until the base passes that offset.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,24 +21,24 @@ use crate::segment_index::Span;
 pub struct LogUse {
     /// The log.
     pub log: LogId,
-    /// One past the last offset; needed while the log's base is below.
+    /// One past the last offset. The log needs the segment while its base is below this.
     pub end: u64,
-    /// Bytes of its records; 0 once they are given up.
+    /// Bytes of the log's records; 0 once they are trimmed.
     pub bytes: u64,
-    /// Its record extents, also after their bytes were given up.
+    /// Number of the log's record extents, trimmed or not.
     pub extents: u32,
-    /// Bytes of its events and of restatements of its state; 0: none is here.
+    /// Bytes of the log's events and state extents.
     pub event_bytes: u32,
 }
 
 impl LogUse {
-    /// Whether events of the log (or a restatement of its state) are here.
+    /// Whether the segment holds events or state extents of the log.
     pub fn has_events(&self) -> bool {
         self.event_bytes > 0
     }
 
-    /// Bytes that what is here takes in a rewritten file, about: all records or none, all events or none. Records
-    /// that were cut and events that stay whatever happens are not counted, though they stay.
+    /// Estimated bytes that this entry takes in a rewritten file, with all or none of its records and all or none of
+    /// its events. Truncated records, and events that are always kept, are not counted although the file holds them.
     pub fn kept_bytes(&self, keeps_records: bool, keeps_events: bool) -> u64 {
         let mut kept = 0;
         if keeps_records {
@@ -46,7 +46,7 @@ impl LogUse {
             kept += self.bytes + u64::from(self.extents) * around;
         }
         if keeps_events {
-            // An event is not shorter than its header.
+            // An event is at least an extent header long, which bounds the number of piece headers.
             let events = u64::from(self.event_bytes);
             kept += events + events / EXTENT_HEADER_BYTES as u64 * PIECE_HEADER_BYTES as u64;
         }
@@ -57,19 +57,19 @@ impl LogUse {
 /// One group of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupUse {
-    /// Its number.
+    /// The group's number.
     pub group: u64,
-    /// Where the log ended before it.
+    /// Segment and position at which the core log ended before the group.
     pub link: (u64, u64),
-    /// Position one past it.
+    /// Position one past the group.
     pub end: u64,
-    /// Wall-clock microseconds of an append in it.
+    /// The latest record time in the group, in microseconds since 1970; 0 without records.
     pub time_us: u64,
     /// Length of the segment's file.
     pub file_bytes: u64,
 }
 
-/// Where a log is in the list of the segment that is being written; 0 is no segment.
+/// Caches the position of a log's entry in the current segment's list. The default refers to no segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UseSlot {
     segment: u64,
@@ -79,34 +79,34 @@ pub struct UseSlot {
 /// One segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentUse {
-    /// First group in it.
+    /// First group in the segment.
     pub first_group: u64,
-    /// Last group in it.
+    /// Last group in the segment.
     pub last_group: u64,
-    /// Where the log ended before it.
+    /// Segment and position at which the core log ended before this segment.
     pub link: (u64, u64),
     /// Position one past the last group.
     pub end: u64,
-    /// Wall-clock microseconds of its newest group.
+    /// The latest record time in the segment, in microseconds since 1970.
     pub newest_time_us: u64,
     /// Length of its file.
     pub file_bytes: u64,
-    /// Bytes that seemed to be needed when rewriting it turned out not to be worth it; 0: never tried.
+    /// The estimate of needed bytes when a rewrite last turned out not to pay; 0 if none did.
     pub tried_at: u64,
-    /// Something in it could not be read: it is kept for a human.
+    /// Part of the segment is unreadable.
     pub is_damaged: bool,
-    /// The damage may hide anything, so `logs` is not known to be complete and the segment is never given back.
+    /// The damage may hide any log's data, so `logs` may be incomplete and the segment is never freed.
     pub(crate) hides_unknown: bool,
-    /// A rewrite has met damage in what is needed. It is tried again once a log has been replaced.
+    /// A rewrite found damage in needed data. It is retried after a *place* event has emptied some log.
     pub(crate) has_failed_rewrite: bool,
-    /// It has records of a log that was emptied since the file was written.
+    /// The segment has records of a log that was emptied after the file was written.
     pub(crate) has_deleted_log: bool,
-    /// Logs in it; sorted once the next segment was begun.
+    /// An entry for each log in the segment; sorted by id once the next segment is begun.
     pub logs: Vec<LogUse>,
 }
 
 impl SegmentUse {
-    /// What a file says about the segment that is rewritten while `durable_group` is the highest durable group.
+    /// The metadata for a rewrite of this segment, planned while `durable_group` is the highest durable group.
     pub fn whole(&self, durable_group: u64) -> Rewritten {
         Rewritten {
             first_group: self.first_group,
@@ -118,7 +118,7 @@ impl SegmentUse {
         }
     }
 
-    /// The segment as a run of the record of freed segments.
+    /// The segment as an entry of the `freed` list.
     pub fn as_run(&self, seq: u64) -> FreedRun {
         FreedRun {
             first_seq: seq,
@@ -134,7 +134,7 @@ impl SegmentUse {
 #[derive(Debug, Default)]
 pub struct SegmentTable {
     segments: BTreeMap<u64, SegmentUse>,
-    /// Segment being written, and where each log is in its list.
+    /// The segment being written, and the position of each log's entry in its list.
     current: u64,
     slots: HashMap<LogId, usize>,
     /// Sum of the bytes of all entries.
@@ -217,13 +217,13 @@ impl SegmentTable {
         self.segments.is_empty()
     }
 
-    /// Bytes of records that were not given up.
+    /// Bytes of untrimmed records.
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes
     }
 
-    /// The segments in which a log reaches beyond `offset`, oldest first.
-    fn entries_behind(
+    /// The log's entries that end above `offset`, oldest segment first.
+    fn entries_above(
         &self,
         log: LogId,
         offset: u64,
@@ -238,23 +238,24 @@ impl SegmentTable {
         })
     }
 
-    /// Bytes of a log in the segments where it reaches beyond `offset`.
-    pub(crate) fn bytes_behind(&self, log: LogId, offset: u64) -> u64 {
-        let entries = self.entries_behind(log, offset);
+    /// Total bytes of the log's entries that end above `offset`.
+    pub(crate) fn bytes_above(&self, log: LogId, offset: u64) -> u64 {
+        let entries = self.entries_above(log, offset);
         entries.map(|(_, _, entry)| entry.bytes).sum()
     }
 
-    /// Of those segments: the sequence, the time, and where the log's records in it end.
+    /// For each entry of the log that ends above `offset`: the segment, its latest record time, and the entry's end
+    /// offset.
     pub(crate) fn parts_of(
         &self,
         log: LogId,
         offset: u64,
     ) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
-        let entries = self.entries_behind(log, offset);
+        let entries = self.entries_above(log, offset);
         entries.map(|(seq, segment, entry)| (seq, segment.newest_time_us, entry.end))
     }
 
-    /// Sets what one entry counts with.
+    /// Sets the record bytes of entry `at` in segment `seq`.
     pub fn set_bytes(&mut self, seq: u64, at: usize, bytes: u64) {
         let segment = self.segments.get_mut(&seq);
         if let Some(entry) = segment.and_then(|segment| segment.logs.get_mut(at)) {
@@ -270,7 +271,7 @@ impl SegmentTable {
         }
     }
 
-    /// A segment was rewritten. `on_dropped` hears of every log with bytes that went.
+    /// Updates a segment after its rewrite. Calls `on_dropped` with the bytes that each log lost.
     pub fn on_rewritten(
         &mut self,
         seq: u64,
@@ -287,7 +288,7 @@ impl SegmentTable {
         segment.logs.retain_mut(|entry| {
             let kept = totals.kept.get(&entry.log).copied();
             let left = kept.unwrap_or_default();
-            // What was given up since the plan was made counts with nothing already.
+            // Records trimmed since the plan was made are no longer in `entry.bytes`.
             let gone = entry.bytes.saturating_sub(left.bytes);
             if gone > 0 {
                 on_dropped(entry.log, gone);
@@ -302,7 +303,7 @@ impl SegmentTable {
         self.held_bytes -= dropped;
     }
 
-    /// Something in a segment could not be read: it is never given back.
+    /// Marks a segment as damaged, so that it is never freed.
     pub fn mark_damaged(&mut self, seq: u64) {
         self.mark_damage(seq, true);
     }
@@ -313,7 +314,7 @@ impl SegmentTable {
         segment.hides_unknown |= hides_unknown;
     }
 
-    /// A group is log.
+    /// Adds a durable group, and makes its segment the current one.
     pub fn on_group(&mut self, seq: u64, group: &GroupUse) {
         if self.current != seq {
             if let Some(done) = self.segments.get_mut(&self.current) {
@@ -335,8 +336,8 @@ impl SegmentTable {
         segment.newest_time_us = segment.newest_time_us.max(group.time_us);
     }
 
-    /// Records up to `end` of a log are in the current segment. `slot` remembers where the log is there: the
-    /// caller keeps it for the log.
+    /// Adds a log's records up to offset `end` to the current segment. `slot` caches the log's entry; the caller keeps
+    /// one for each log.
     #[inline]
     pub fn on_records(&mut self, log: LogId, slot: &mut UseSlot, end: u64, bytes: u64) {
         self.held_bytes += bytes;
@@ -360,7 +361,7 @@ impl SegmentTable {
         self.segments.get(&seq).is_some_and(|it| !it.is_damaged)
     }
 
-    /// An event of a log, an extent of `bytes`, is in the current segment.
+    /// Adds an event or state extent of `bytes` to the current segment.
     pub fn on_event(&mut self, log: LogId, slot: &mut UseSlot, bytes: usize) {
         let entry = self.entry(log, slot);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -390,8 +391,9 @@ impl SegmentTable {
         &mut segment.logs[known.at]
     }
 
-    /// The log was cut back to `tail`. Returns the bytes that no longer count: all of what reached past it,
-    /// because what was cut must not make anything older go, and how much of it stays is not known.
+    /// The log was truncated to `tail`. Returns the bytes that no longer count: all bytes of each entry that reached
+    /// past `tail`. How many of them remain is unknown, and truncated bytes must not make the byte limit trim older
+    /// records.
     pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {
@@ -407,8 +409,8 @@ impl SegmentTable {
         given_up
     }
 
-    /// The log of one entry was cut back to `end` in another core's directory. As for `on_truncate`, its bytes
-    /// count no more.
+    /// Lowers one entry's end to `end`, after a truncation in another core's directory. As in `on_truncate`, its bytes
+    /// no longer count.
     pub fn cut_entry(&mut self, seq: u64, at: usize, end: u64) {
         self.set_bytes(seq, at, 0);
         let segment = self.segments.get_mut(&seq);
@@ -437,7 +439,7 @@ impl SegmentTable {
         self.held_bytes -= given_up;
     }
 
-    /// Calls for the log's entries, newest segment first, until told to stop.
+    /// Calls `on_entry` for the log's entries, newest segment first, until it returns false.
     fn each_of(&mut self, log: LogId, mut on_entry: impl FnMut(&mut LogUse) -> bool) {
         for (seq, segment) in self.segments.iter_mut().rev() {
             let slot = if *seq == self.current {
@@ -501,7 +503,7 @@ mod tests {
             let kept = totals.kept.entry(log).or_default();
             (kept.bytes, kept.extents) = (bytes, 1);
         }
-        // Given up while the new file was being written: it does not count twice.
+        // Trimmed while the new file was being written: its bytes must not be subtracted twice.
         table.set_bytes(1, 1, 0);
         let mut dropped = Vec::new();
         table.on_rewritten(1, &totals, |log, bytes| dropped.push((log, bytes)));
@@ -528,7 +530,7 @@ mod tests {
             table.on_records(b, &mut UseSlot::default(), seq, 10);
         }
         assert_eq!(table.held_bytes(), 330);
-        // What was cut does not count as held: two segments reached past the cut.
+        // The two entries that reached past the truncation no longer count as held.
         assert_eq!(table.on_truncate(a, 15), 200);
         assert_eq!(table.held_bytes(), 130);
         assert_eq!(table.on_truncate(a, 15), 0);

@@ -15,16 +15,16 @@ use crate::index::{Interval, Stretch};
 use crate::machine::ReadBatch;
 use crate::name::LogId;
 
-/// Bytes read around the first header of a walk: two blocks before its own, so that small neighbours come along.
+/// The default read for an extent header is `WINDOW` bytes and starts two blocks early, so that it also covers small
+/// earlier extents.
 const BEHIND: u64 = 2 * ALIGN as u64;
 const WINDOW: u64 = 4 * ALIGN as u64;
-/// Most that is read before an extent.
+/// Most bytes that are read before an extent in the hope of covering earlier ones.
 const NEAR_BYTES_MAX: u64 = 48 << 10;
 /// Extents one walk may pass; a longer chain means the index and the log contradict each other.
 const HOPS_MAX: u32 = 1 << 20;
 
-/// Bytes read behind the header of an extent whose length is not known yet, at most: as long as extents
-/// are that hold more than one record.
+/// Most bytes read for an extent whose length is not known yet. Enough for any extent with more than one record.
 pub(crate) const EXTENT_BYTES: u64 = 72 * 1024;
 
 /// A read the walk needs.
@@ -40,7 +40,7 @@ pub struct WantedRead {
     pub len: u64,
 }
 
-/// What the walk needs or has.
+/// The result of one step of a walk.
 #[derive(Debug)]
 pub enum WalkStep {
     /// Carry this read out and call `step` with the bytes.
@@ -67,11 +67,11 @@ pub struct ReadWalk {
     hops: u32,
     found: Vec<Found>,
     window: Option<(WantedRead, Bytes)>,
-    /// Length of the extent passed last, and bytes worth reading before the next one.
+    /// Length of the last extent visited, and the bytes worth reading before the next one.
     guess: Option<(u64, u64)>,
     /// Bytes walked back since the last long hop.
     near_bytes: u64,
-    /// A read that probably has everything; the walk fetches what it lacks.
+    /// A first read that probably covers the whole walk. Anything that it misses is read separately.
     at_once: Option<WantedRead>,
     forward: bool,
     batch: ReadBatch,
@@ -125,7 +125,7 @@ impl ReadWalk {
         self.log
     }
 
-    /// Goes on with the bytes of the read asked for last (none the first time).
+    /// Continues the walk with the bytes of the last requested read; `None` on the first call.
     pub fn step(&mut self, input: Option<(WantedRead, Bytes)>) -> Result<WalkStep, ReadError> {
         if let Some(read) = self.at_once.take() {
             return Ok(WalkStep::Read(read));
@@ -153,14 +153,14 @@ impl ReadWalk {
             match self.take(&found, &bytes) {
                 Ok(true) => {}
                 Err(error) if self.batch.records.is_empty() => return Err(error),
-                // Good records before a bad one are delivered; the next read meets the damage.
+                // Deliver the good records before a bad one; the next read reports the damage.
                 Ok(false) | Err(_) => break,
             }
         }
         Ok(WalkStep::Done(std::mem::take(&mut self.batch)))
     }
 
-    /// One hop back; a read when the header is not at hand.
+    /// Follows one back pointer, or returns the read that is needed for the extent's header.
     fn walk_back(&mut self) -> Result<Option<WantedRead>, ReadError> {
         let place = self.cursor;
         if !place.is_some() {
@@ -194,7 +194,7 @@ impl ReadWalk {
         self.guess_next(place, &header);
         if header.first_offset < self.cap {
             let total = header.total_len();
-            // Small extents are copied out, so that a chain of them does not hold a window each.
+            // Copy small extents, so that each does not pin a whole read buffer.
             let kept = (bytes.len() >= total).then(|| {
                 if total < ALIGN {
                     Bytes::copy_from_slice(&bytes[..total])
@@ -228,7 +228,8 @@ impl ReadWalk {
         self.guess = Some((header.total_len() as u64, before));
     }
 
-    /// The read of an extent's header; none when it was made and did not help.
+    /// The next read to try for an extent's header: first a narrow one, then a wide one. `None` if the wide one did
+    /// not help.
     fn next_window(&self, place: Place) -> Option<WantedRead> {
         let last = self.window.as_ref().map(|(last, _)| *last);
         let wide = header_window(place);
@@ -239,8 +240,8 @@ impl ReadWalk {
         }
     }
 
-    /// The blocks of an extent as long as the one passed last. While extents have been lying close together, also
-    /// the blocks before it that the rest of the walk is likely to need.
+    /// A read that assumes the extent is as long as the last one. While extents lie close together, it includes the
+    /// earlier blocks that the rest of the walk is likely to need.
     fn narrow_window(&self, place: Place) -> Option<WantedRead> {
         let (len, before) = self.guess?;
         let position =
@@ -254,7 +255,7 @@ impl ReadWalk {
         })
     }
 
-    /// Index into the window of a place, when at least `len` bytes follow it there.
+    /// The index of `place` in the last read's bytes, if they hold at least `len` bytes from there.
     fn in_window(&self, place: Place, len: usize) -> Option<usize> {
         let (read, bytes) = self.window.as_ref()?;
         if read.core != place.core || read.segment != place.segment {

@@ -14,12 +14,12 @@ use storage_uring::{recover, LogKind, LogName, LogRef, Storage, StorageConfig};
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
-/// Of all threads: what one allocates another may free.
+/// Bytes held by all threads together, since one thread may free what another allocated.
 static HELD_BYTES: AtomicI64 = AtomicI64::new(0);
-/// One test at a time, so that it counts only its own.
+/// Runs one test at a time, so that each counts only its own allocations.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Counts what each thread asks for.
+/// An allocator that counts each thread's allocations.
 struct Counting;
 
 fn count(allocations: u64, bytes: i64) {
@@ -96,7 +96,7 @@ where
     core.expect("starts").join().expect("runs")
 }
 
-/// Appends `records` one by one, `burst` at a time, and takes their outcomes.
+/// Appends `records` one by one, `burst` at a time, and waits for their completions.
 async fn append(storage: &Storage, logs: &[LogRef], records: u64, burst: u64) {
     let payload = [7u8; 100];
     let signal = storage.signal();
@@ -121,8 +121,8 @@ async fn append(storage: &Storage, logs: &[LogRef], records: u64, burst: u64) {
     }
 }
 
-/// Everything that grows with the number of appends would show: the two runs differ tenfold in records per
-/// commit and not in commits.
+/// Compares two runs with equally many commits and a tenfold difference in appends, so that any allocation per append
+/// shows.
 #[test]
 fn an_append_allocates_nothing() {
     let _alone = ALONE.lock();
@@ -130,7 +130,7 @@ fn an_append_allocates_nothing() {
         let dir = disk_dir();
         let (small, large, index) = on_core(dir.path(), move |storage| async move {
             let logs: Vec<LogRef> = (0..shards).map(|shard| log(&storage, shard)).collect();
-            // Buffers, lists and queues reach the size they keep.
+            // Warm up, until buffers, lists and queues have reached their final size.
             append(&storage, &logs, 60_000, 2_000).await;
             let mut fewest = (0, u64::MAX, 0);
             for _ in 0..ATTEMPTS {
@@ -152,13 +152,14 @@ fn an_append_allocates_nothing() {
     }
 }
 
-/// A sleep and a wake of the executor cost some allocations. There are about as many in both runs when the
-/// device keeps up; when it does not, there are more, so the run with the fewest counts.
+/// Each sleep and wake-up of the executor allocates, and a slow device causes more of them. So the best of several
+/// attempts counts.
 const ATTEMPTS: usize = 10;
-/// A log's index grows by an entry every 32 KiB, in place but for the doublings.
+/// Allocations tolerated beyond the smaller run. A log's index gains an entry every 32 KiB, and only seldom
+/// reallocates.
 const FEW: u64 = 400;
 
-/// Allocations of 4,000 appends, of 40,000, and entries of the index that came with both.
+/// Returns the allocations of 4,000 appends, those of 40,000, and the index entries that both added.
 async fn count_two_runs(storage: &Storage, logs: &[LogRef]) -> (u64, u64, u64) {
     let entries = storage.stats().index_entries;
     let before = ALLOCATIONS.get();
@@ -189,7 +190,7 @@ fn an_idle_log_takes_little_memory() {
         storage.close().await.expect("closes");
         held / i64::from(SHARDS)
     });
-    // With all that a core has besides its logs.
+    // This figure includes everything else that a core allocates.
     let before = held_bytes();
     let recovered = on_core(dir.path(), move |storage| async move {
         let logs: Vec<LogRef> = (0..SHARDS).map(|shard| log(&storage, shard)).collect();

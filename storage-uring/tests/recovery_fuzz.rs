@@ -1,7 +1,6 @@
-//! The body of the recovery fuzz target on seeded inputs.
+//! Runs the body of the recovery fuzz target on seeded inputs.
 //!
-//! `FELIX_FUZZ_INPUTS=1000000` runs that many instead of the suite's share, `FELIX_FUZZ_SEED` names the
-//! first.
+//! `FELIX_FUZZ_INPUTS=1000000` sets the number of inputs, `FELIX_FUZZ_SEED` the first seed.
 
 #[path = "../../fuzz/src/recovery.rs"]
 mod fuzzed;
@@ -29,7 +28,7 @@ fn seeded_damage_is_recovered_the_same_way_twice() {
         };
         let script = 20 + next() % 200;
         let mut input: Vec<u8> = (0..script).map(|_| next() as u8 & 0xfe).collect();
-        // The script ends, the damage begins; sometimes there is none.
+        // 0xff ends the script of writes; the following bytes, if any, describe the damage.
         input.push(0xff);
         input.extend((0..next() % 60).map(|_| next() as u8));
         let ran = std::panic::catch_unwind(|| fuzzed::recover_damaged(&input));
@@ -40,9 +39,9 @@ fn seeded_damage_is_recovered_the_same_way_twice() {
     }
 }
 
-/// Core 0 loses its first segment's header and has an unfinished group at the start of its second, which goes; on
-/// core 1 there is a loss in an epoch of which no segment's header is left. Whether a log of core 0 may have been in it
-/// was decided by what the removed segment had said.
+/// Core 0 loses its first segment's header, and recovery removes its second segment for a torn first group. Core 1 has
+/// a loss in an epoch of which no segment header is left. Whether a log of core 0 may have been in that loss must not
+/// depend on the header of the removed segment.
 const ONLY_A_REMOVED_SEGMENT_KNEW: [u8; 98] = [
     0x26, 0x3b, 0xff, 0x10, 0xff, 0xdb, 0xc6, 0xc6, 0x7f, 0xad, 0x2f, 0xfc, 0xf8, 0xed, 0x14, 0x23,
     0x33, 0x73, 0x29, 0x14, 0x16, 0xc6, 0xc6, 0xc7, 0xff, 0xf6, 0xfe, 0x00, 0x2a, 0x00, 0x02, 0xc6,

@@ -15,12 +15,12 @@ use crate::error::StorageError;
 use crate::machine::{Completion, LogRef};
 use crate::recovery::recover;
 
-/// Sizes of groups kept for a raw probe to repeat.
+/// Most commit sizes recorded for a raw probe to replay.
 const SIZES_MAX: usize = 1 << 16;
-/// Most a tail reader takes at once.
+/// The most bytes that a reader at the tail requests at once.
 const TAIL_READ_BYTES: usize = 1 << 20;
 
-/// What `bench_append` is to do.
+/// Parameters of `bench_append`.
 #[derive(Debug, Clone)]
 pub struct AppendBench {
     /// Logs written to, in turn.
@@ -29,9 +29,9 @@ pub struct AppendBench {
     pub payload_bytes: usize,
     /// Records of one append.
     pub batch: u32,
-    /// Appends not durable yet at most.
+    /// Most appends that may be pending at once.
     pub outstanding: u32,
-    /// Not measured, before the rest.
+    /// Time before the measurement begins.
     pub warm_up: Duration,
     /// How long to measure.
     pub duration: Duration,
@@ -41,14 +41,14 @@ pub struct AppendBench {
     pub commits_in_flight: usize,
     /// Bytes after which a group takes no further record.
     pub commit_max_bytes: usize,
-    /// Bytes that are worth a commit while more are being appended.
+    /// Queued bytes at which a commit starts while more are being appended.
     pub early_commit_bytes: usize,
-    /// Zeroed segments that are there before the load starts; none are made meanwhile unless these run out.
-    /// 0: as the storage is by default, with segments zeroed while it is written to.
+    /// Segments zeroed before the load starts; no more are created unless these run out. With 0 the storage zeroes
+    /// segments during the load, as it does by default.
     pub spares: usize,
     /// Whether every log is read at its tail while it is written.
     pub tail_reads: bool,
-    /// How long the core looks for outcomes before it sleeps, as a broker's core does.
+    /// How long the core polls for completions before it sleeps, as a broker's core does.
     pub spin: Duration,
     /// CPU to run on.
     pub cpu: Option<usize>,
@@ -159,7 +159,7 @@ fn run(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
     core.map_err(failed)?.join().map_err(failed)?
 }
 
-/// Appends made at the same time.
+/// A number of appends submitted at the same time.
 struct Sent {
     at: Instant,
     appends: u32,
@@ -173,7 +173,7 @@ struct Load<'a> {
     next_token: u64,
     sent: VecDeque<Sent>,
     outstanding: u32,
-    /// Latencies in microseconds, and of how many appends.
+    /// Pairs of a latency in microseconds and the number of appends that had it.
     latencies: Vec<(u32, u32)>,
     sizes: Vec<u32>,
     committed: (u64, u64),
@@ -255,7 +255,7 @@ impl<'a> Load<'a> {
             tail_records: self.tail_records,
             sizes: self.sizes,
         };
-        // What is under way is waited for, so that nothing else uses the disk after the report.
+        // Wait for the pending appends, so that the disk is idle when the report is returned.
         while self.outstanding > 0 {
             self.storage.poll_completions(&mut done);
             self.outstanding -= done.len() as u32;
@@ -284,7 +284,7 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// Looks for outcomes for a while: to be woken costs more than a short look.
+    /// Polls for completions for a while: sleeping and being woken costs more than a short spin.
     fn look(&self, signal: &Signal) {
         if self.bench.spin.is_zero() {
             return;
@@ -331,7 +331,7 @@ impl<'a> Load<'a> {
         self.outstanding -= left;
         self.records += u64::from(left) * u64::from(self.bench.batch.max(1));
         while left > 0 {
-            // Outcomes come in the order of the appends.
+            // Completions come in the order of the appends.
             let Some(first) = self.sent.front_mut() else {
                 break;
             };
@@ -360,7 +360,7 @@ impl<'a> Load<'a> {
     fn read_tails(&mut self, done: &[Completion]) {
         let mut last = None;
         for log in done.iter().map(|done| done.log) {
-            // One log often has many outcomes in a row.
+            // One log often has many completions in a row.
             if last.replace(log) == Some(log) {
                 continue;
             }

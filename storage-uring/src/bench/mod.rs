@@ -1,9 +1,9 @@
-//! Measurements: the storage alone, and what it is compared with.
+//! Benchmarks of the storage alone, and the baselines that it is compared with.
 //!
-//! `bench_append` drives a real `Storage` with closed-loop appends. `RawFiles` writes to pre-written files
-//! with nothing around it: the limit. `bench_read` reads a log from the disk, beside raw reads of the same
-//! files. `per_shard_probe` is the layout not chosen, one file a shard, for the decision record. All block
-//! the calling thread and remove what they wrote.
+//! `bench_append` drives a real `Storage` with closed-loop appends. `RawFiles` writes directly to pre-written files,
+//! which gives the upper bound. `bench_read` reads a log from the disk, beside raw reads of the same files.
+//! `per_shard_probe` measures the rejected layout with one file per shard. All block the calling thread and remove
+//! what they wrote.
 
 mod load;
 mod probes;
@@ -31,22 +31,22 @@ pub use replay::{bench_replay, bench_sharded_replay, ReplayReport, ShardedReplay
 pub struct Percentiles {
     /// Median.
     pub p50: u32,
-    /// 99 in 100 are at most this.
+    /// 99th percentile.
     pub p99: u32,
-    /// 999 in 1000 are at most this.
+    /// 99.9th percentile.
     pub p999: u32,
     /// Largest.
     pub max: u32,
 }
 
 impl Percentiles {
-    /// Of single values.
+    /// The percentiles of single samples.
     pub(crate) fn of(samples: &[u32]) -> Self {
         let mut runs: Vec<(u32, u32)> = samples.iter().map(|us| (*us, 1)).collect();
         Self::of_runs(&mut runs)
     }
 
-    /// Of values and how often each occurred.
+    /// The percentiles of `(value, count)` pairs.
     pub(crate) fn of_runs(runs: &mut [(u32, u32)]) -> Self {
         runs.sort_unstable();
         let total: u64 = runs.iter().map(|(_, count)| u64::from(*count)).sum();
@@ -87,7 +87,7 @@ pub(crate) fn thread_cpu() -> Duration {
     )
 }
 
-/// The name of the log of a shard that is measured with.
+/// The name of a benchmark shard's log.
 pub(crate) fn log_name(shard: u32) -> LogName {
     LogName {
         kind: LogKind::Stream,

@@ -1,4 +1,4 @@
-//! Raw probes over the same private ring: no machine, no executor, one thread that waits in the kernel.
+//! Baseline measurements directly on io_uring: no commit machine, no executor, one thread that waits in the kernel.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -31,7 +31,7 @@ pub struct RawReport {
     pub mb_per_s: f64,
     /// Records a second; only where writes carry records.
     pub records_per_s: f64,
-    /// One write, microseconds; of a round where there are rounds.
+    /// Latency of one write, in microseconds; for `per_shard_probe`, of one round of writes.
     pub latency_us: Percentiles,
     /// CPU seconds of the thread for each second of the run.
     pub cpu_share: f64,
@@ -81,7 +81,7 @@ impl ProbeDir {
 impl Drop for ProbeDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(dir = %self.0.display(), %error, "a probe's files stay behind");
+            tracing::warn!(dir = %self.0.display(), %error, "a probe's files cannot be removed");
         }
     }
 }
@@ -97,7 +97,7 @@ impl Writer {
             .setup_clamp()
             .build(entries)
             .map_err(StorageError::Ring)?;
-        // The memory groups are in: whole huge pages, where there are some.
+        // Use whole huge pages, as the buffers of commit groups do.
         let mut buffer = SlabWriter::new(buffer_bytes.next_multiple_of(2 << 20));
         buffer.tail().fill(0x5a);
         Ok(Self { ring, buffer })
@@ -144,8 +144,8 @@ impl Writer {
         }
     }
 
-    /// Waits for at least one operation and calls `on_done` with each tag and the bytes done; it says
-    /// whether these are all.
+    /// Waits for at least one operation, and calls `on_done` with the tag and byte count of each. If that returns
+    /// false, the transfer was short and the probe fails.
     fn wait(&mut self, mut on_done: impl FnMut(u64, usize) -> bool) -> Result<(), StorageError> {
         loop {
             match self.ring.submit_and_wait(1) {
@@ -161,15 +161,15 @@ impl Writer {
             .collect();
         for (tag, result) in done {
             if !on_done(tag, usize::try_from(result).unwrap_or(0)) {
-                return Err(failed(format!("a probe's operation answered {result}")));
+                return Err(failed(format!("a probe's I/O operation returned {result}")));
             }
         }
         Ok(())
     }
 }
 
-/// Files in the state in which segments are handed out: every block written with zeros and synced. What is
-/// written to them, with nothing around it, is the rate a core log of those commits cannot exceed.
+/// Files prepared like segments: every block written with zeros and synced. The rate of plain writes to them is the
+/// upper bound for a core log with commits of the same sizes.
 pub struct RawFiles {
     files: Vec<Arc<File>>,
     /// CPU the writing thread is bound to.
@@ -202,7 +202,7 @@ impl RawFiles {
         })
     }
 
-    /// Whether `bytes` can be written without coming to a block that was written before.
+    /// Whether `bytes` more can be written before the writes wrap around to the first file.
     pub fn has_fresh(&self, bytes: u64) -> bool {
         let (file, position) = self.next;
         let left = (self.files.len() - file) as u64 * self.file_bytes;
@@ -291,7 +291,7 @@ fn raw_read_here(files: &[Arc<File>], len: usize, depth: usize) -> Result<RawRep
     })
 }
 
-/// Keeps `depth` operations under way; `start` starts the nth one and says its length, 0 at the end.
+/// Keeps `depth` operations in flight. `start` starts the nth one and returns its length, or 0 at the end.
 fn run(
     ring: &mut Writer,
     depth: usize,
@@ -299,7 +299,7 @@ fn run(
     mut start: impl FnMut(&mut Writer, usize, u64) -> Result<usize, StorageError>,
 ) -> Result<RawReport, StorageError> {
     let (started, cpu) = (Instant::now(), thread_cpu());
-    let mut under_way = vec![(started, 0usize); depth];
+    let mut in_progress = vec![(started, 0usize); depth];
     let mut samples = Vec::new();
     let (mut outstanding, mut operations, mut bytes) = (0usize, 0u64, 0u64);
     let mut nth = 0;
@@ -311,7 +311,7 @@ fn run(
             }
             let len = start(ring, nth, tag)?;
             if len > 0 {
-                under_way[tag as usize] = (Instant::now(), len);
+                in_progress[tag as usize] = (Instant::now(), len);
                 outstanding += 1;
                 nth += 1;
             }
@@ -320,7 +320,7 @@ fn run(
             break;
         }
         ring.wait(|tag, stored| {
-            let (since, len) = under_way[tag as usize];
+            let (since, len) = in_progress[tag as usize];
             samples.push(u32::try_from(since.elapsed().as_micros()).unwrap_or(u32::MAX));
             free.push(tag);
             operations += 1;
@@ -332,9 +332,8 @@ fn run(
     Ok(report(started, cpu, bytes, operations, &samples))
 }
 
-/// The layout not chosen: one pre-written O_DSYNC file a shard, and in every round one write for every
-/// active shard, each with the records its share of `producers` has outstanding. A round ends when all its
-/// writes are durable.
+/// Measures the rejected layout with one pre-written O_DSYNC file per shard. Each round makes one write for every
+/// active shard, with one record for each of its share of `producers`. A round ends when all its writes are durable.
 pub fn per_shard_probe(
     dir: &Path,
     shards: usize,

@@ -1,4 +1,4 @@
-//! Reading a log back from the disk, beside raw reads of the same files; and what recovery costs.
+//! Measures reads of a log from the disk, compared with raw reads of the same files, and the time of recovery.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,7 +18,7 @@ use crate::error::StorageError;
 use crate::machine::LogRef;
 use crate::recovery::recover;
 
-/// What `bench_read` is to do.
+/// Parameters of `bench_read`.
 #[derive(Debug, Clone)]
 pub struct ReadBench {
     /// Logs written in turn, then read one after the other.
@@ -29,7 +29,7 @@ pub struct ReadBench {
     pub batch: u32,
     /// Payload written in all.
     pub total_bytes: u64,
-    /// Payload asked for in one read; 0 recovers and reads nothing.
+    /// Payload bytes requested in one read. With 0, only recovery is measured.
     pub read_bytes: usize,
     /// CPU to run on.
     pub cpu: Option<usize>,
@@ -50,25 +50,25 @@ pub struct ReadReport {
     pub cpu_share: f64,
     /// Raw reads of the same files, of the mean size, one at a time.
     pub raw: RawReport,
-    /// Seconds of the recovery before it.
+    /// Duration of the recovery before the reads, in seconds.
     pub recovery_s: f64,
-    /// Bytes it looked at.
+    /// Total size of the recovered segments.
     pub recovery_bytes: u64,
 }
 
 impl ReadReport {
-    /// Bytes from the device by those of the raw reads.
+    /// The storage's device throughput as a fraction of the raw reads' throughput.
     pub fn ratio(&self) -> f64 {
         self.device_mb_per_s / self.raw.mb_per_s.max(1e-9)
     }
 
-    /// Seconds a GiB of recovery.
+    /// Seconds of recovery per GiB of segments.
     pub fn recovery_s_per_gib(&self) -> f64 {
         self.recovery_s / (self.recovery_bytes.max(1) as f64 / f64::from(1u32 << 30))
     }
 }
 
-/// Writes logs to a fresh directory below `dir`, starts again over them, and reads them; blocks the caller.
+/// Writes logs to a fresh directory below `dir`, recovers them, and reads them; blocks the caller.
 pub fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {
     let dir = dir.join(format!("bench-read-{}", std::process::id()));
     let report = run(&dir, bench);
@@ -89,7 +89,7 @@ fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {
     let recovery_s = started.elapsed().as_secs_f64();
     let mut report = ReadReport::default();
     if bench.read_bytes > 0 {
-        // What lies below a virtual disk may keep what was read once: neither of the two is to be the first.
+        // The host of a virtual disk may cache reads. Warm that cache first, so that both measurements see it.
         raw_read(&files, bench.read_bytes, 1, bench.cpu)?;
         report = on_core(dir, bench, read)?;
         report.raw = raw_read(&files, report.device_read_bytes as usize, 1, bench.cpu)?;
@@ -176,7 +176,7 @@ async fn read(
             let batch = storage.read(*log, from, bench.read_bytes).await;
             let batch = batch.map_err(failed)?;
             if batch.next_offset <= from {
-                return Err(failed("a read that does not move on"));
+                return Err(failed("a read made no progress"));
             }
             records += batch.records.len() as u64;
             bytes += batch.records.iter().map(|r| r.len() as u64).sum::<u64>();

@@ -1,4 +1,4 @@
-//! What a start costs: recovery of logs that nobody writes to, and the memory they take afterwards.
+//! Measures the recovery time of idle logs, and the memory that they take afterwards.
 
 use std::path::Path;
 use std::time::Instant;
@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::reads::{on_core, segments, write};
 use super::{failed, ReadBench};
 use crate::error::StorageError;
-use crate::recovery::{give_back_free_memory, recover};
+use crate::recovery::{recover, release_free_memory};
 
-/// What `bench_recovery` is to do.
+/// Parameters of `bench_recovery`.
 #[derive(Debug, Clone)]
 pub struct RecoveryBench {
     /// Logs.
@@ -36,18 +36,18 @@ pub struct RecoveryRun {
     pub recovery_s: f64,
     /// Seconds of a whole start: recovery, threads, all logs opened.
     pub start_s: f64,
-    /// What the process grew by in memory until all logs were open.
+    /// Growth of the process's resident memory until all logs were open, in bytes.
     pub grown_bytes: u64,
 }
 
 impl RecoveryRun {
-    /// Seconds a GiB.
+    /// Seconds of recovery per GiB of segments.
     pub fn s_per_gib(&self) -> f64 {
         self.recovery_s / (self.bytes.max(1) as f64 / f64::from(1u32 << 30))
     }
 }
 
-/// Writes logs to a fresh directory below `dir`, stops in order, and starts again over them; blocks the caller.
+/// Writes logs to a fresh directory below `dir`, stops in order, and measures the restart; blocks the caller.
 pub fn bench_recovery(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
     let dir = dir.join(format!("bench-recovery-{}", std::process::id()));
     let run = run(&dir, bench);
@@ -80,7 +80,7 @@ fn run(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
     if found != u64::from(bench.shards) {
         return Err(failed(format!("{found} logs were recovered")));
     }
-    give_back_free_memory();
+    release_free_memory();
     let before = resident_bytes();
     let started = Instant::now();
     let after = on_core(dir, &load, async |_, _, _| {
@@ -101,7 +101,7 @@ fn resident_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = text.split_whitespace().nth(1);
     let pages: u64 = pages.and_then(|pages| pages.parse().ok()).unwrap_or(0);
-    // SAFETY: asks for a constant of the system.
+    // SAFETY: `sysconf` takes no pointers.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     pages * u64::try_from(page_bytes).unwrap_or(4096)
 }

@@ -19,11 +19,11 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ReplayReport {
-    /// Of the blocks that hold the records.
+    /// Bytes of the blocks that hold the records.
     pub stored: u64,
-    /// Read for a subscriber, who takes all that it is given.
+    /// Bytes read for a subscriber, which consumes every record of each read.
     pub subscriber: u64,
-    /// Read for a consumer group that takes ten records at a time.
+    /// Bytes read for a consumer group that takes ten records at a time.
     pub group: u64,
 }
 
@@ -77,7 +77,7 @@ async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayRep
     })
 }
 
-/// Bytes that the device gave for each byte of payload.
+/// Read amplification: bytes read from the device for each byte of payload.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ShardedReplayReport {
@@ -133,7 +133,7 @@ fn run_sharded(
     on_core(dir, round, async move |storage, logs, round| {
         let sealed = storage.stats().segments;
         storage.regroup_after(Some(Duration::ZERO));
-        // Seals the newest of them.
+        // A write in this run seals the last segment of the previous one.
         write(storage, logs, round).await?;
         until_rewritten(storage, sealed).await?;
         Ok(ShardedReplayReport {

@@ -1,12 +1,12 @@
-//! Which reads of older data are made before they are asked for.
+//! Read-ahead for sequential readers of data that is no longer in memory.
 //!
-//! A reader that follows a log through what has left memory asks, takes, and asks again where it stopped.
-//! From its second read on, the stretches that come next are read while it works on the last: several at once
-//! where they are short, so that the disk and the reader do not wait for each other. What one of them holds
-//! beyond what was asked for is kept for the next question. A single read starts nothing.
+//! A reader that starts where an earlier read ended counts as sequential. The next *stretches* (offset ranges) of its
+//! log are then read while it processes the last one, several at once if they are short, so that the disk and the
+//! reader do not wait for each other. What a stretch holds beyond the requested bytes is kept for the next request. A
+//! single read starts no read-ahead.
 //!
-//! Invariants: bounded by `READS_AHEAD_MAX` stretches and `BYTES_AHEAD_MAX` in all; what was read is handed
-//! out only from the offset it begins at, and only while no event has changed the log since.
+//! Invariants: at most `READS_AHEAD_MAX` stretches and `BYTES_AHEAD_MAX` bytes are held; a stretch is returned only
+//! for the offset it begins at, and only while no event has changed the log since.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,20 +17,21 @@ use crate::error::ReadError;
 use crate::format::record::RECORD_HEADER_BYTES;
 use crate::machine::{LogRef, ReadBatch};
 
-/// Stretches read ahead at once, those that were not fetched included.
+/// Most stretches that are being read ahead or waiting for their reader.
 const READS_AHEAD_MAX: usize = 32;
-/// Bytes of them.
+/// Most bytes in all those stretches.
 const BYTES_AHEAD_MAX: u64 = 8 << 20;
-/// Ends of earlier reads that are remembered, to see who goes on.
+/// How many end offsets of earlier reads are remembered, to recognise sequential readers.
 const ENDS_MAX: usize = 64;
-/// Answers kept for readers that take only a part, and the bytes of records in one: about an index interval.
+/// How many recent results are cached for readers that consume only a part, and the most record bytes in one (about an
+/// index interval).
 const ANSWERS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// After this long a result nobody fetched makes way for another.
+/// After this long, a stretch that no reader has taken may be evicted.
 const STALE_AFTER_US: u64 = 500_000;
 
-/// A log as it is after `changes` events and `cuts` cuts queued (an event that was undone leaves its number to
-/// the next one).
+/// Identifies a state of a log, so that stale read-ahead is not used. `cuts` is needed beside `changes`, because the
+/// number of an undone event is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub log: LogRef,
@@ -38,18 +39,18 @@ pub(super) struct Version {
     pub cuts: u32,
 }
 
-/// A stretch of a log.
+/// A stretch: a range of a log's offsets that is read ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ahead {
     pub version: Version,
     pub from: u64,
-    /// Where it ends, unless a record in it is very long.
+    /// One past the stretch's last offset, unless a very long record ends the read early.
     pub end: u64,
-    /// About what it takes in memory.
+    /// Estimated memory use.
     pub bytes: u64,
 }
 
-/// Where the records of a stretch appear.
+/// Receives the result of a read-ahead.
 #[derive(Default)]
 pub(super) struct AheadSlot {
     pub result: Option<Result<ReadBatch, ReadError>>,
@@ -62,20 +63,20 @@ struct Entry {
     slot: Rc<RefCell<AheadSlot>>,
 }
 
-/// The reads made ahead on one core.
+/// The read-aheads of one core.
 #[derive(Default)]
 pub(super) struct ReadsAhead {
     entries: Vec<Entry>,
     /// Log and offset where reads ended, oldest first.
     ends: VecDeque<(LogRef, u64)>,
-    /// Of those begun, how many have no answer yet.
+    /// Number of read-aheads still in flight.
     running: usize,
-    /// The last short answers, until the next tick.
+    /// The latest short read results, cached until the next tick.
     answers: VecDeque<(Version, ReadBatch)>,
 }
 
 impl ReadsAhead {
-    /// The stretch that was read ahead from this offset on, if there is one; it is the caller's now.
+    /// Removes and returns the stretch that begins at `from`, if there is one.
     pub fn take(&mut self, version: Version, from: u64) -> Option<(Ahead, Rc<RefCell<AheadSlot>>)> {
         let at = self.position(version, from)?;
         let Entry { ahead, slot, .. } = self.entries.swap_remove(at);
@@ -93,7 +94,7 @@ impl ReadsAhead {
         self.entries.iter().position(|entry| is_it(&entry.ahead))
     }
 
-    /// Whether a read of `log` from `from` on goes on where an earlier one ended.
+    /// Whether a read of `log` at `from` continues where an earlier one ended. Forgets that end.
     pub fn goes_on(&mut self, log: LogRef, from: u64) -> bool {
         let known = self.ends.iter().position(|end| *end == (log, from));
         if let Some(at) = known {
@@ -102,7 +103,8 @@ impl ReadsAhead {
         known.is_some()
     }
 
-    /// A consumer group takes a few records of an answer and asks again, and a short answer can cost a block a record.
+    /// Caches a short result. A consumer group takes a few of its records and then reads the rest again, which can
+    /// cost a block per record.
     pub fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
         let mut sizes = batch
             .records
@@ -118,7 +120,7 @@ impl ReadsAhead {
         }
     }
 
-    /// What a kept answer holds from an offset inside it on.
+    /// The records from `from` on of a cached result that contains that offset.
     pub fn rest_of_answer(
         &self,
         version: Version,
@@ -151,7 +153,7 @@ impl ReadsAhead {
         self.ends.push_back((log, next));
     }
 
-    /// A place for a stretch that will probably be asked for; none when as much is under way as may be.
+    /// Registers a read-ahead and returns the slot for its result; `None` if the limits are reached.
     pub fn begin(&mut self, ahead: Ahead, now_us: u64) -> Option<Rc<RefCell<AheadSlot>>> {
         while !self.has_room(ahead.bytes) {
             let stale = self.entries.iter().position(|it| it.is_stale(now_us))?;
@@ -167,7 +169,7 @@ impl ReadsAhead {
         Some(slot)
     }
 
-    /// Keeps what is left of a stretch that was taken: as long as there was room for all of it, there is for this.
+    /// Keeps the unread rest of a stretch for its reader's next request, if there is room.
     pub fn keep(&mut self, ahead: Ahead, rest: ReadBatch, now_us: u64) {
         if !self.has_room(ahead.bytes) {
             return;
@@ -183,7 +185,8 @@ impl ReadsAhead {
         });
     }
 
-    /// Whether a stretch that is being read may take so many bytes more; one that was taken may.
+    /// Reserves `more` bytes for a stretch in flight, and returns whether they fit. A stretch that a reader has taken
+    /// is not limited.
     pub fn grow(&mut self, slot: &Rc<RefCell<AheadSlot>>, more: u64) -> bool {
         let is_it = |entry: &Entry| Rc::ptr_eq(&entry.slot, slot);
         let Some(at) = self.entries.iter().position(is_it) else {
@@ -204,7 +207,7 @@ impl ReadsAhead {
         self.entries.len() < READS_AHEAD_MAX && self.held_bytes() + bytes <= BYTES_AHEAD_MAX
     }
 
-    /// A read that was begun has its answer.
+    /// Stores the result of a read-ahead and wakes its reader.
     pub fn end(&mut self, slot: &Rc<RefCell<AheadSlot>>, result: Result<ReadBatch, ReadError>) {
         self.running -= 1;
         let mut slot = slot.borrow_mut();
@@ -214,7 +217,7 @@ impl ReadsAhead {
         }
     }
 
-    /// Whether every read that was begun has its answer.
+    /// Whether no read-ahead is in flight.
     pub fn is_idle(&self) -> bool {
         self.running == 0
     }
@@ -226,7 +229,7 @@ impl Entry {
     }
 }
 
-/// Takes what exceeds `max_bytes` of payload off a batch; at least one record stays.
+/// Splits off and returns the records beyond `max_bytes` of payload. At least one record stays in `batch`.
 pub(super) fn split_off(batch: &mut ReadBatch, max_bytes: usize) -> Option<ReadBatch> {
     let mut bytes = 0;
     let mut fits = |record: &bytes::Bytes| {
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_goes_on_where_a_read_ended_is_followed() {
+    fn only_a_read_that_continues_another_counts_as_sequential() {
         let mut ahead = ReadsAhead::default();
         let (log, other) = (LogRef(1), LogRef(2));
         assert!(!ahead.goes_on(log, 0));
@@ -322,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_bounded_and_what_nobody_fetches_makes_way() {
+    fn read_aheads_are_bounded_and_unused_ones_are_evicted() {
         let mut aheads = ReadsAhead::default();
         let slots: Vec<_> = (0..READS_AHEAD_MAX as u64)
             .map(|from| aheads.begin(ahead(1, from), 0).expect("there is room"))
@@ -335,7 +338,7 @@ mod tests {
         let version = ahead(1, 0).version;
         assert!(aheads.take(version, 3).is_none());
         assert!(aheads.take(version, 4).is_some());
-        // Few long ones fill the room as well.
+        // A few long stretches reach the byte limit too.
         let mut aheads = ReadsAhead::default();
         let long = |from| Ahead {
             bytes: BYTES_AHEAD_MAX / 2,
@@ -344,7 +347,7 @@ mod tests {
         assert!(aheads.begin(long(0), 0).is_some());
         assert!(aheads.begin(long(1), 0).is_some());
         assert!(aheads.begin(ahead(1, 2), 0).is_none());
-        // One that turns out to be longer takes its room, or is given up; one that was taken is its reader's.
+        // A stretch may grow only within the byte limit, unless a reader has taken it.
         let mut aheads = ReadsAhead::default();
         let slot = aheads.begin(ahead(1, 0), 0).expect("there is room");
         assert!(aheads.grow(&slot, BYTES_AHEAD_MAX / 2));

@@ -14,23 +14,23 @@ use bytes::Bytes;
 
 use crate::format::ALIGN;
 
-/// 16 MiB. One index interval of each of 256 logs of small records spans about 11 MiB.
+/// 16 MiB of blocks. One index interval of each of 256 logs of small records spans about 11 MiB.
 const BLOCKS_MAX: usize = 4096;
 const BLOCK_BYTES: u64 = ALIGN as u64;
 
-/// Names an open file, and no other for as long as the core runs.
+/// Identifies an open file; never reused while the core runs.
 pub(super) type FileId = u64;
 
-/// What is held of a range of a file, and what lies between.
+/// The cached blocks at both ends of a file range, and the missing part between them.
 pub(super) struct Held {
     before: Vec<Bytes>,
-    /// Positions in the file.
+    /// The byte range of the file that must be read.
     pub missing: Range<u64>,
     after: Vec<Bytes>,
 }
 
 impl Held {
-    /// The whole range, given what was read of the missing part. It ends with `read` where the file does.
+    /// Joins the cached blocks with `read`, the missing part. A short `read` means end of file, and ends the result.
     pub fn with(self, read: Bytes) -> Bytes {
         let is_whole = read.len() as u64 == self.missing.end - self.missing.start;
         let mut parts = self.before;
@@ -52,18 +52,18 @@ pub(super) struct Claim {
 
 #[derive(Default)]
 pub(super) struct SharedBlocks {
-    /// By file and position.
+    /// The cached blocks, by file and position.
     blocks: HashMap<(FileId, u64), Bytes>,
     oldest_first: VecDeque<(FileId, u64)>,
     in_flight: Vec<(Claim, Vec<Waker>)>,
     was_used: bool,
-    /// Bytes that readers asked for and bytes that the device gave, both halved at each tick.
+    /// Bytes that readers requested and bytes that were read from the device, both halved at each tick.
     asked_bytes: u64,
     read_bytes: u64,
 }
 
 impl SharedBlocks {
-    /// The blocks at both ends of an aligned range that need no read.
+    /// Looks up the cached blocks at both ends of an aligned range.
     pub fn look_up(&mut self, file: FileId, range: Range<u64>) -> Held {
         self.was_used = true;
         let block = |position| self.blocks.get(&(file, position)).cloned();
@@ -87,18 +87,18 @@ impl SharedBlocks {
         }
     }
 
-    /// Counts a reader's request, once however often it is looked up.
+    /// Counts a request and its cache misses. Call it once per request, however often the request is looked up.
     pub fn count(&mut self, asked: &Range<u64>, missing: &Range<u64>) {
         self.asked_bytes += asked.end - asked.start;
         self.read_bytes += missing.end - missing.start;
     }
 
-    /// Whether most of what was asked for lately came from the reads of others.
+    /// Whether more than half of the recently requested bytes came from the cache.
     pub fn saves_most_reads(&self) -> bool {
         self.asked_bytes > 2 * self.read_bytes
     }
 
-    /// A read in flight that brings a part of `range`.
+    /// A read in flight that overlaps `range`.
     pub fn in_flight(&self, file: FileId, range: &Range<u64>) -> Option<Claim> {
         let overlaps = |it: &&Claim| {
             it.file == file && it.range.start.max(range.start) < it.range.end.min(range.end)
@@ -107,7 +107,7 @@ impl SharedBlocks {
         claims.find(overlaps).cloned()
     }
 
-    /// Ready once that read has ended, or a tick has passed.
+    /// Ready once the read of `claim` has ended, or a tick has passed.
     pub fn poll_ended(&mut self, claim: &Claim, waker: &Waker) -> Poll<()> {
         let Some((_, wakers)) = self.in_flight.iter_mut().find(|(it, _)| it == claim) else {
             return Poll::Ready(());
@@ -126,7 +126,7 @@ impl SharedBlocks {
         claim
     }
 
-    /// Keeps what a read brought, which is nothing after a failure, and wakes those who wait for it.
+    /// Caches the blocks of a finished read (`read` is empty after a failure), and wakes the readers that wait for it.
     pub fn on_read(&mut self, claim: Claim, read: &[u8]) {
         if let Some(at) = self.in_flight.iter().position(|(it, _)| *it == claim) {
             let (_, wakers) = self.in_flight.swap_remove(at);
@@ -148,13 +148,14 @@ impl SharedBlocks {
         }
     }
 
-    /// Gives up every block, so that the device is asked again.
+    /// Drops all cached blocks, so that the next reads go to the device.
     pub fn clear(&mut self) {
         self.blocks = HashMap::new();
         self.oldest_first = VecDeque::new();
     }
 
-    /// Frees the memory once nobody reads. Ends all waiting too: the reader that is waited for may be gone.
+    /// Frees the cache after a tick without reads. Also wakes all waiters, since the read they wait for may have been
+    /// dropped.
     pub fn on_tick(&mut self) {
         let is_idle = !std::mem::take(&mut self.was_used) && self.in_flight.is_empty();
         let wakers = self.in_flight.drain(..).flat_map(|(_, wakers)| wakers);

@@ -1,4 +1,4 @@
-//! The state of one core's storage and its turn: results in, actions out.
+//! The state of one core's storage, and its `turn`, which processes I/O results and starts new I/O.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -25,22 +25,22 @@ use crate::segment_pool::{PoolEvent, SegmentPool};
 use crate::slab::Draft;
 use crate::stats::StorageStats;
 
-/// Segments asked for ahead of need.
+/// How many segments are requested before they are needed.
 const SEGMENTS_AHEAD: usize = 2;
-/// When to submit again what the kernel had no room for, unless a completion comes first.
+/// Delay before resubmitting operations that the kernel had no room for, unless a completion comes first.
 const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
-/// How long appends may wait for a segment once there is no space (an answer within a second).
+/// How long appends may wait for a segment on a full disk. Chosen so that they fail within a second.
 const SPACE_WAIT_US: u64 = 400_000;
-/// Entries (log and segment) the reclaiming sweep looks at in one go, and when space is short: tens of
-/// nanoseconds each.
+/// Usage entries (one per log and segment) that the reclaim sweep examines per call, normally and when space is short.
+/// Each takes tens of nanoseconds.
 const RECLAIM_ENTRIES: usize = 4096;
 const RECLAIM_ENTRIES_URGENT: usize = 32_768;
 
-/// A segment to be given back once reads that may be in it have ended.
-struct Leaving {
+/// A segment that is freed once the reads that may use it have ended.
+struct PendingFree {
     segment: u64,
     record: Vec<u8>,
-    /// Reads that began before this one may be in it.
+    /// Reads with a serial below this may use the segment.
     reads_before: u64,
 }
 
@@ -57,24 +57,24 @@ pub(super) struct Core {
     pub(super) files: HashMap<u64, Rc<File>>,
     pub(super) reading: Reading,
     pub ahead: ReadsAhead,
-    /// Damage that a reader met, by log.
-    pub(super) met: super::damage::MetDamage,
+    /// Damage that reads have found.
+    pub(super) met: super::damage::FoundDamage,
     retired: Option<RetiredCores>,
     requested: usize,
-    heard_of_segments: bool,
+    has_pool_event: bool,
     done: Vec<Done>,
-    /// Results held back by a fault.
+    /// Results that an injected fault holds back, with the time they are due.
     delayed: Vec<(Instant, Done)>,
     delays: HashMap<usize, Duration>,
     origin: Instant,
-    /// The time that retention was given in place of the wall clock, and when.
+    /// The time set by `set_retention_time`, and the monotonic time of that call, in microseconds.
     retention_time: Option<(u64, u64)>,
     timer_armed: bool,
     stopped: bool,
-    leaving: Option<Leaving>,
+    leaving: Option<PendingFree>,
     pub(super) rewriting: Rewriting,
-    /// Serials of the reads under way.
-    pub(super) reads_under_way: BTreeSet<u64>,
+    /// Serials of the reads in flight.
+    pub(super) reads_in_flight: BTreeSet<u64>,
     pub(super) next_read: u64,
     pub reads: u64,
     pub reads_ahead: u64,
@@ -104,7 +104,7 @@ impl Core {
             reading: Reading::new(opener),
             ahead: ReadsAhead::default(),
             requested: 0,
-            heard_of_segments: false,
+            has_pool_event: false,
             done: Vec::new(),
             delayed: Vec::new(),
             delays: HashMap::new(),
@@ -114,7 +114,7 @@ impl Core {
             stopped: false,
             leaving: None,
             rewriting: Rewriting::default(),
-            reads_under_way: BTreeSet::new(),
+            reads_in_flight: BTreeSet::new(),
             next_read: 0,
             reads: 0,
             reads_ahead: 0,
@@ -132,11 +132,11 @@ impl Core {
         &self.recovered
     }
 
-    pub fn has_heard_of_segments(&self) -> bool {
-        self.heard_of_segments
+    pub fn has_pool_event(&self) -> bool {
+        self.has_pool_event
     }
 
-    /// The clock as far as an append needs it: only a commit delay asks when a group was opened.
+    /// The monotonic time for an append. Only the commit delay uses it, so without one the clock is not read.
     pub fn append_time_us(&self) -> u64 {
         if self.config.commit_max_delay_us == 0 {
             return 0;
@@ -186,18 +186,17 @@ impl Core {
         Ok(log)
     }
 
-    /// Opens the logs that lived on this core and still do: segments can only be given back when every log
-    /// in them is open here.
+    /// Opens the logs that still belong to this core: a segment can be freed only when every log in it is open.
     pub fn adopt_logs(&mut self) {
         let (core, count) = (self.config.core_index, self.config.core_count);
         for name in self.recovered.logs_at_home(core, count) {
             if let Err(error) = self.open_log(&name) {
-                tracing::warn!(%name, %error, "a log cannot be opened; its segments stay");
+                tracing::warn!(%name, %error, "a log cannot be opened; its segments are not freed");
             }
         }
     }
 
-    /// One round: results, segments, actions.
+    /// Processes I/O results and events of the helper threads, then starts the machine's actions.
     pub fn turn(&mut self) {
         self.take_results();
         self.scrubber.take_sealed(&mut self.machine);
@@ -207,7 +206,7 @@ impl Core {
         self.give_back();
         self.end_rewriting();
         self.ask_for_segments();
-        self.tell_pool_of_commits();
+        self.update_pool_gauges();
         self.submit();
         if let Some(slab) = self.machine.poll_unfaulted() {
             self.reading.opener.request(Request::FaultIn(slab));
@@ -221,7 +220,7 @@ impl Core {
         }
     }
 
-    fn tell_pool_of_commits(&self) {
+    fn update_pool_gauges(&self) {
         let (stats, gauges) = (self.machine.stats(), &self.pool.gauges);
         let is_waiting = self.machine.waiting_for_segment_since_us().is_some();
         gauges.commits.store(stats.commits, Ordering::Relaxed);
@@ -237,8 +236,8 @@ impl Core {
         self.retention_time = Some((time_us, self.now_us()));
     }
 
-    /// A stretch of retention and of giving segments back; a longer one when space is short. True when there is
-    /// nothing more to look at for now.
+    /// Runs a part of the reclaim sweep, a larger one when space is short. Returns true if the sweep has ended or must
+    /// pause.
     pub fn reclaim(&mut self) -> bool {
         let gauges = &self.pool.gauges;
         let is_urgent =
@@ -263,14 +262,14 @@ impl Core {
         self.machine.reclaim(wall_us, now_us, entries)
     }
 
-    /// Hands a segment that leaves to the segment thread, once no read can be in it any more.
+    /// Hands the segment that is being freed to the segment thread, once no read can be using it.
     fn give_back(&mut self) {
         let Some(leaving) = &self.leaving else { return };
-        let oldest_read = self.reads_under_way.first();
+        let oldest_read = self.reads_in_flight.first();
         if oldest_read.is_some_and(|serial| *serial < leaving.reads_before) {
             return;
         }
-        let Some(Leaving {
+        let Some(PendingFree {
             segment, record, ..
         }) = self.leaving.take()
         else {
@@ -284,21 +283,21 @@ impl Core {
         }
     }
 
-    /// Counts a read until `end_read`; none when there are too many.
+    /// Registers a read until `end_read`, and returns its serial; `None` if `max_reads` are in flight.
     pub fn begin_read(&mut self) -> Option<u64> {
-        if self.reads_under_way.len() >= self.config.max_reads {
+        if self.reads_in_flight.len() >= self.config.max_reads {
             return None;
         }
         self.next_read += 1;
-        self.reads_under_way.insert(self.next_read);
+        self.reads_in_flight.insert(self.next_read);
         Some(self.next_read)
     }
 
     pub fn end_read(&mut self, serial: u64) {
-        self.reads_under_way.remove(&serial);
+        self.reads_in_flight.remove(&serial);
     }
 
-    /// How long until a timer is needed that is not armed yet.
+    /// The duration of a timer that the caller must now start, if one is needed and none is running.
     pub fn wanted_timer(&mut self) -> Option<Duration> {
         if self.timer_armed {
             return None;
@@ -395,7 +394,7 @@ impl Core {
 
     fn take_pool_events(&mut self) {
         while let Some(event) = self.pool.poll_event() {
-            self.heard_of_segments = true;
+            self.has_pool_event = true;
             self.scrubber.on_pool_event(&event);
             match event {
                 PoolEvent::Segment {
@@ -415,7 +414,7 @@ impl Core {
                 PoolEvent::NoSpace => self.on_no_space(),
                 PoolEvent::Freed { seq } => {
                     self.machine.on_segment_freed(seq);
-                    // One at a time is on its way: the next need not wait for the tick.
+                    // Segments are freed one at a time, so look for the next one now instead of at the next tick.
                     self.reclaim();
                 }
                 PoolEvent::NotFreed => self.machine.on_free_failed(),
@@ -426,12 +425,12 @@ impl Core {
         }
     }
 
-    /// Sent again every tick while a segment is wanted and cannot be made.
+    /// Handles `PoolEvent::NoSpace`, which repeats every tick while a requested segment cannot be created.
     fn on_no_space(&mut self) {
         self.machine.on_no_space();
         let free_bytes = self.pool.gauges.free_bytes.load(Ordering::Relaxed);
         self.machine.on_free_bytes(free_bytes);
-        // The sweep under way may have passed what has become unneeded since.
+        // Sweep twice: the current sweep may already have passed a segment that has since become unneeded.
         for _ in 0..2 {
             if !self.machine.may_give_back() || !self.reclaim() {
                 break;
@@ -462,7 +461,7 @@ impl Core {
                     self.start(Op::Flush { id, file }, fault);
                 }
                 Action::Free { segment, record } => {
-                    self.leaving = Some(Leaving {
+                    self.leaving = Some(PendingFree {
                         segment,
                         record,
                         reads_before: self.next_read + 1,
@@ -470,7 +469,7 @@ impl Core {
                 }
                 Action::Rewrite { plan } => self.start_rewriting(plan),
                 Action::SegmentDone { segment } => {
-                    // A group in flight may still need a flush, or a write again.
+                    // Keep the files of groups in flight, which may still need a flush or a repeated write.
                     let oldest = self.machine.oldest_segment_in_flight().unwrap_or(segment);
                     self.files.retain(|seq, _| *seq >= oldest);
                 }
@@ -500,7 +499,7 @@ impl Core {
         self.start(Op::Write { action, file, len }, fault);
     }
 
-    /// Hands an operation to the kernel, or answers it at once when a fault says so.
+    /// Hands an operation to the kernel, unless an injected fault supplies its result.
     pub fn start(&mut self, op: Op, fault: Option<FaultEffect>) {
         match fault {
             Some(FaultEffect::Error(errno)) => self.answer_later(op, -errno),
@@ -534,7 +533,7 @@ impl Core {
     pub fn written_end(&self, core: u16, segment: u64) -> u64 {
         match core == self.config.core_index {
             true => self.machine.written_end(segment),
-            // A log's extents in another core's directory are from earlier starts.
+            // A log's extents in another core's directory are from earlier runs, so they cannot change.
             false => u64::MAX,
         }
     }
@@ -579,7 +578,7 @@ impl Core {
             reads_ahead: self.reads_ahead,
             read_failures: self.read_failures,
             read_bytes: self.read_bytes,
-            active_reads: self.reads_under_way.len() as u64,
+            active_reads: self.reads_in_flight.len() as u64,
             logs: self.machine.log_count() as u64,
             index_entries: self
                 .machine

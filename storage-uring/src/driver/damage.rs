@@ -16,16 +16,16 @@ const VERIFY_BYTES: usize = 256 << 10;
 
 pub(super) struct ReadDamage {
     pub offset: u64,
-    /// The log's count of truncations then; a later one may have dropped the record.
+    /// The log's count of truncations at the time of the read; a later truncation may have dropped the record.
     pub cuts: u32,
     pub detail: String,
 }
 
-/// What readers have met.
+/// The damage that reads have found.
 #[derive(Default)]
-pub(super) struct MetDamage {
+pub(super) struct FoundDamage {
     pub by_log: HashMap<LogRef, ReadDamage>,
-    /// By core and sequence.
+    /// The damaged segments, by core and sequence.
     pub segments: HashSet<(u16, u64)>,
 }
 
@@ -35,7 +35,7 @@ impl Core {
         (met.offset >= state.base && met.cuts == state.cuts).then_some(&met.detail)
     }
 
-    /// Logs that recovery refused or in which a reader met damage, with what is wrong.
+    /// Logs that recovery refused or in which a read found damage, each with a description.
     pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
         let refused = self
             .machine
@@ -52,8 +52,8 @@ impl Core {
 }
 
 impl Storage {
-    /// If a reader has met damage in the log and no write to it is in flight, refuses it as recovery would have. It
-    /// then takes nothing but [`ControlEvent::Place`](crate::ControlEvent::Place). Returns whether it did.
+    /// If a read has found damage in the log and no write to it is in flight, refuses the log as recovery would have.
+    /// It then accepts only [`ControlEvent::Place`](crate::ControlEvent::Place). Returns whether the log was refused.
     pub fn refuse_if_damaged(&self, log: LogRef) -> bool {
         let mut core = self.shared.core.borrow_mut();
         let Some(detail) = core.read_damage(log).map(Arc::from) else {
@@ -66,7 +66,7 @@ impl Storage {
         is_refused
     }
 
-    /// Reads the records that are still needed of this core's segments in which the scrub has found damage, so that
+    /// Rereads the untrimmed records in this core's segments in which the scrub found damage, so that
     /// [`Self::damaged_logs`] names their logs. A segment whose damaged records have all been dropped since is taken
     /// off the scrub's list.
     pub async fn verify_damaged_segments(&self) {
@@ -81,7 +81,7 @@ impl Storage {
             for (log, offsets) in parts {
                 is_whole &= self.is_readable(log, offsets).await;
             }
-            // Damage that no reader has met may lie in a header, which the next start needs.
+            // If no read has found the damage, it may be in a header that the next recovery needs: keep reporting it.
             if is_whole && self.shared.core.borrow().met.segments.contains(&segment) {
                 scrub.damaged().remove(&segment);
                 tracing::info!(

@@ -1,4 +1,5 @@
-//! Gets the bytes that a walk asks for: from a segment as it was written or rewritten, or from another reader.
+//! Fetches the bytes that a `ReadWalk` requests: from an ordinary or a rewritten segment, or from the shared block
+//! cache.
 
 use std::cell::{RefCell, RefMut};
 use std::fs::File;
@@ -19,16 +20,16 @@ use crate::segment_index::scrub::Notice;
 use crate::slab::Draft;
 use crate::walk::WantedRead;
 
-/// Reads of others that one read waits for before it goes to the device itself.
+/// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
 
-/// Has the scrub read a segment now, and no start rely on its index until it has passed.
+/// Asks the scrub to verify a segment now. Recovery will not trust the segment's index until it has passed.
 pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
     shared
         .core
         .borrow()
         .scrubber
-        .tell(Notice::Suspect(core, segment));
+        .notify(Notice::Suspect(core, segment));
 }
 
 /// The part of a rewritten file that a walk has read last. One frame holds hundreds of small extents.
@@ -38,7 +39,7 @@ pub(super) struct Frames {
     bytes: Bytes,
 }
 
-/// Reads a stretch of a segment, wherever its bytes are.
+/// Reads a range of a segment. In a rewritten segment, the positions are translated through its map.
 pub(super) async fn fetch(
     shared: &Rc<Shared>,
     log: LogId,
@@ -68,7 +69,7 @@ pub(super) async fn fetch(
     };
     let mut gathered = map.zeros(wanted.position, wanted.len);
     for range in map.file_ranges(log, wanted.position, wanted.len).rev() {
-        // A walk goes backwards: the end of the range may be at hand, or all of it.
+        // A walk reads backwards, so the previous read may already hold the end of the range, or all of it.
         let held = frames.take().filter(|it| {
             Rc::ptr_eq(&it.segment, &segment)
                 && it.start < range.end
@@ -97,7 +98,8 @@ pub(super) async fn fetch(
     Ok(gathered.into())
 }
 
-/// Reads what no other reader has brought or is bringing of `range`. `written_end` is from before the read.
+/// Reads `range` through the shared block cache, waiting for overlapping reads in flight. `written_end` must be taken
+/// before the read.
 async fn read_shared(
     shared: &Rc<Shared>,
     segment: &OpenSegment,
@@ -124,7 +126,7 @@ async fn read_shared(
     Ok(held.with(read?))
 }
 
-/// Reads a stretch of a file, in transfers the device takes.
+/// Reads a range of a file, in parts of at most `max_transfer_bytes`.
 async fn transfer(
     shared: &Rc<Shared>,
     file: &Rc<File>,

@@ -1,10 +1,10 @@
 //! The driver: one core's storage over a private io_uring, on the core's executor.
 //!
-//! Duty: carry out the commit machine's actions, feed results back, and answer reads. Decides nothing about
-//! groups. A task of the executor watches the ring's eventfd.
+//! Carries out the commit machine's actions, feeds the results back, and serves reads. Decides nothing about groups. A
+//! task of the executor watches the ring's eventfd.
 //!
-//! Invariants: single-threaded; no call blocks on the device; results are taken in at the next `turn`, which
-//! every public call that could need them makes.
+//! Invariants: single-threaded; no call blocks on the device; I/O results are processed in `turn`, which every public
+//! method that depends on them calls.
 
 mod ahead;
 mod blocks;
@@ -36,27 +36,27 @@ use crate::recovery::{RecoveredSet, RecoveryReport};
 use crate::stats::{ScrubStatus, StorageStats};
 use core::Core;
 
-/// How often retention is looked at.
+/// Interval between two runs of the reclaim sweep.
 const RECLAIM_TICK: Duration = Duration::from_millis(200);
 
 struct Shared {
     core: RefCell<Core>,
-    /// Set when outcomes are waiting.
+    /// Set when completions are waiting.
     completions: Signal,
-    /// Set when the bell or a timer turned the storage; for its own waiting.
+    /// Set after the eventfd or a timer has caused a `turn`. `open` and `close` wait on it.
     progress: Signal,
     watcher: RefCell<Option<Task<()>>>,
 }
 
-/// One core's storage. Clones are the same storage; stays on its core.
+/// One core's storage. Clones share it, and it cannot leave its core.
 #[derive(Clone)]
 pub struct Storage {
     shared: Rc<Shared>,
 }
 
 impl Storage {
-    /// Opens the core log of `config.core_index` over what was recovered, and waits for the first segment
-    /// (or for the news that there is no space: a full disk does not keep a broker from serving reads).
+    /// Opens the core log of `config.core_index` after recovery. Waits until the first segment is ready or the disk is
+    /// known to be full: a full disk does not keep a broker from serving reads.
     pub async fn open(
         config: StorageConfig,
         recovered: Arc<RecoveredSet>,
@@ -78,7 +78,7 @@ impl Storage {
         let storage = Self { shared };
         loop {
             storage.turn();
-            if storage.shared.core.borrow().has_heard_of_segments() {
+            if storage.shared.core.borrow().has_pool_event() {
                 break;
             }
             storage.shared.progress.wait_take().await;
@@ -102,12 +102,12 @@ impl Storage {
         self.shared.core.borrow().recovered().log_names()
     }
 
-    /// Open logs that recovery refused or in which a reader met damage, with what is wrong.
+    /// Open logs that recovery refused or in which a read found damage, each with a description.
     pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
         self.shared.core.borrow().damaged_logs()
     }
 
-    /// What the scrub has done and found; on core 0, also in the directories of former cores.
+    /// Progress and findings of the scrub. Core 0 also reports the directories of former cores.
     pub fn scrub_status(&self) -> ScrubStatus {
         let scrub = &self.shared.core.borrow().scrub;
         let damaged_segments = scrub.damaged().values().cloned().collect();
@@ -118,7 +118,8 @@ impl Storage {
         }
     }
 
-    /// Why this core refuses logs of which recovery found nothing, if it does.
+    /// Describes a loss that cannot be attributed to a log, if there is one. It makes this core refuse the logs of
+    /// which recovery found nothing.
     pub fn unattributed_loss(&self) -> Option<String> {
         let core = self.shared.core.borrow();
         let seed = core
@@ -127,15 +128,14 @@ impl Storage {
         seed.damage.as_deref().map(str::to_owned)
     }
 
-    /// The most operations that the kernel has at once.
+    /// The most operations that may be in the kernel at once.
     pub fn queue_depth(&self) -> usize {
         self.shared.core.borrow().ring.depth
     }
 
-    /// Queues records and says which offsets they got. Never blocks; copies each payload once, and starts a
-    /// commit when much is queued and the device could take it. `now_us` is
-    /// the append time stored with the records (microseconds since 1970). The outcome comes as a completion
-    /// with `token`; call `kick` after a batch of appends.
+    /// Queues records and returns their offsets. Never blocks; copies each payload once, and starts a commit when much
+    /// is queued and the device could take it. `now_us` is the append time stored with the records (microseconds since
+    /// 1970). The outcome comes as a completion with `token`; call `kick` after a batch of appends.
     pub fn append<'a, I>(
         &self,
         log: LogRef,
@@ -167,7 +167,7 @@ impl Storage {
         self.append_with_reserve((log, None), generation, now_us, payloads, labels, token)
     }
 
-    /// Whether no further segment can be created without the reserve. Those at hand may still have room.
+    /// Whether no further segment can be created without the reserve. The existing ones may still have room.
     pub fn is_out_of_segments(&self) -> bool {
         self.shared.core.borrow().machine.is_out_of_segments()
     }
@@ -182,7 +182,7 @@ impl Storage {
         self.shared.core.borrow().machine.stored_bytes(log)
     }
 
-    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if a use is given.
+    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if `log.1` is `Some`.
     pub fn append_with_reserve<'a, I>(
         &self,
         log: (LogRef, Option<crate::ReserveUse>),
@@ -206,9 +206,8 @@ impl Storage {
         Ok(range)
     }
 
-    /// Queues a change to a log that is not an append: truncate, place, base, accept, begin. It takes its
-    /// place among the appends of that log; durable when the completion with `token` (and an empty range)
-    /// says so. `now_us` is stored with it.
+    /// Queues a control event, in order with the log's appends. It is durable when the completion with `token` (and an
+    /// empty range) says so. `now_us` is stored with it.
     pub fn control(
         &self,
         log: LogRef,
@@ -236,25 +235,24 @@ impl Storage {
         self.shared.core.borrow().machine.commit_offset(log)
     }
 
-    /// Starts commits if slots are free and the policy says so.
+    /// Starts the commits that are due, as far as `commits_in_flight` allows.
     pub fn kick(&self) {
         self.turn();
     }
 
-    /// Takes the outcomes that are there, in append order.
+    /// Moves the waiting completions to the end of `out`, in append order.
     pub fn poll_completions(&self, out: &mut Vec<Completion>) {
         self.turn();
         self.shared.core.borrow_mut().machine.take_completions(out);
     }
 
-    /// Set when outcomes are waiting.
+    /// A signal that is set when completions are waiting.
     pub fn signal(&self) -> Signal {
         self.shared.completions.clone()
     }
 
-    /// What recovery found wrong with a log; `None` for one that can be used. A log with damage takes nothing
-    /// but [`ControlEvent::Place`], which gives up all it held and begins it anew: for an owner that has its
-    /// records elsewhere.
+    /// What recovery found wrong with a log; `None` for one that can be used. A damaged log accepts only
+    /// [`ControlEvent::Place`], which discards its records so that it can be rebuilt from another replica.
     pub fn damage(&self, log: LogRef) -> Option<String> {
         let core = self.shared.core.borrow();
         core.machine.damage(log).map(str::to_owned)
@@ -265,18 +263,18 @@ impl Storage {
         self.shared.core.borrow().machine.tail(log)
     }
 
-    /// First offset held.
+    /// The log start offset: the first offset that is not trimmed.
     pub fn base(&self, log: LogRef) -> u64 {
         self.shared.core.borrow().machine.base(log)
     }
 
-    /// One past the last durable record. While a truncation or a new start of the log is on its way, not above
-    /// where it cuts, whatever was appended behind it.
+    /// One past the last durable record. While a truncation or *place* event is pending, this stays at or below the
+    /// offset that it cuts at, whatever was appended after it.
     pub fn durable_tail(&self, log: LogRef) -> u64 {
         self.shared.core.borrow().machine.durable_tail(log)
     }
 
-    /// Whether nothing of a log is on its way, neither records nor events: `state` says what is on the disk.
+    /// Whether the log has no pending records or events, so that [`Self::state`] describes what is on disk.
     pub fn is_settled(&self, log: LogRef) -> bool {
         self.shared.core.borrow().machine.is_settled(log)
     }
@@ -286,7 +284,7 @@ impl Storage {
         self.shared.core.borrow().machine.generation(log)
     }
 
-    /// Highest generation accepted by this log, durably.
+    /// Highest generation that this log has durably accepted.
     pub fn accepted(&self, log: LogRef) -> u64 {
         self.shared.core.borrow().machine.accepted(log)
     }
@@ -296,14 +294,15 @@ impl Storage {
         self.shared.core.borrow().machine.view(log)
     }
 
-    /// Whether this core has a log of this name that was written before or opened.
+    /// Whether a log of this name is open on this core.
     pub fn holds(&self, name: &LogName) -> bool {
         let core = self.shared.core.borrow();
         matches!(core.machine.find_log(name), Ok(Some(_)))
     }
 
-    /// Has each sealed segment in which small records of several logs alternate rewritten once, grouped by log, when
-    /// its newest record is `delay` old. That makes one log cheap to read alone. `None`, as at first, regroups nothing.
+    /// Turns regrouping on: a sealed segment in which small records of several logs alternate is rewritten once,
+    /// grouped by log, when its newest record is `delay` old. That makes one log cheap to read alone. `None`, the
+    /// default, turns it off.
     pub fn regroup_after(&self, delay: Option<Duration>) {
         let delay_us = delay.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
         self.shared
@@ -313,13 +312,14 @@ impl Storage {
             .regroup_after(delay_us);
     }
 
-    /// Sets how long records of a log are kept; for ever until then.
+    /// Sets how long records of a log are kept. The default is for ever.
     pub fn set_retention(&self, log: LogRef, retention: Retention) {
         let mut core = self.shared.core.borrow_mut();
         core.machine.set_retention(log, retention);
     }
 
-    /// Moves the bound at and above which nothing of a log is given up; what else was set stays.
+    /// Sets [`Retention::below`], the offset from which nothing of the log is trimmed, and leaves the limits as they
+    /// are.
     pub fn set_retention_bound(&self, log: LogRef, below: u64) {
         let mut core = self.shared.core.borrow_mut();
         let retention = core.machine.retention(log);
@@ -332,8 +332,8 @@ impl Storage {
         self.shared.core.borrow().machine.retention(log)
     }
 
-    /// Makes retention go by this time, in microseconds since 1970, and from there on by the monotonic clock.
-    /// Until the first call it goes by the wall clock.
+    /// Sets the clock of age-based retention, in microseconds since 1970; it then advances with the monotonic clock.
+    /// Until the first call, retention uses the wall clock.
     pub fn set_retention_time(&self, time_us: u64) {
         self.shared.core.borrow_mut().set_retention_time(time_us);
     }
@@ -349,13 +349,13 @@ impl Storage {
         core.machine.hold_retention(log, from);
     }
 
-    /// So many bytes of a log do not count towards its byte limit.
+    /// Sets how many bytes of the log do not count towards its byte limit.
     pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
         let mut core = self.shared.core.borrow_mut();
         core.machine.exempt_from_limit(log, bytes);
     }
 
-    /// At least the bytes that a log holds from `offset` on. Looks at every segment.
+    /// An upper bound on the bytes that the log holds from `offset` on. Scans the whole segment table.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         self.shared.core.borrow().machine.bytes_from(log, offset)
     }
@@ -382,8 +382,8 @@ impl Storage {
             .read_recent(log, from, max_bytes)
     }
 
-    /// Durable records from `from` on, at least one unless `from` is the durable tail. May return fewer
-    /// than asked; read on at `next_offset`.
+    /// Reads durable records from `from` on: at least one, unless `from` is the durable tail. May return less than
+    /// `max_bytes`; continue at `next_offset`.
     pub async fn read(
         &self,
         log: LogRef,
@@ -393,7 +393,8 @@ impl Storage {
         read::read(&self.shared, log, from, max_bytes).await
     }
 
-    /// Has `observer` called with the microseconds that each commit took. It must not use the storage.
+    /// Registers `observer` to be called with the duration of each commit, in microseconds. It must not use the
+    /// storage.
     pub fn observe_commits(&self, observer: Box<dyn Fn(u64) + Send + Sync>) {
         self.shared.core.borrow_mut().machine.commit_observer = Some(observer);
     }
@@ -413,7 +414,7 @@ impl Storage {
         self.shared.core.borrow().machine.stats().clone()
     }
 
-    /// Bytes queued and on their way to the disk.
+    /// Bytes queued and in flight.
     pub fn queued_bytes(&self) -> usize {
         self.shared.core.borrow().machine.queued_bytes()
     }
@@ -445,14 +446,14 @@ impl Storage {
             .map(str::to_owned)
     }
 
-    /// Ends the core log for a reason the storage does not see: what is not durable is answered as failed, and
-    /// nothing more is taken until the next start.
+    /// Fails the core log for an external reason: every pending append fails, and new ones are refused until a
+    /// restart.
     pub fn fail(&self, reason: String) {
         self.shared.core.borrow_mut().machine.fail(reason);
         self.turn();
     }
 
-    /// Commits everything queued and writes the closing mark. Outcomes can still be taken afterwards.
+    /// Commits everything queued and writes the closing group. Completions can still be polled afterwards.
     pub async fn close(&self) -> Result<(), StorageError> {
         self.shared.core.borrow_mut().machine.request_close();
         loop {
@@ -462,7 +463,7 @@ impl Storage {
             }
             self.shared.progress.wait_take().await;
         }
-        // Reads made ahead would keep the storage, and its directory's lock, alive.
+        // Running read-aheads would keep the storage, and its directory's lock, alive.
         while !self.shared.core.borrow().ahead.is_idle() {
             self.turn();
             yield_now().await;
@@ -483,7 +484,7 @@ impl Storage {
     }
 }
 
-/// Takes in results, starts what can be started, and wakes who waits.
+/// Processes I/O results, starts new I/O, arms the timer, and signals waiting completions.
 fn turn(shared: &Rc<Shared>) {
     let (timer, has_completions) = {
         let mut core = shared.core.borrow_mut();
@@ -507,7 +508,7 @@ fn turn(shared: &Rc<Shared>) {
     }
 }
 
-/// Retention and giving segments back, a little at a time, for as long as the storage is open.
+/// Runs the reclaim sweep and the read caches' housekeeping every tick, for as long as the storage is open.
 async fn reclaim(shared: Weak<Shared>) {
     loop {
         let Some(shared) = shared.upgrade() else {
@@ -525,11 +526,11 @@ async fn reclaim(shared: Weak<Shared>) {
     }
 }
 
-/// Turns the storage whenever the ring or the segment thread rings the bell.
+/// Calls `turn` whenever the ring or a helper thread signals the eventfd.
 async fn watch(mut eventfd: EventFd, shared: Weak<Shared>) {
     loop {
         if let Err(error) = eventfd.wait().await {
-            tracing::error!(%error, "the storage's bell cannot be read");
+            tracing::error!(%error, "the eventfd of the storage's io_uring cannot be read");
             break;
         }
         let Some(shared) = shared.upgrade() else {

@@ -1,7 +1,7 @@
-//! The thread that opens and closes segment files for a core's readers, and faults in its new buffers: all three
-//! can block.
+//! The thread that opens and closes segment files for a core's readers, and faults in its new buffers: all three can
+//! block.
 //!
-//! It looks at each file it opens, because any core may have rewritten the segment since it was last seen.
+//! It reads the header of each file it opens, because any core may have rewritten the segment since it was last open.
 
 use std::fs::File;
 use std::io;
@@ -18,13 +18,13 @@ use crate::recovery::RecoveredSet;
 use crate::rewrite::RewrittenMap;
 use crate::slab::Unfaulted;
 
-/// Requests that may wait; a read that finds no room is refused as overload.
+/// Length of the request queue. When it is full, a read fails as overloaded.
 const QUEUE: usize = 1024;
 
 pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
 
 pub(super) enum Request {
-    /// With the map of the segment as it was last seen.
+    /// Opens a segment. The map is the last known one, if the segment has been rewritten.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
     FaultIn(Unfaulted),
@@ -32,13 +32,13 @@ pub(super) enum Request {
 
 pub(super) struct Opener {
     requests: Option<Sender<Request>>,
-    /// One answer for each request to open, so bounded by the reads in flight.
+    /// One result for each `Open` request, so the reads in flight bound its length.
     pub opened: Receiver<(Key, Opened)>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Opener {
-    /// `wake` is called after each answer.
+    /// Starts the thread. `wake` is called after each result.
     pub fn start(
         recovered: &Arc<RecoveredSet>,
         faults: Option<FaultPlan>,
@@ -76,7 +76,7 @@ impl Opener {
         })
     }
 
-    /// False when the queue is full.
+    /// Queues a request. Returns false if the queue is full.
     pub fn request(&self, request: Request) -> bool {
         self.requests
             .as_ref()

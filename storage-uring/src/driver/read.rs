@@ -17,17 +17,16 @@ use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
-/// What a read of several extents may be longer than their distance: a block before and an extent behind.
+/// How much a read of several extents may exceed the distance between them: a block before and an extent after.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
-/// Stretches under way for one reader, the one it waits for included: as many as it takes to have this many
-/// bytes on their way, at most.
+/// Limits of one reader's read-ahead, in bytes and in stretches. They include the stretch that it is waiting for.
 const BYTES_OF_A_READER: u64 = 2 << 20;
 const READS_OF_A_READER: usize = 8;
-/// Who asks for little at a time is read ahead this much at least.
+/// The least size of a read-ahead, however little the reader requests at a time.
 const REACH_MIN_BYTES: u64 = 256 * 1024;
 
-/// Counts a read for as long as it lives, also when its future is dropped. Taken without a wait after its walk
-/// is chosen: from then on no segment the walk may lead through is given back.
+/// Registers a read until it is dropped, also if the read's future is cancelled. It must be taken with no await after
+/// the walk is chosen: from then on, no segment that the walk may visit is freed.
 struct Permit {
     shared: Rc<Shared>,
     serial: u64,
@@ -66,7 +65,7 @@ pub(super) async fn read(
         return Ok(batch);
     }
     let is_settled = !shared.core.borrow().machine.log_state(log).is_in_flux();
-    // Before the wait, so that the disk has the next reads while this one is looked through.
+    // Start the read-ahead before waiting, so that the disk works on the next reads while this one is decoded.
     let goes_on = shared.core.borrow_mut().ahead.goes_on(log, from);
     if goes_on {
         read_ahead(shared, log, from, max_bytes);
@@ -79,7 +78,7 @@ pub(super) async fn read(
     let was_made = batch.is_some();
     let batch = match batch {
         Some(batch) => batch,
-        // Chosen only now: the log may have changed while an answer was waited for.
+        // Plan the read only now: the log may have changed during the wait for the read-ahead.
         None => match from_disk(shared, log, from, max_bytes).await? {
             Some(batch) => batch,
             None => return Ok(from_memory(shared, log, from, max_bytes)),
@@ -95,8 +94,8 @@ pub(super) async fn read(
     Ok(batch)
 }
 
-/// Reads the disk; none when memory has it or there is nothing to read. When the log was cut meanwhile, what was
-/// read may be what was cut, under offsets that are others' by now: then it is read anew.
+/// Reads from disk; `None` if the records are in memory or there is nothing to read. If the log is truncated during
+/// the read, the result may hold dropped records under reused offsets, so the read is repeated.
 async fn from_disk(
     shared: &Rc<Shared>,
     log: LogRef,
@@ -111,7 +110,7 @@ async fn from_disk(
             return Ok(None);
         };
         let result = run(&Permit::take(shared)?, walk, |_| true).await;
-        // What is trimmed meanwhile may be gone from a file that was opened since.
+        // Records that were trimmed during the read may be missing from a file that was rewritten or freed.
         let is_trimmed = result.is_err() && from < shared.core.borrow().machine.base(log);
         if cuts() != cuts_before || is_trimmed {
             continue;
@@ -121,8 +120,8 @@ async fn from_disk(
             shared.core.borrow_mut().reading.blocks.clear();
         }
         match result {
-            // Between its intervals a stretch leads through extents that were cut off, and its one read takes in
-            // others' blocks: none of these has to be readable.
+            // A read of several index intervals also covers truncated extents and other logs' blocks, which need not
+            // be readable. Retry one interval at a time.
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
             }
@@ -143,14 +142,14 @@ async fn from_disk(
     }
 }
 
-/// What memory has of a log; no record when it has none or there is none.
+/// Reads from the recent groups in memory; the batch is empty if they do not hold `from`.
 fn from_memory(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) -> ReadBatch {
     let core = shared.core.borrow();
     let batch = core.machine.read_recent(log, from, max_bytes);
     batch.unwrap_or(ReadBatch::empty_at(from))
 }
 
-/// The log as it is now.
+/// The log's current version.
 fn version(shared: &Rc<Shared>, log: LogRef) -> Version {
     let core = shared.core.borrow();
     let state = core.machine.log_state(log);
@@ -161,8 +160,8 @@ fn version(shared: &Rc<Shared>, log: LogRef) -> Version {
     }
 }
 
-/// At most `max_bytes` of a stretch that was read ahead; the rest is kept. None when it failed: then the read is
-/// made anew, and its own error is told.
+/// Waits for a read-ahead, returns at most `max_bytes` of it, and keeps the rest. `None` if it failed or is stale: the
+/// caller then repeats the read and reports that read's error.
 async fn answer_of(
     shared: &Rc<Shared>,
     (ahead, slot): (Ahead, Rc<RefCell<AheadSlot>>),
@@ -196,11 +195,11 @@ async fn answer_of(
     Some(batch)
 }
 
-/// Reads the stretches that will be asked for, `from` the first one, as far as they are not being read already.
-/// Stops where memory goes on, where there is nothing to read, and when enough is under way.
+/// Starts reading the stretches from `from` on that are not in flight yet. Stops at records that are in memory, at the
+/// tail, or at the reader's limits.
 fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
     if shared.core.borrow().machine.log_state(log).is_in_flux() {
-        // It would be about the log as it will not be for long.
+        // A pending event would soon make the result stale.
         return;
     }
     if shared.core.borrow().reading.blocks.saves_most_reads() {
@@ -241,7 +240,7 @@ fn begin_ahead(
         core.ahead.end(&slot, result);
     };
     let mut work = Box::pin(work);
-    // The device gets it at once, not only when whoever asked has to wait. Spawned, it is looked at again.
+    // Poll once, so that the read reaches the device now. The spawned task polls again with a real waker.
     let mut nobody = Context::from_waker(Waker::noop());
     if work.as_mut().poll(&mut nobody).is_pending() {
         spawn_local(work).detach();
@@ -249,7 +248,7 @@ fn begin_ahead(
     Some(ahead)
 }
 
-/// Which stretch to read ahead, as a whole: where it ends is known before it is read.
+/// Plans the read-ahead at `from`. The stretch is read whole, so its end is known in advance.
 fn stretch_ahead(
     shared: &Rc<Shared>,
     version: Version,
@@ -284,7 +283,7 @@ fn stretch_ahead(
     Some((walk, of(interval.end, bytes)))
 }
 
-/// Carries a walk out that nobody waits for yet. Given up when it takes more memory than there is room for.
+/// Runs the walk of a read-ahead. Fails if it needs more memory than the read-ahead limit allows.
 async fn run_ahead(
     permit: &Permit,
     walk: ReadWalk,
@@ -298,7 +297,8 @@ async fn run_ahead(
     .await
 }
 
-/// Carries a walk out. `has_room` is asked before each read about its bytes; overloaded when it says no.
+/// Runs a walk. `has_room` is called with the length of each disk read; if it returns false, the walk fails as
+/// overloaded.
 async fn run(
     permit: &Permit,
     mut walk: ReadWalk,
@@ -319,14 +319,14 @@ async fn run(
     }
 }
 
-/// Whether what is held in memory begins at or below `from`, or nothing durable is there.
+/// Whether a read at `from` needs no disk: the record is in memory, or `from` is at or past the tail.
 fn is_in_memory(state: &LogState, from: u64, tail: u64) -> bool {
     let recent_from = state.recent.oldest_offset();
     from >= tail || recent_from.is_some_and(|oldest| oldest <= from)
 }
 
-/// How a read begins, through several intervals of the index if it may; none when memory has it or there is
-/// nothing to read.
+/// Plans a disk read, across several index intervals if `many_at_once`. `None` if the records are in memory or there
+/// is nothing to read.
 fn start(
     shared: &Rc<Shared>,
     log: LogRef,
@@ -349,7 +349,7 @@ fn start(
     if is_in_memory(state, from, tail) {
         return Ok(None);
     }
-    // Where the limit is not small, a stretch is chosen that stays below it: nothing is read in vain.
+    // Unless `max_bytes` is small, choose a stretch that stays below it, so that no bytes are read in vain.
     let asked = max_bytes as u64;
     let within = match asked > 2 * LONGEST_EXTENT_BYTES {
         true => asked - LONGEST_EXTENT_BYTES,

@@ -14,33 +14,34 @@ use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
 
-/// Size of a pooled buffer, a huge page: a read into small pages costs the disk driver an entry for each of
-/// them, and a disk of a virtual machine a third of its rate. Two of the largest transfers fit one.
+/// Size of a pooled buffer: one huge page, which fits two of the largest transfers. A read into small pages needs a
+/// scatter-gather entry for each, which costs a virtual machine's disk a third of its throughput.
 const BUFFER_BYTES: usize = 2 << 20;
-/// How many idle ones are kept.
+/// How many idle buffers are kept.
 const BUFFERS: usize = 8;
-/// Shorter reads get memory of their own: they would keep a whole buffer for as long as a reader has them.
+/// Shorter reads get their own allocation, or their records would pin a whole pooled buffer.
 const POOLED_BYTES_MIN: usize = 64 << 10;
-/// Files kept open.
+/// Most segment files kept open.
 const FILES: usize = 64;
 /// Ticks after which an unused file is closed: another core may have removed it, and it keeps its space while open.
 const IDLE_TICKS: u32 = 10;
-/// Ticks after which a reader counts as alone in its segment again. Keeping blocks for it would only cost a copy.
+/// Ticks without a second log's read after which a segment bypasses the block cache again. For a lone reader, caching
+/// only costs a copy.
 const SHARED_TICKS: u32 = 2;
 
 /// A segment open for reading.
 pub(super) struct OpenSegment {
     pub file: Rc<File>,
-    /// How to read it, if it was rewritten.
+    /// Translates positions, if the segment was rewritten.
     pub map: Option<Arc<RewrittenMap>>,
     pub id: FileId,
     idle_ticks: Cell<u32>,
-    /// The log that was read from it last, and the ticks for which it counts as read for several.
+    /// The log that was last read from the segment, and for how many more ticks the segment counts as shared.
     readers: Cell<(Option<LogId>, u32)>,
 }
 
 impl OpenSegment {
-    /// Notes a read for `log`. True when another log was read from this segment a moment ago.
+    /// Notes a read for `log`. Returns true if another log was recently read from this segment.
     pub fn is_shared_with(&self, log: LogId) -> bool {
         let ticks = match self.readers.get() {
             (Some(last), _) if last != log => SHARED_TICKS,
@@ -78,11 +79,11 @@ pub(super) struct Reading {
     files: VecDeque<(Key, Rc<OpenSegment>)>,
     pub opener: Opener,
     opening: HashMap<Key, Rc<RefCell<Opening>>>,
-    /// How to read those that were rewritten since the start.
+    /// The known maps of rewritten segments.
     maps: HashMap<Key, Arc<RewrittenMap>>,
-    /// Used again once nobody holds a record of them.
+    /// A buffer is reused once no record refers to it.
     buffers: SlabPool,
-    /// The buffer that reads are given parts of.
+    /// The buffer from which the next reads get their memory.
     writer: SlabWriter,
     pub blocks: SharedBlocks,
     files_opened: FileId,
@@ -96,7 +97,7 @@ impl Reading {
             opening: HashMap::new(),
             maps: HashMap::new(),
             buffers: SlabPool::new(BUFFER_BYTES, BUFFERS),
-            // As good as full: a core that never reads has no buffer.
+            // Start with an empty buffer, so that a core that never reads allocates none.
             writer: SlabWriter::new(0),
             blocks: SharedBlocks::default(),
             files_opened: 0,
@@ -112,7 +113,7 @@ impl Reading {
         Some(open)
     }
 
-    /// Has a segment opened, unless that is pending already.
+    /// Asks the opener thread to open a segment, unless that is pending already.
     pub fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
         let map = self.maps.get(&key).cloned();
         if !self.opening.contains_key(&key) && !self.opener.request(Request::Open(key, map)) {
@@ -163,7 +164,7 @@ impl Reading {
         }
     }
 
-    /// Closes the files that nobody has read for a while.
+    /// Ages the block cache and closes the files that have not been read for `IDLE_TICKS`.
     pub fn on_tick(&mut self) {
         self.blocks.on_tick();
         for (_, open) in &self.files {
@@ -180,13 +181,13 @@ impl Reading {
         }
     }
 
-    /// A rewritten file took the place of a segment.
+    /// Switches readers to the rewritten file of a segment.
     pub fn replace(&mut self, core: u16, segment: u64, file: File, map: RewrittenMap) {
         self.forget(core, segment);
         self.keep((core, segment), file, Some(Arc::new(map)));
     }
 
-    /// Closes a segment that goes.
+    /// Closes a segment that is being freed or replaced, and forgets its map.
     pub fn forget(&mut self, core: u16, segment: u64) {
         self.files.retain(|(key, _)| *key != (core, segment));
         self.maps.remove(&(core, segment));

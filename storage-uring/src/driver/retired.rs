@@ -24,7 +24,7 @@ pub(super) struct RetiredCores {
 }
 
 impl RetiredCores {
-    /// Only core 0 has the thread, and only while there are such directories.
+    /// Starts the thread, but only on core 0 and only if such directories hold data.
     pub fn start(
         recovered: &Arc<RecoveredSet>,
         config: &StorageConfig,

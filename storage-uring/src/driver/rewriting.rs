@@ -1,5 +1,5 @@
-//! The core's part in rewriting a segment: readers that have the old file open keep it until those that may
-//! need what goes have ended.
+//! The core's part in rewriting a segment: the old file stays in use until the reads that may need the dropped data
+//! have ended.
 
 use super::core::Core;
 use crate::rewrite::{RewriteFault, RewritePlan};
@@ -7,9 +7,9 @@ use crate::segment_pool::RewrittenSegment;
 
 #[derive(Default)]
 pub(super) struct Rewriting {
-    /// Reads that began before this one may need what goes.
+    /// Reads with a serial below this may need the data that the rewrite drops.
     reads_before: u64,
-    /// The new file, once it has taken the place of the old one.
+    /// The new file, once it has replaced the old one on disk.
     pub done: Option<Box<RewrittenSegment>>,
 }
 
@@ -27,9 +27,9 @@ impl Core {
         self.machine.on_rewrite_failed(segment, fault);
     }
 
-    /// Turns readers to the new file, once no read is under way that may need what it lacks.
+    /// Switches readers to the new file, once no read in flight may need the dropped data.
     pub(super) fn end_rewriting(&mut self) {
-        let oldest_read = self.reads_under_way.first().copied();
+        let oldest_read = self.reads_in_flight.first().copied();
         if oldest_read.is_some_and(|serial| serial < self.rewriting.reads_before) {
             return;
         }
@@ -43,7 +43,7 @@ impl Core {
             totals,
         } = *rewritten;
         let core = self.config.core_index;
-        // It may be open for writing still; nothing is written to it any more.
+        // The old file may still be open for writing, although nothing is written to it any more.
         self.files.remove(&seq);
         self.reading.replace(core, seq, file, map);
         self.pool.close_replaced();

@@ -1,11 +1,10 @@
 //! A private io_uring for the storage of one core.
 //!
-//! Submits writes, flushes and reads, and hands back what finished. Completions announce themselves on an
-//! eventfd, which the core's executor watches; a busy core may also look without being told. Knows nothing
-//! of groups and logs.
+//! Submits writes, flushes and reads, and returns their results. Completions signal an eventfd, which the core's
+//! executor watches; a busy core may also poll for them. Knows nothing of groups and logs.
 //!
-//! Invariants: memory given to the kernel is owned by this module until the kernel gave the operation back,
-//! also when the one who asked has gone; dropping the ring waits for that.
+//! Invariants: this module owns the memory of an operation until the kernel has completed it, even if the requester is
+//! gone; dropping the ring waits for that.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,7 +23,7 @@ use crate::slab::Draft;
 /// Where a read leaves its result.
 #[derive(Default)]
 pub struct ReadSlot {
-    /// The buffer and how many bytes of the asked ones are in it.
+    /// The buffer, and how many bytes were read into it.
     pub result: Option<(Draft, io::Result<usize>)>,
     /// Woken when the result is there.
     pub waker: Option<Waker>,
@@ -32,7 +31,7 @@ pub struct ReadSlot {
 
 /// A read into a part of a buffer.
 pub struct ReadOp {
-    /// The file.
+    /// The file to read.
     pub file: Rc<File>,
     /// Position in the file.
     pub position: u64,
@@ -46,29 +45,29 @@ pub struct ReadOp {
     pub slot: Rc<RefCell<ReadSlot>>,
 }
 
-/// An operation of the kernel.
+/// An I/O operation, with the file and memory that it needs.
 pub enum Op {
-    /// A write of a group, or of a part of one. `len` may be less than the data's when a fault asks so.
+    /// A write of a group, or of a part of one. An injected short write makes `len` less than the data's length.
     Write {
-        /// The machine's action.
+        /// The commit machine's `Action::Write`.
         action: Action,
-        /// The file.
+        /// The segment file.
         file: Rc<File>,
         /// Bytes to store.
         len: usize,
     },
     /// An fdatasync.
     Flush {
-        /// The machine's id.
+        /// The commit machine's id for the flush.
         id: IoId,
-        /// The file.
+        /// The segment file.
         file: Rc<File>,
     },
     /// A read.
     Read(ReadOp),
 }
 
-/// What the kernel answered.
+/// A completed operation.
 pub struct Done {
     /// The operation.
     pub op: Op,
@@ -117,7 +116,7 @@ impl Ring {
         })
     }
 
-    /// A second descriptor of the eventfd.
+    /// A duplicate of the eventfd's descriptor.
     pub fn clone_eventfd(&self) -> io::Result<OwnedFd> {
         self.eventfd.try_clone()
     }
@@ -125,7 +124,7 @@ impl Ring {
     /// Queues an operation; `submit` hands it to the kernel.
     pub fn push(&mut self, op: Op) {
         if self.in_kernel >= self.depth {
-            // A commit does not wait behind readers.
+            // Queue writes and flushes ahead of reads, so that readers cannot delay a commit.
             let at = match op {
                 Op::Read(_) => self.backlog.len(),
                 Op::Write { .. } | Op::Flush { .. } => self
@@ -197,7 +196,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Everything that finished.
+    /// Moves all completed operations to `out`, and refills the ring from the backlog.
     pub fn reap(&mut self, out: &mut Vec<Done>) {
         let mut entries = std::mem::take(&mut self.entries);
         entries.extend(self.ring.completion());
@@ -235,7 +234,7 @@ impl Ring {
 /// Makes an eventfd readable.
 pub fn ring_bell(eventfd: &OwnedFd) {
     let one = 1u64.to_ne_bytes();
-    // SAFETY: eight bytes of ours; a full counter is readable already, so the result does not matter.
+    // SAFETY: `one` is valid for its eight bytes. The result is ignored: a full counter is readable already.
     let _written = unsafe { libc::write(eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
 }
 
@@ -255,7 +254,7 @@ impl Drop for Ring {
             if let Err(error) = self.ring.submit_and_wait(1) {
                 if error.kind() != io::ErrorKind::Interrupted && !is_transient(&error) {
                     // The kernel may still write to the buffers: keep them for ever rather than free them.
-                    tracing::error!(%error, "operations could not be waited for; their buffers are kept");
+                    tracing::error!(%error, "cannot wait for pending io_uring operations; their buffers are leaked");
                     std::mem::forget(std::mem::take(&mut self.ops));
                     return;
                 }

@@ -1,7 +1,7 @@
 //! Bodies of events: what follows the name in an extent that holds no records.
 //!
-//! A body ends with a CRC of its own that is bound to log and offset like a record's, so that an event in a
-//! group with other damage can still be told good from bad.
+//! A body ends with a CRC of its own, bound to log and offset like a record's, so that an event can still be verified
+//! in a group with other damage.
 
 use super::extent::ExtentHeader;
 use super::{get_u32, put_u32, record_seed};
@@ -12,18 +12,18 @@ pub const MAX_LEADER_BYTES: usize = 255;
 /// Bytes of a body's checksum.
 pub const CRC_BYTES: usize = 4;
 
-/// Bytes the body of a *begin* takes.
+/// Bytes in the body of a *begin* event.
 pub fn leader_body_len(leader: &str) -> usize {
     leader.len() + CRC_BYTES
 }
 
-/// Writes the body of a *begin*.
+/// Writes the body of a *begin* event.
 pub fn encode_leader(out: &mut [u8], log: LogId, offset: u64, leader: &str) {
     out[..leader.len()].copy_from_slice(leader.as_bytes());
     seal(&mut out[..leader.len() + CRC_BYTES], log, offset);
 }
 
-/// The leader a *begin* names. `bytes` starts at the extent's header.
+/// The leader that a *begin* event names. `bytes` starts at the extent's header.
 pub fn decode_leader<'a>(header: &ExtentHeader, bytes: &'a [u8]) -> Option<&'a str> {
     let content = opened(header, bytes)?;
     (content.len() <= MAX_LEADER_BYTES)

@@ -1,17 +1,17 @@
-//! CRC-32C of one record, in one go.
+//! Fast CRC-32C for records and headers.
 //!
-//! A record's checksum covers its log, its offset and all its bytes but the checksum itself. Records are
-//! often small, and there are millions a second: the general routine costs a small one more in set-up,
-//! alignment and calls than in arithmetic. Same value on every machine; only the way there differs.
+//! A record's checksum covers its log, its offset and all its bytes but the checksum itself. Records are often small,
+//! and there are millions a second: for a small one, the general routine spends more on set-up, alignment and calls
+//! than on arithmetic. All code paths give the same value.
 
 use super::record::RECORD_HEADER_BYTES;
 use super::{get_u32, put_u64};
 use crate::name::LogId;
 
-/// Bytes from which on the general routine, which works on three places at once, is faster.
+/// Above this length the `crc32c` crate, which interleaves three streams, is faster.
 #[cfg(target_arch = "x86_64")]
 const SHORT_MAX: usize = 4096;
-/// Bytes from which on summing three thirds at once saves more than joining them costs.
+/// From this length on, checksumming three thirds in parallel saves more than combining them costs.
 #[cfg(target_arch = "x86_64")]
 const THIRDS_FROM: usize = 256;
 
@@ -19,7 +19,7 @@ const THIRDS_FROM: usize = 256;
 pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if rest.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the instructions are there, as was just asked.
+        // SAFETY: SSE 4.2 was just detected.
         return unsafe { short(log, offset, len, rest) };
     }
     general(log, offset, len, rest)
@@ -30,7 +30,7 @@ pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
 pub(super) fn append(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the instructions are there, as was just asked.
+        // SAFETY: SSE 4.2 was just detected.
         return !unsafe { append_short(!crc, bytes) };
     }
     crc32c::crc32c_append(crc, bytes)
@@ -40,29 +40,29 @@ pub(super) fn append(crc: u32, bytes: &[u8]) -> u32 {
 pub(super) fn of_few(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the instructions are there, as was just asked.
+        // SAFETY: SSE 4.2 was just detected.
         return !unsafe { more(u32::MAX, bytes) };
     }
     crc32c::crc32c(bytes)
 }
 
-/// CRC-32C of a group's body that does not read long records again: a CRC is linear, so what a payload adds to the
-/// body's follows from the record's own.
+/// Computes the CRC-32C of a group's body without reading long payloads again. A CRC is linear, so a payload's
+/// contribution can be derived from its record's checksum.
 pub(crate) struct BodyCrc {
     crc: u32,
-    /// Position in the group up to which `crc` goes.
+    /// `crc` covers the group up to this position.
     at: usize,
 }
 
 impl BodyCrc {
-    /// Shorter records are summed faster than they are skipped.
+    /// Below this average record size, checksumming the payloads is faster than skipping them.
     const SKIP_FROM_BYTES: usize = 256;
 
     pub fn new(at: usize) -> Self {
         Self { crc: 0, at }
     }
 
-    /// Takes in the records of an extent, which start at `at` and end with `group`. All before them is final.
+    /// Adds the records of an extent, which fill `group[at..]`. The bytes before them must not change any more.
     #[inline]
     pub fn on_records(
         &mut self,
@@ -101,7 +101,7 @@ impl BodyCrc {
 fn append_and_shift(crc: u32, bytes: &[u8], other: u32, len: usize) -> Option<u32> {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq") {
-        // SAFETY: the instructions are there, as was just asked.
+        // SAFETY: both CPU features were just detected.
         return Some(unsafe {
             let crc = match bytes.len() <= SHORT_MAX {
                 true => !more(!crc, bytes),
@@ -113,7 +113,7 @@ fn append_and_shift(crc: u32, bytes: &[u8], other: u32, len: usize) -> Option<u3
     None
 }
 
-/// The register after `len` zero bytes.
+/// The CRC register after `len` more zero bytes.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn shift(register: u32, len: usize) -> u32 {
@@ -173,7 +173,8 @@ fn append_short(register: u32, bytes: &[u8]) -> u32 {
     }
 }
 
-/// [`more`] on three thirds at once: the instruction takes three cycles, and one can start in each.
+/// [`more`] on three thirds of `bytes` in parallel: the CRC instruction takes three cycles, but one can start in every
+/// cycle.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
@@ -191,7 +192,7 @@ fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
     more(joined, &bytes[3 * third..])
 }
 
-/// The register after `bytes`.
+/// The CRC register after `bytes`.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 #[inline]

@@ -15,22 +15,22 @@ const FLAG_NAMED: u8 = 1;
 pub enum ExtentKind {
     /// Records `[first_offset, first_offset + record_count)` were appended.
     Records = 1,
-    /// The log was cut back to `first_offset`.
+    /// The log was truncated to `first_offset`.
     Truncate = 2,
     /// The log is empty and starts at `first_offset`.
     Place = 3,
-    /// Everything below `first_offset` may be given up.
+    /// The log was trimmed: its base (log start offset) is `first_offset`.
     Base = 4,
     /// The log accepted the leader of `generation`.
     Accept = 5,
     /// From `first_offset` on, records are appended under `generation`; the body names its leader.
     Begin = 6,
-    /// The state of the log restated: its tail is `first_offset`, the body holds the rest.
+    /// A snapshot of the log's state: its tail is `first_offset`, and the body holds the rest.
     State = 7,
 }
 
 impl ExtentKind {
-    /// Whether it changes the log's state.
+    /// Whether the extent is an event, which changes the log's state.
     pub fn is_change(self) -> bool {
         match self {
             Self::Truncate | Self::Place | Self::Base | Self::Accept | Self::Begin => true,
@@ -71,9 +71,10 @@ pub struct ExtentHeader {
     pub prev: Place,
     /// Number of records.
     pub record_count: u32,
-    /// Bytes of the records (or of the event's body) behind the name.
+    /// Bytes of the records (or of the event's body) after the name.
     pub records_len: u32,
-    /// Events of the log so far, this extent included if it is one; tells a lost event. Version 1 wrote 0.
+    /// Number of events that the log has had, including this extent if it is one. A gap reveals a lost event. Format
+    /// version 1 wrote 0.
     pub changes: u32,
     /// Bytes of the name; 0 when the segment already named this log.
     pub name_len: u16,
@@ -96,11 +97,11 @@ impl ExtentHeader {
             .saturating_add(u64::from(self.record_count))
     }
 
-    /// Writes the header; the name must already lie behind it, because the checksum covers it.
+    /// Writes the header. The name must already follow it in `out`, because the checksum covers the name.
     pub fn encode(&self, out: &mut [u8]) {
         let flags = if self.name_len > 0 { FLAG_NAMED } else { 0 };
-        // Whole words, because the checksum reads words: reading what was just stored in pieces costs a
-        // small record more than the arithmetic.
+        // Store whole words, because the checksum loads words: loading a word that was just stored in parts stalls the
+        // CPU for longer than the checksum takes.
         let words = [
             u64::from(MAGIC)
                 | u64::from(self.kind as u16) << 32
@@ -169,7 +170,7 @@ impl ExtentHeader {
         Ok(header)
     }
 
-    /// The name behind the header, when the extent carries one that matches its id.
+    /// The name after the header, if the extent carries one that matches its log id.
     pub fn name(&self, bytes: &[u8]) -> Option<LogName> {
         let raw = bytes.get(EXTENT_HEADER_BYTES..self.records_at())?;
         let name = LogName::decode(raw)?;

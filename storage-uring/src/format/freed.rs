@@ -1,9 +1,9 @@
-//! The record of freed segments: which stretches of a core's log were given back.
+//! The `freed` file: lists the segments of a core log that were freed.
 //!
-//! One small file a core directory, replaced as a whole. It lets the chain of segments be followed over
-//! stretches that are gone on purpose, and tells them from segments that were lost.
+//! One small file per core directory, replaced as a whole. It lets recovery follow the chain of segments across freed
+//! ones, and distinguish them from segments that were lost.
 //!
-//! Invariants: runs ascend and never touch in the chain (touching ones are one run).
+//! Invariants: runs ascend, and runs that are adjacent in the chain are merged.
 
 use super::{
     get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, DataUuid, HeaderFault, FORMAT_VERSION,
@@ -13,21 +13,21 @@ const MAGIC: u64 = u64::from_le_bytes(*b"FXLFREED");
 const HEADER_BYTES: usize = 40;
 const RUN_BYTES: usize = 48;
 const CRC_BYTES: usize = 4;
-/// Runs a record may hold; with more of them nothing is freed until neighbours join.
+/// Most runs in the file. At this limit, only segments adjacent to an existing run can be freed.
 pub const RUNS_MAX: usize = 65_536;
 
-/// Segments that follow each other in the chain and are gone.
+/// Freed segments that were consecutive in the core log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreedRun {
-    /// Sequence of the oldest.
+    /// Sequence of the oldest segment.
     pub first_seq: u64,
-    /// Sequence of the newest.
+    /// Sequence of the newest segment.
     pub last_seq: u64,
-    /// Where the log ended before the oldest: segment (0: nowhere) and position.
+    /// Segment (0 if none) and position at which the core log ended before the oldest segment.
     pub link: (u64, u64),
-    /// First group of the oldest.
+    /// First group of the oldest segment.
     pub first_group: u64,
-    /// Last group of the newest.
+    /// Last group of the newest segment.
     pub last_group: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct FreedRuns {
 }
 
 impl FreedRuns {
-    /// The run a sequence is in.
+    /// The run that contains segment `seq`.
     pub fn run_of(&self, seq: u64) -> Option<&FreedRun> {
         let at = self.runs.partition_point(|run| run.last_seq < seq);
         self.runs.get(at).filter(|run| run.first_seq <= seq)
@@ -94,7 +94,7 @@ impl FreedRuns {
         self.runs.insert(at, joined);
     }
 
-    /// The file's bytes.
+    /// Encodes the `freed` file.
     pub fn encode(&self, uuid: &DataUuid, core: u16) -> Vec<u8> {
         let mut out = vec![0u8; HEADER_BYTES + self.runs.len() * RUN_BYTES + CRC_BYTES];
         put_u64(&mut out, 0, MAGIC);
@@ -121,7 +121,7 @@ impl FreedRuns {
         out
     }
 
-    /// Reads the file's bytes.
+    /// Decodes the `freed` file, and checks that it belongs to this data directory and core.
     pub fn decode(uuid: &DataUuid, core: u16, bytes: &[u8]) -> Result<Self, HeaderFault> {
         if bytes.len() < HEADER_BYTES + CRC_BYTES {
             return Err(HeaderFault::Short);
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn neighbours_in_the_chain_join_whatever_the_order() {
-        // 4 was given up unused: 5 follows 3.
+        // Segment 4 was never used, so 5 follows 3.
         let before = |seq: u64| if seq == 5 { 3 } else { seq - 1 };
         for order in [[2, 3, 5, 6], [6, 5, 3, 2], [2, 6, 5, 3], [5, 3, 6, 2]] {
             let mut runs = FreedRuns::default();

@@ -1,9 +1,9 @@
 //! The header of a commit group: what one aligned synced write stores.
 //!
-//! A group is only live at the place it names (segment, boot epoch, group sequence), under the checksum seed
-//! of its data directory. `durable_group` is the vouching mark: the highest group known durable when this one
-//! was built. `prev_segment`/`prev_end` say where the log ended before this group, which makes every earlier
-//! cut permanent.
+//! A group is valid only at the place it names (segment, boot epoch, group sequence), under the checksum seed of its
+//! data directory. `durable_group` is the highest group known durable when this one was built; the group *vouches* for
+//! all groups up to it. `prev_segment`/`prev_end` say where the log ended before this group, which makes every earlier
+//! truncation of the core log permanent.
 
 use super::{
     get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, zero_sectors, DataUuid,
@@ -12,10 +12,10 @@ use super::{
 
 /// First eight bytes of a live group.
 pub const GROUP_MAGIC: u64 = u64::from_le_bytes(*b"FXGROUP1");
-/// Bytes of the header; extents start right behind it.
+/// Bytes of the header; the extents follow directly.
 pub const GROUP_HEADER_BYTES: usize = 128;
 const CRC_AT: usize = GROUP_HEADER_BYTES - 4;
-/// Flag: written by an orderly stop; holds no extents and vouches for everything before it.
+/// Flag of the closing group, which an orderly stop writes. It holds no extents and proves all earlier groups durable.
 pub const GROUP_FLAG_CLOSE: u16 = 1;
 
 /// Decoded group header.
@@ -41,7 +41,7 @@ pub struct GroupHeader {
     pub extents: u32,
     /// Number of records in all extents.
     pub records: u32,
-    /// Wall-clock microseconds when the group was sealed.
+    /// The latest time of the group's records (of its events, if it has no records), in microseconds since 1970.
     pub time_us: u64,
     /// Core directory.
     pub core: u16,
@@ -49,7 +49,7 @@ pub struct GroupHeader {
     pub flags: u16,
     /// All-zero sectors among the used bytes; more of them on disk means a write that did not finish.
     pub zero_sectors: u32,
-    /// CRC-32C of the used bytes behind the header.
+    /// CRC-32C of the used bytes after the header.
     pub body_crc: u32,
 }
 
@@ -102,7 +102,7 @@ impl GroupHeader {
         put_u32(out, CRC_AT, crc);
     }
 
-    /// Decodes a header. Whether the group is live at this place is the caller's question.
+    /// Decodes a header. The caller must check that the group belongs where it was read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
         if bytes.len() < GROUP_HEADER_BYTES {
             return Err(HeaderFault::Short);
@@ -172,8 +172,8 @@ fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(uuid), &bytes[..CRC_AT])
 }
 
-/// Whether bytes that do not decode as a header still look like one that was damaged: either the magic is
-/// within a few bits, or the place fields are the expected ones.
+/// Whether bytes that do not decode as a header still look like a damaged one: the magic differs in at most 8 bits, or
+/// the segment and group fields have the expected values.
 pub fn resembles_header(bytes: &[u8], segment: u64, group: u64) -> bool {
     if bytes.len() < GROUP_HEADER_BYTES {
         return false;

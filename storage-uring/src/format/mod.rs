@@ -25,15 +25,15 @@ pub const ALIGN: usize = 4096;
 pub const SECTOR: usize = 512;
 /// Version of the layouts in this module, and the one that is written.
 pub const FORMAT_VERSION: u32 = 2;
-/// Version of a data directory as a whole. From 4 on its records may have labels, which earlier builds would take
-/// for damage: they refuse the directory instead.
+/// Version of a data directory as a whole. From 4 on its records may have labels. Earlier builds would take those for
+/// damage, so the version makes them refuse the directory.
 pub const DIRECTORY_VERSION: u32 = 4;
 
-/// Oldest version that is still read. Version 1 lacks the log state (extents *accept* and *begin*, and the
-/// number of changes in extent headers); what it has lies where version 2 has it.
+/// Oldest version that is still read. Version 1 lacks the log state (extents *accept* and *begin*, and the number of
+/// changes in extent headers); its other fields are laid out as in version 2.
 pub const OLDEST_VERSION: u32 = 1;
 
-/// Whether this build reads that version.
+/// Whether this build can read that format version.
 pub const fn is_known_version(version: u32) -> bool {
     OLDEST_VERSION <= version && version <= FORMAT_VERSION
 }
@@ -65,7 +65,7 @@ pub const fn align_up(value: u64) -> u64 {
 pub fn zero_sectors(bytes: &[u8]) -> u32 {
     let mut zero = 0;
     for sector in bytes.chunks(SECTOR) {
-        // Almost every sector of a group is decided by its first byte or two.
+        // The first byte rules out almost every sector, which saves the full comparison.
         if sector[0] == 0 && is_zero(sector) {
             zero += 1;
         }
@@ -111,7 +111,7 @@ pub(crate) fn put_u64(bytes: &mut [u8], at: usize, value: u64) {
     bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// A place in the core logs: which core's directory, which segment, which byte.
+/// The disk location of an extent: core directory, segment and byte position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Place {
     /// Sequence of the segment within its core's directory; 0 is no segment.
@@ -123,21 +123,21 @@ pub struct Place {
 }
 
 impl Place {
-    /// "No earlier extent".
+    /// The back pointer of a log's first extent.
     pub const NONE: Place = Place {
         segment: 0,
         position: 0,
         core: 0,
     };
 
-    /// Whether this is a place at all.
+    /// Whether this is a real location rather than [`Place::NONE`].
     pub fn is_some(self) -> bool {
         self.segment != 0
     }
 }
 
-/// Seed of the checksum of a control event's body: binds it to its log and offset, so that one read from the
-/// wrong place is never accepted. That of a record begins the same way.
+/// Seed of the checksum of an event's body. It binds the body to its log and offset, so that one read from the wrong
+/// place is never accepted. A record's checksum is seeded the same way.
 pub(crate) fn record_seed(log: LogId, offset: u64) -> u32 {
     let mut seed = [0u8; 16];
     seed[..8].copy_from_slice(&log.0.to_le_bytes());

@@ -8,19 +8,19 @@ use crate::name::LogId;
 
 /// Version of a rewritten segment whose extents are grouped by log.
 const REGROUPED_VERSION: u32 = 5;
-/// Extents are grouped within each such stretch of positions, which bounds the memory that sorting takes.
+/// Extents are grouped by log within each window of this many original bytes, which bounds the memory for sorting.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum PieceOrder {
-    /// As they were written.
+    /// In the order in which the extents were originally written.
     #[default]
     ByPosition,
     /// By window, then by log, then by position.
     ByLog,
 }
 
-/// Ascends over the extents of a file.
+/// The sort key of an extent; it ascends through a rewritten file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PieceKey {
     window: u32,
@@ -29,7 +29,7 @@ pub(crate) struct PieceKey {
 }
 
 impl PieceOrder {
-    /// None for a version that is not one of a rewritten file.
+    /// The order that a format version implies; `None` if it is not the version of a rewritten file.
     pub fn of_version(version: u32) -> Option<Self> {
         match version {
             REWRITTEN_VERSION => Some(Self::ByPosition),

@@ -1,7 +1,7 @@
-//! One record: a 16-byte header, perhaps a label, and the payload.
+//! One record: a 16-byte header, an optional label, and the payload.
 //!
-//! A label is a few bytes of the log's owner about a record. Records of an extent that follow one another
-//! under the same label store it once: the later ones point back to the first.
+//! A label is a few bytes of metadata that the caller stores with a record. Consecutive records of an extent with the
+//! same label store it once: the later ones point back to the first.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ pub const MAX_LABEL_BYTES: usize = 512;
 pub(crate) enum Label<'a> {
     None,
     Own(&'a [u8]),
-    /// That of the record which starts so many bytes before this one.
+    /// Shares the label of the record that starts this many bytes before this one.
     Shared(u16),
 }
 
@@ -69,10 +69,10 @@ pub(crate) fn encode_labelled(
     };
     let total = start + payload.len();
     put_u32(out, 0, (total - RECORD_HEADER_BYTES) as u32);
-    // One store for the eight bytes that the checksum reads as one.
+    // A single store, because the checksum loads these eight bytes as one word.
     let word = u64::from(kind) | u64::from(number) << 16 | u64::from(time_delta_us) << 32;
     put_u64(out, 8, word);
-    // Summed where it comes from: reading the copy back would wait until its stores have reached memory.
+    // Checksum the source of the payload: reading the copy back would stall until its stores are complete.
     let len = (total - RECORD_HEADER_BYTES) as u32;
     let crc = crc::append(crc::of_record(log.0, offset, len, &out[8..start]), payload);
     out[start..total].copy_from_slice(payload);
@@ -104,7 +104,7 @@ pub fn decode(bytes: &[u8], at: usize, log: LogId, offset: u64) -> Result<Record
     Ok(span)
 }
 
-/// The span of the record at `at`, unchecked; used to step over records nobody asked for.
+/// The span of the record at `at`, without verifying its checksum; used to step over unwanted records.
 pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
     let header = bytes
         .get(at..at + RECORD_HEADER_BYTES)
@@ -126,7 +126,7 @@ pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
     })
 }
 
-/// Where the record starts that stores the label of the one at `at`, which has passed [`skip`].
+/// The position of the record that stores the label of the record at `at`. That record must have passed [`skip`].
 #[inline]
 pub(crate) fn label_holder(bytes: &[u8], at: usize) -> Option<usize> {
     match bytes[at + 8] {

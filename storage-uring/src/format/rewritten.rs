@@ -1,12 +1,11 @@
-//! A segment that was rewritten without what nobody needs: frames of pieces instead of groups.
+//! The layout of a rewritten segment, which holds frames of pieces instead of groups.
 //!
-//! Each extent that is kept lies in a *piece* together with the position it had in the segment as it was
-//! written; places in indexes and back pointers go on naming that position. Pieces are packed into *frames*,
-//! 4096-aligned, each with a header that tells everything about the segment, so that a damaged first block
-//! does no harm.
+//! Each extent that is kept lies in a *piece* together with its position in the original segment; indexes and back
+//! pointers keep using that position. Pieces are packed into *frames*, 4096-aligned. Each frame's header repeats the
+//! segment's metadata, so that a damaged first block does no harm.
 //!
-//! Invariants: the pieces of a file are in the order that its version names, and their positions lie in the
-//! segment as it was written; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
+//! Invariants: the pieces of a file are in the order that its version names, and their positions lie in the original
+//! segment; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
 
 use super::crc;
 use super::piece_order::PieceOrder;
@@ -20,11 +19,11 @@ use crate::name::LogId;
 pub const REWRITTEN_VERSION: u32 = 3;
 /// First eight bytes of a frame.
 pub const FRAME_MAGIC: u64 = u64::from_le_bytes(*b"FXFRAME1");
-/// Bytes of a frame's header; pieces start right behind it.
+/// Bytes of a frame's header; the pieces follow directly.
 pub const FRAME_HEADER_BYTES: usize = 128;
 /// Bytes of a piece's header; the extent follows.
 pub const PIECE_HEADER_BYTES: usize = 12;
-/// Used bytes at which a frame takes no further piece: what one entry of a reader's table stands for.
+/// Used bytes at which a frame takes no further piece. A reader's map has one entry per frame.
 pub const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
 /// In a file that is grouped by log: the log of the frame's first extent.
@@ -32,21 +31,21 @@ const FIRST_LOG_AT: usize = 116;
 /// The frame is the last of its file.
 const FLAG_LAST: u32 = 1;
 
-/// What is known of a rewritten segment as a whole; in the file's header and in every frame.
+/// What a rewritten segment originally held. Stored in the file's header and in every frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rewritten {
-    /// First group the segment had.
+    /// First group of the original segment.
     pub first_group: u64,
-    /// Last group it had.
+    /// Last group of the original segment.
     pub last_group: u64,
     /// Where the log ended before the first group: segment and position.
     pub link: (u64, u64),
     /// Position one past the last group.
     pub end: u64,
-    /// Wall-clock microseconds of its newest group.
+    /// The latest record time in the segment, in microseconds since 1970.
     pub newest_time_us: u64,
-    /// Highest group of the core log that was durable when it was decided what goes: it vouches for every
-    /// group up to that one, because without them what went may be needed.
+    /// The highest durable group of the core log when the rewrite was planned. Recovery must find every group up to
+    /// it, because they hold the events that made the dropped data obsolete.
     pub durable_group: u64,
 }
 
@@ -54,7 +53,7 @@ impl Rewritten {
     #[cfg(test)]
     pub(super) const BYTES: usize = 56;
 
-    /// Whether both are about the same segment, whenever it was rewritten.
+    /// Whether both describe the same original segment, possibly in different rewrites.
     pub fn is_same_segment(&self, other: &Self) -> bool {
         let durable_group = other.durable_group;
         Self {
@@ -103,27 +102,27 @@ impl Rewritten {
 pub struct FrameHeader {
     /// Core directory.
     pub core: u16,
-    /// Number of cores of the start that created the segment.
+    /// Number of cores in the run that created the segment.
     pub core_count: u16,
     /// Sequence of the segment.
     pub seq: u64,
-    /// Boot epoch that created it, and wrote every group in it.
+    /// Boot epoch that created the original segment, and wrote every group in it.
     pub boot_epoch: u64,
-    /// The segment as a whole.
+    /// What the original segment held.
     pub whole: Rewritten,
     /// Number of the frame in its file, from 0.
     pub index: u32,
-    /// Whether it is the last one.
+    /// Whether this is the last frame of its file.
     pub is_last: bool,
     /// Bytes in use, header included; the rest up to the next block is zero.
     pub used_len: u32,
-    /// Pieces in it.
+    /// Number of pieces in the frame.
     pub pieces: u32,
-    /// Records in them.
+    /// Number of records in the frame.
     pub records: u32,
-    /// Position of the first extent in it; 0 when it holds none.
+    /// Original position of the frame's first extent; 0 if it holds none.
     pub first_position: u32,
-    /// CRC-32C of the used bytes behind the header.
+    /// CRC-32C of the used bytes after the header.
     pub body_crc: u32,
 }
 
@@ -171,7 +170,7 @@ impl FrameHeader {
         self
     }
 
-    /// Decodes a header. Whether the frame belongs here is the caller's question.
+    /// Decodes a header. The caller must check that the frame belongs where it was read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
         if bytes.len() < FRAME_HEADER_BYTES {
             return Err(HeaderFault::Short);
@@ -226,11 +225,11 @@ fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {
     crc::of_few(&covered)
 }
 
-/// What lies in a piece.
+/// The content of one piece of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece<'a> {
-    /// Position of the extent in the segment as it was written; 0: the piece is a log's name, whose own
-    /// extent was dropped.
+    /// Position of the extent in the original segment. 0 means that the piece holds only a log's name, because the
+    /// extent that carried the name was dropped.
     pub position: u32,
     /// The extent as it was written, or the encoded name.
     pub bytes: &'a [u8],
@@ -247,8 +246,8 @@ pub fn push_piece(uuid: &DataUuid, seq: u64, frame: &mut Vec<u8>, piece: Piece<'
     frame.extend_from_slice(piece.bytes);
 }
 
-/// The piece at `at` of a frame's used bytes, and where the next one begins; none when it is not readable.
-/// Its bytes are cut short where the frame is.
+/// The piece at `at` in a frame's used bytes, and where the next one begins; `None` if its header is damaged. A piece
+/// that claims to extend past `used` is returned truncated.
 pub fn piece_at<'a>(
     uuid: &DataUuid,
     seq: u64,

@@ -13,7 +13,7 @@ use crate::name::MAX_NAME_BYTES;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"FXLSEG01");
 const CRC_AT: usize = ALIGN - 4;
-/// Where a rewritten segment says what it was.
+/// Position of the `Rewritten` fields in the header of a rewritten segment.
 const REWRITTEN_AT: usize = 56;
 
 /// Bytes before the first group of a segment.
@@ -26,7 +26,7 @@ pub const MAX_SEGMENT_BYTES: u64 = 2 << 30;
 /// Bytes of the smallest segment that takes a record of `record_bytes`, whatever its log's name.
 pub const fn smallest_segment_for(record_bytes: u64) -> u64 {
     let headers = GROUP_HEADER_BYTES + EXTENT_HEADER_BYTES + MAX_NAME_BYTES + RECORD_HEADER_BYTES;
-    // The group is padded to whole blocks behind the segment's own header.
+    // The group follows the segment header, and is padded to whole blocks.
     SEGMENT_HEADER_BYTES + align_up(record_bytes + headers as u64 + ALIGN as u64)
 }
 
@@ -37,7 +37,7 @@ pub struct SegmentHeader {
     pub uuid: DataUuid,
     /// Core directory.
     pub core: u16,
-    /// Number of cores of that start; logs keep their core as long as it stays the same.
+    /// Number of cores in the run that created the segment. Logs keep their core while this number stays the same.
     pub core_count: u16,
     /// Sequence within the core directory, from 1, never reused.
     pub seq: u64,
@@ -45,7 +45,7 @@ pub struct SegmentHeader {
     pub boot_epoch: u64,
     /// Full length of the file as created.
     pub segment_bytes: u64,
-    /// Set when the file was rewritten without what nobody needs: frames follow instead of groups.
+    /// Set if the file is a rewritten segment, which holds frames instead of groups.
     pub rewritten: Option<Rewritten>,
 }
 
@@ -55,7 +55,7 @@ impl SegmentHeader {
         self.encode_in_order(PieceOrder::ByPosition)
     }
 
-    /// `order` is that of a rewritten file.
+    /// `order` selects the format version of a rewritten segment, and is ignored otherwise.
     pub(crate) fn encode_in_order(&self, order: PieceOrder) -> Vec<u8> {
         let mut out = vec![0u8; ALIGN];
         put_u64(&mut out, 0, MAGIC);
@@ -166,7 +166,7 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(SegmentHeader::decode(&bad).is_err(), "bit {bit}");
         }
-        // A link that does not lead back would never end.
+        // A link that does not point to an earlier segment could make recovery loop.
         let mut forward = header;
         forward.rewritten.as_mut().expect("set").link.0 = header.seq;
         let block = forward.encode();

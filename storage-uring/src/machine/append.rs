@@ -1,4 +1,4 @@
-//! Taking appends: bounds first, then one copy of each payload into the open group.
+//! Appending: checks the limits, then copies each payload once, into the open group.
 
 use std::ops::Range;
 
@@ -33,9 +33,9 @@ impl CommitMachine {
         self.append_labelled(log, generation, (time_us, now_us), payloads, &[], token)
     }
 
-    /// [`Self::append`] with `(time_us, now_us)` and labels: ascending indexes into `payloads`, each with the
-    /// label of the records from there on. An empty label is none; one of more than [`MAX_LABEL_BYTES`] is
-    /// [`AppendError::TooLarge`].
+    /// [`Self::append`] with labels (record metadata); `times` is `(time_us, now_us)`. Each entry of `labels` is an
+    /// ascending index into `payloads` and the label of the records from that index on. An empty label means none. One
+    /// of more than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
     pub fn append_labelled<'a, I>(
         &mut self,
         log: LogRef,
@@ -51,7 +51,7 @@ impl CommitMachine {
         self.append_with_reserve((log, None), generation, times, payloads, labels, token)
     }
 
-    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if a use is given.
+    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if `reserve` is `Some`.
     pub fn append_with_reserve<'a, I>(
         &mut self,
         (log, reserve): (LogRef, Option<ReserveUse>),
@@ -123,7 +123,7 @@ impl CommitMachine {
         Ok(())
     }
 
-    /// Queues a control event nobody waits for.
+    /// Queues a control event that produces no completion.
     pub(super) fn queue_control(
         &mut self,
         log: LogRef,
@@ -133,7 +133,7 @@ impl CommitMachine {
     ) -> Result<(), AppendError> {
         self.check_working()?;
         if let (ControlEvent::Place(base), true) = (event, self.damage(log).is_some()) {
-            return self.begin_anew(log, base, time_us, now_us);
+            return self.reset_log(log, base, time_us, now_us);
         }
         self.check_usable(log)?;
         self.check_event(log, event)?;
@@ -183,13 +183,13 @@ impl CommitMachine {
         }
     }
 
-    /// Asks for the closing mark: written once everything before it is durable.
+    /// Begins an orderly stop: a closing group is written once everything before it is durable.
     pub fn request_close(&mut self) {
         self.close_requested = true;
         let has_offsets = !self.commit_offsets.unsaved.is_empty() && !self.ready.is_empty();
         let nothing_written = self.stats.commits == 0 && self.is_idle() && !has_offsets;
         if nothing_written || matches!(self.health, Health::Failed(_)) {
-            // Nothing to vouch for, or nobody to vouch.
+            // No closing group is written: this run wrote nothing for it to confirm, or the core log has failed.
             self.closed = true;
         }
     }
@@ -216,7 +216,7 @@ impl CommitMachine {
         Ok(())
     }
 
-    /// Returns the bytes that the records take.
+    /// Checks the size of each label and payload. Returns the bytes that the records take, headers included.
     fn check_fits<'a, I>(
         &mut self,
         log: LogRef,
@@ -246,7 +246,8 @@ impl CommitMachine {
         Ok(total)
     }
 
-    /// For events and essential records. They have an eighth more room, so that ordinary records cannot keep them out.
+    /// Checks the queue limit for events and essential records. Theirs is an eighth higher, so that ordinary records
+    /// cannot crowd them out.
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
         let max = self.config.max_queued_bytes;
         self.check_queue_up_to(max.saturating_add(max / 8), total)
@@ -302,8 +303,8 @@ impl CommitMachine {
         self.open_group(now_us, GROUP_HEADER_BYTES + len, self.config.segment_bytes);
     }
 
-    /// Opens a group of at least `least` bytes at the next planned position, or in the next segment when it
-    /// would reach over `end`.
+    /// Opens a group of at least `least` bytes at the next planned position, or in the next segment if it would extend
+    /// past position `end`.
     fn open_group(&mut self, now_us: u64, least: usize, end: u64) {
         let padded = align_up(least as u64);
         let (mut ordinal, mut position) = self.plan;
@@ -311,7 +312,7 @@ impl CommitMachine {
             ordinal += 1;
             position = SEGMENT_HEADER_BYTES;
         }
-        // A sliver of slab would only make small commits; an eighth of a commit is worth having.
+        // Little room in the slab would force a small commit, so take a new slab below an eighth of a commit.
         let wanted = (padded as usize).max(self.config.commit_max_bytes / 8);
         if self.writer.room() < wanted {
             let fresh = if wanted > self.pool.slab_bytes() {
@@ -343,7 +344,7 @@ impl CommitMachine {
         self.queue.push_back(closed);
     }
 
-    /// Counts what was put into the open group.
+    /// Updates `queued_bytes` with what was added to the open group.
     pub(super) fn count_open(&mut self) {
         if let Some(open) = &self.open {
             self.queued_bytes = self.queued_bytes - self.open_counted + open.used;
@@ -351,8 +352,8 @@ impl CommitMachine {
         }
     }
 
-    /// Attaches a waiter to the newest group that is not durable; with none, the wait is over already.
-    #[inline(always)] // For every append: the waiter is made where it is kept.
+    /// Attaches a waiter to the newest group that is not durable. If there is no such group, it completes at once.
+    #[inline(always)] // Runs for every append: builds the waiter in place.
     fn wait_for_newest(&mut self, waiter: Waiter) {
         self.count_open();
         let newest = if let Some(open) = self.open.as_mut() {

@@ -1,4 +1,4 @@
-//! What a read returns: payloads, and for each run of them a time and a label.
+//! What a read returns: payloads, and a time and a label for each run of consecutive records that share them.
 
 use std::ops::Range;
 
@@ -11,25 +11,25 @@ pub struct ReadBatch {
     pub first_offset: u64,
     /// Payloads in offset order.
     pub records: Vec<Bytes>,
-    /// Where to read on.
+    /// The offset at which the next read continues.
     pub next_offset: u64,
-    /// Ascending; each holds until the next. See [`Self::runs`].
+    /// Times and labels by ascending offset; each applies up to the next. See [`Self::runs`].
     pub stamps: Vec<Stamp>,
 }
 
-/// What is stored beside the payloads of consecutive records.
+/// The time and label that a run of consecutive records shares.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stamp {
-    /// Offset of the first of them.
+    /// Offset of the run's first record.
     pub first_offset: u64,
-    /// When they were appended here, in microseconds since 1970.
+    /// When the records were appended on this broker, in microseconds since 1970.
     pub time_us: u64,
-    /// As it was appended; empty if there is none.
+    /// The label that the records were appended with; empty if there is none.
     pub label: Bytes,
 }
 
 impl ReadBatch {
-    /// No records, at this offset.
+    /// An empty batch at `offset`.
     pub fn empty_at(offset: u64) -> Self {
         Self {
             first_offset: offset,

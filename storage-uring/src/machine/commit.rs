@@ -1,4 +1,4 @@
-//! Sealing groups, tracking their writes, and what happens when a write does not work.
+//! Sealing groups, tracking their writes, and handling writes that fail.
 
 use super::control::Change;
 use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange, Waiter};
@@ -11,17 +11,17 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
 use crate::usage::GroupUse;
 
-/// Part number of a flush.
+/// The `IoId::part` that stands for a group's flush.
 const FLUSH_PART: u32 = u32::MAX;
-/// Idle lists of groups kept for use again; a few are in use at once.
+/// How many empty `GroupLists` are kept for reuse; only a few are in use at once.
 const SPARE_LISTS: usize = 8;
-/// Writes of nothing at all before a group counts as out of space.
+/// Consecutive zero-byte writes that are retried. After one more, the disk counts as full.
 const ZERO_WRITES_MAX: u32 = 3;
 
 impl CommitMachine {
     // -- inputs --
 
-    /// A write finished.
+    /// Reports the result of a write action: the bytes stored, or an errno.
     pub fn on_write_done(
         &mut self,
         id: IoId,
@@ -61,7 +61,7 @@ impl CommitMachine {
                     self.undo_from(at);
                     return;
                 }
-                // The remainder starts on a block; writing a part of a block again does no harm.
+                // Resume at a block boundary, as O_DIRECT requires; writing part of a block twice does no harm.
                 let done = stored - stored % ALIGN;
                 let rest = data.part(done, data.len() - done);
                 let (segment, position) = (*segment, position + done as u64);
@@ -86,7 +86,7 @@ impl CommitMachine {
         }
     }
 
-    /// A flush finished.
+    /// Reports the result of a flush; the error is an errno.
     pub fn on_flush_done(&mut self, id: IoId, result: Result<(), i32>, now_us: u64) {
         let Some(at) = self.flight_index(id) else {
             return;
@@ -97,7 +97,7 @@ impl CommitMachine {
         }
     }
 
-    /// The next thing to do, if any.
+    /// The next I/O action for the driver, if any.
     pub fn poll_action(&mut self, now_us: u64) -> Option<Action> {
         let action = self.next_action(now_us)?;
         self.writes_out.begin(&action);
@@ -140,7 +140,7 @@ impl CommitMachine {
         self.waiting_for_segment_since_us
     }
 
-    /// Ends the core log: nothing queued is acknowledged, nothing more is taken.
+    /// Fails the core log: every pending append fails, and new ones are refused.
     pub fn fail(&mut self, reason: String) {
         if matches!(self.health, Health::Failed(_)) {
             return;
@@ -168,7 +168,7 @@ impl CommitMachine {
             || now_us >= open.opened_us + u64::from(self.config.commit_max_delay_us)
     }
 
-    /// Moves on to the segment with this ordinal; false when it is not there yet.
+    /// Advances to the segment with this ordinal. Returns false if its file is not ready yet.
     fn enter_segment(&mut self, ordinal: u64, now_us: u64) -> bool {
         while self
             .current
@@ -320,19 +320,20 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Each flight can seal one; a driver that takes none must not make them pile up.
+                // Each group in flight can seal one segment. Bound the queue in case the driver never takes the
+                // indexes.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));
             }
             self.durable_segment = flight.segment;
-            // One more segment is finished.
-            self.reclaim.note_news();
+            // The previous segment is finished, so the sweep may now reclaim it.
+            self.reclaim.note_change();
         }
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());
         self.closed |= flight.header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
         self.count(&flight, now_us);
-        // Events do not make the records of a segment younger.
+        // A group of events alone must not raise the segment's time, which age-based retention goes by.
         let time_us = match flight.header.records {
             0 => 0,
             _ => flight.header.time_us,
@@ -393,7 +394,7 @@ impl CommitMachine {
                 result: waiter.refused.map_or(Ok(()), Err),
             });
         }
-        // At once, so that the next group finds them in the cache of the CPU.
+        // Recycle the lists at once, so that the next group finds them in the CPU cache.
         if self.spare_lists.len() < SPARE_LISTS {
             self.spare_lists.push(GroupLists {
                 extents,
@@ -423,7 +424,7 @@ impl CommitMachine {
         self.segments
             .on_event(state.id, &mut state.use_slot, extent.total_len());
         self.stats.restatements += 1;
-        self.reclaim.note_news();
+        self.reclaim.note_change();
     }
 
     fn apply_change(&mut self, extent: &ExtentMeta, change: &Change) {
@@ -441,7 +442,7 @@ impl CommitMachine {
             change,
             Change::Truncate(_) | Change::Place(_) | Change::Base(_)
         ) {
-            self.reclaim.note_news();
+            self.reclaim.note_change();
         }
         match change {
             Change::Truncate(offset) => {
@@ -462,7 +463,7 @@ impl CommitMachine {
             Change::Base(offset) => {
                 state.base = state.base.max(*offset);
                 state.index.on_base(state.base);
-                if !std::mem::replace(&mut state.base_is_news, true) {
+                if !std::mem::replace(&mut state.base_rise_is_unpolled, true) {
                     self.raised.push_back(log);
                 }
             }
@@ -478,10 +479,10 @@ impl CommitMachine {
         self.fail(format!("{what} of the core log failed: {error}"));
     }
 
-    /// Undoes flight `at` and everything after it: the space ran out before it was whole on disk.
+    /// Undoes the in-flight group at index `at` and all later groups, because the disk is full.
     ///
-    /// The positions of undone flights are given up (INV-S3): the next group goes to the next segment, and
-    /// its header says where the log really ended.
+    /// The positions of undone groups are never reused (INV-S3): the next group goes to the next segment, and its
+    /// header records where the log really ended.
     pub(super) fn undo_from(&mut self, at: usize) {
         self.stats.undos += 1;
         let current_ordinal = self.current.as_ref().map_or(0, |current| current.ordinal);
@@ -489,7 +490,7 @@ impl CommitMachine {
             self.sealed_end = flight.prev_end;
             self.next_group = flight.group;
             self.sealed_plan = (current_ordinal + 1, SEGMENT_HEADER_BYTES);
-            // Writes that were never started would only fail again.
+            // Drop the undone groups' writes that have not been handed to the driver: they would fail too.
             let first_undone = flight.serial;
             self.outbox.retain(|action| match action {
                 Action::Write { id, .. } | Action::Flush { id, .. } => id.serial < first_undone,
@@ -510,7 +511,8 @@ impl CommitMachine {
         self.waiting_for_segment_since_us = None;
     }
 
-    /// Ordinal and position of flight `at`; behind the flights, of the oldest group that is not sealed.
+    /// Segment ordinal and position of the in-flight group at index `at`; past the last one, those of the oldest
+    /// unsealed group.
     fn place_of_group(&self, at: usize) -> Option<(u64, u64)> {
         let flight = self.flights.get(at);
         let closed = || self.queue.front().map(|it| (it.ordinal, it.position));
@@ -519,7 +521,8 @@ impl CommitMachine {
         flight.or_else(closed).or_else(open)
     }
 
-    /// Removes flights from `at` on, the queue and the open group, and puts tails back, newest first.
+    /// Removes the in-flight groups from index `at` on and all unsealed groups, and rolls their logs back, newest
+    /// extent first.
     fn take_groups_from(&mut self, at: usize) -> Vec<GroupLists> {
         let mut undone: Vec<GroupLists> = self
             .flights
@@ -563,11 +566,12 @@ impl CommitMachine {
         undone
     }
 
-    /// Answers what was undone for want of space, behind what is still on its way.
+    /// Fails the appends that were undone on a full disk. Their completions follow those of the groups still in
+    /// flight.
     fn refuse_all(&mut self, undone: Vec<GroupLists>, first_undone: Option<(u64, u64)>) {
         for mut waiter in undone.into_iter().flat_map(|lists| lists.waiters) {
-            // The first part of a batch may lie in an earlier group, which stays: then it is not true that
-            // nothing of it is stored.
+            // `DiskFull` promises that nothing was stored. That is false if the batch began in an earlier group that
+            // is not undone.
             let is_partial = waiter.first_group.is_some() && waiter.first_group < first_undone;
             let error = match is_partial {
                 true => CommitError::StorageFailed,

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use super::{CommitMachine, LogRef};
 
-/// Time between two groups that carry commit offsets, and the bytes after which one takes no more of them.
+/// Least time between two groups that carry commit offsets, and the bytes of them after which a group takes no more.
 const PERIOD_US: u64 = 100_000;
 const BYTES_PER_PERIOD: usize = 8 << 10;
 
@@ -38,7 +38,7 @@ impl CommitMachine {
         state.control.commit.min(state.settled_tail())
     }
 
-    /// Adds commit offsets to the open group, as far as it has room.
+    /// Adds unsaved commit offsets to the open group, as far as it has room.
     pub(super) fn piggyback_commit_offsets(&mut self, now_us: u64) {
         if now_us < self.commit_offsets.due_us || self.space.is_exhausted {
             return;

@@ -1,10 +1,10 @@
-//! The state of a log beside its records: accepted generation, history of leaders, events.
+//! The state of a log apart from its records: accepted generation, leader history, and the events that change them.
 //!
-//! Pure. The same rules run when an event becomes durable and when recovery meets it.
+//! No I/O. The same rules apply when an event becomes durable and when recovery replays it.
 //!
 //! Invariants:
-//! - the accepted generation never falls (I8 of the protocol document);
-//! - history ascends strictly in generation and weakly in start (I12);
+//! - the accepted generation never falls;
+//! - history ascends strictly in generation and weakly in start offset;
 //! - history is bounded by `HISTORY_MAX` entries; the oldest go first.
 
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::format::body;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::{get_u32, get_u64, put_u32, put_u64};
 
-/// Entries of a log's history that are kept.
+/// Most entries that a log's leader history keeps.
 pub const HISTORY_MAX: usize = 1024;
 
-/// The number of the event after event `number` of a log; 0 is none yet, and what version 1 wrote. Numbers
-/// begin anew after the last: a header from a disk may hold any.
+/// The number of a log's next event. 0 means no event yet, and is what format version 1 wrote. The count wraps to 1,
+/// because a header read from disk may hold any value.
 pub(crate) const fn number_after(number: u32) -> u32 {
     match number.checked_add(1) {
         Some(next) => next,
@@ -25,19 +25,19 @@ pub(crate) const fn number_after(number: u32) -> u32 {
     }
 }
 
-/// A change to a log that is not an append of records, as a caller asks for it.
+/// A change to a log other than an append of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ControlEvent<'a> {
-    /// Cut the log back to this tail; history entries that start at or above it go.
+    /// Truncates the log to this tail, and drops the history entries that start at or above it.
     Truncate(u64),
-    /// Drop every record and start the log at this offset. The accepted generation stays, history goes. The
-    /// one event that a log takes in which recovery found damage: it is whole from here on.
+    /// Drops every record and the history, and restarts the log at this offset. The accepted generation stays. This is
+    /// the only event that a damaged log accepts, and it makes the log usable again.
     Place(u64),
-    /// Give up everything below this offset.
+    /// Trims the log: raises its base (log start offset) to this offset.
     Base(u64),
     /// A leader of this generation was accepted.
     Accept(u64),
-    /// Records from the tail on belong to this generation. Accepts it, too.
+    /// Records from the tail on belong to this generation, which also becomes the accepted one.
     Begin {
         /// The generation; at least the accepted one.
         generation: u64,
@@ -46,12 +46,12 @@ pub enum ControlEvent<'a> {
     },
 }
 
-/// One leadership: records from `start` up to the next entry's start.
+/// One leader's term: it covers the records from `start` up to the next entry's start.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct HistoryEntry {
-    /// Generation.
+    /// The leader's generation.
     pub generation: u64,
-    /// First offset appended under it.
+    /// First offset appended in this generation.
     pub start: u64,
     /// Node id of the leader.
     #[serde(serialize_with = "leader_text")]
@@ -73,7 +73,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    /// The stored form of an event that is taken while the tail is `tail`.
+    /// The stored form of `event`, queued while the log's tail is `tail`.
     pub fn of(event: ControlEvent<'_>, tail: u64) -> Self {
         match event {
             ControlEvent::Truncate(offset) => Self::Truncate(offset),
@@ -98,7 +98,7 @@ impl Change {
         }
     }
 
-    /// The offset in the extent's header; an *accept* is about none and stores `tail`.
+    /// The offset stored in the extent's header. An *accept* event has no offset of its own and stores `tail`.
     pub fn offset(&self, tail: u64) -> u64 {
         match self {
             Self::Truncate(offset) | Self::Place(offset) | Self::Base(offset) => *offset,
@@ -107,7 +107,7 @@ impl Change {
         }
     }
 
-    /// The generation it accepts, if it does.
+    /// The generation that the event accepts, if any.
     pub fn accepts(&self) -> Option<u64> {
         match self {
             Self::Accept(generation) => Some(*generation),
@@ -116,7 +116,7 @@ impl Change {
         }
     }
 
-    /// The tail it leaves, if it moves it.
+    /// The log's tail after the event, if the event moves it.
     pub fn new_tail(&self) -> Option<u64> {
         match self {
             Self::Truncate(offset) | Self::Place(offset) => Some(*offset),
@@ -124,7 +124,7 @@ impl Change {
         }
     }
 
-    /// The lowest offset whose record it drops, if it drops any: all of them when the log starts anew.
+    /// The lowest offset whose record the event drops, if any. *Place* drops all records.
     pub fn cuts_from(&self) -> Option<u64> {
         match self {
             Self::Truncate(offset) => Some(*offset),
@@ -133,7 +133,7 @@ impl Change {
         }
     }
 
-    /// The base it leaves, if it moves it.
+    /// The log's base after the event, if the event moves it.
     pub fn new_base(&self) -> Option<u64> {
         match self {
             Self::Place(offset) | Self::Base(offset) => Some(*offset),
@@ -155,7 +155,7 @@ impl Change {
         }
     }
 
-    /// The event of an extent; none for records, or when the body is damaged.
+    /// Decodes the event in an extent. `None` for record and state extents, and for a damaged body.
     pub fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
         Some(match header.kind {
             ExtentKind::Records | ExtentKind::State => return None,
@@ -172,21 +172,21 @@ impl Change {
     }
 }
 
-/// What a log carries beside its records. Durable state only.
+/// The durable replication state of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Control {
     /// Highest accepted generation.
     pub accepted: u64,
     /// One past the last record known to be committed. Unlike the rest, it may be ahead of the disk.
     pub commit: u64,
-    /// Events so far.
+    /// Number of events that the log has had.
     pub changes: u32,
-    /// Leaderships, ascending.
+    /// Leader history, by ascending generation.
     pub history: Vec<HistoryEntry>,
 }
 
 impl Control {
-    /// Takes in an event that became durable. Tail, base and index are the caller's.
+    /// Applies an event that became durable. The caller updates the tail, base and index.
     pub(crate) fn apply(&mut self, change: &Change) {
         if let Some(generation) = change.accepts() {
             self.accepted = self.accepted.max(generation);
@@ -208,7 +208,7 @@ impl Control {
 
     fn begin(&mut self, entry: &HistoryEntry) {
         self.drop_from(entry.start);
-        // A leader that starts again leads the same generation on.
+        // A restarted leader continues its generation, which gets no second entry.
         let is_newer = |last: &HistoryEntry| last.generation < entry.generation;
         if self.history.last().is_none_or(is_newer) {
             if self.history.len() >= HISTORY_MAX {
@@ -229,7 +229,7 @@ impl Control {
     }
 }
 
-/// The state of a log, restated so that the events it came from need not be kept.
+/// The content of a state extent: a snapshot of a log's state, which makes its earlier events unnecessary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Restated {
     pub base: u64,
@@ -238,15 +238,15 @@ pub(crate) struct Restated {
     pub control: Control,
 }
 
-/// Bytes of a restatement before its history.
+/// Bytes of a state extent's body before the history.
 const RESTATED_BYTES: usize = 28;
-/// History bytes a restatement holds; older entries go.
+/// Most bytes of history in a state extent; older entries are dropped.
 const RESTATED_HISTORY_BYTES: usize = 64 * 1024;
 /// Bytes of a history entry before the leader's name.
 const ENTRY_BYTES: usize = 17;
 
 impl Restated {
-    /// The content of the body; its checksum follows.
+    /// Encodes the extent's body, without the trailing checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0u8; RESTATED_BYTES];
         put_u64(&mut out, 0, self.base);
@@ -274,7 +274,7 @@ impl Restated {
         &history[history.len() - kept..]
     }
 
-    /// The restatement in an extent; none when its body is damaged.
+    /// Decodes a state extent. `None` for another kind of extent or a damaged body.
     pub fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
         if header.kind != ExtentKind::State {
             return None;
@@ -308,20 +308,20 @@ impl Restated {
     }
 }
 
-/// The state of a log as a whole, for its owner.
+/// A snapshot of a log's offsets and replication state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogView {
-    /// First offset held, durably.
+    /// The durable log start offset.
     pub base: u64,
     /// One past the last appended record, durable or not.
     pub tail: u64,
-    /// One past the last durable record that no cut on its way is about to drop.
+    /// One past the last durable record, leaving out records that a pending truncation is about to drop.
     pub durable_tail: u64,
-    /// Highest accepted generation, durably.
+    /// Highest accepted generation that is durable.
     pub accepted: u64,
     /// One past the last record known to be committed.
     pub commit: u64,
-    /// Leaderships, durably; ascending.
+    /// The durable leader history, by ascending generation.
     pub history: Vec<HistoryEntry>,
 }
 

@@ -1,35 +1,37 @@
-//! Which records of a log retention lets go, and trimming them.
+//! Retention: finds the records of a log that have expired, and trims them.
 //!
-//! Times need not ascend along a log, since clocks are set and replicas store their leaders' times. So a part of
-//! a log expires only together with everything before it.
+//! Times need not ascend along a log, because clocks get adjusted and replicas store their leaders' times. So a part
+//! of a log expires only together with everything before it.
 
 use std::ops::Range;
 
 use super::{CommitMachine, ControlEvent, LogRef};
 
-/// A time this far ahead is that of a wrong clock. It would keep its log for as long.
+/// A record time this far in the future comes from a wrong clock. It is reset to the present, or it would block
+/// retention until then.
 const FAR_AHEAD_US: u64 = 60_000_000;
 
 /// Records that retention has removed from a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Trim {
-    /// Their offsets.
+    /// The offsets of the removed records.
     pub offsets: Range<u64>,
-    /// The age limit let the last of them go; otherwise the byte limit did.
+    /// Whether the age limit removed the last of the records, rather than the byte limit.
     pub is_by_age: bool,
 }
 
-/// What retention knows of one log.
+/// The retention state of one log.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    /// The segment of the newest records since the start, and the latest time of the log's records in it.
+    /// The last segment that the log wrote records to in this run, and the latest time of those records.
     newest: (u64, u64),
-    /// The same for earlier segments, ascending. One that is missing counts with the latest time of all its logs.
+    /// Segment and latest record time for earlier segments, ascending. For a segment that is not listed, the latest
+    /// time of any log in it is used.
     earlier: Vec<(u64, u64)>,
-    /// The limits let everything below this offset go.
+    /// The retention limits allow trimming everything below this offset.
     pub due: u64,
-    /// A sweep, and the bytes that it found due and had to leave.
+    /// The number of a sweep, and the expired bytes that it could not trim yet.
     pub overdue: (u64, u64),
     exempt_bytes: u64,
     held_from: Option<u64>,
@@ -37,7 +39,7 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// The bytes that a log keeps under a limit; 0 is none.
+    /// The bytes that the log keeps under the byte limit `limit`, exempt bytes included. 0 means no limit.
     pub fn kept_bytes(&self, limit: u64) -> u64 {
         limit.saturating_add(if limit > 0 { self.exempt_bytes } else { 0 })
     }
@@ -71,7 +73,7 @@ impl Expiry {
         }
     }
 
-    /// The log has no records in this segment or before it any more.
+    /// Forgets the times of `segment` and earlier ones, in which the log has no records left.
     pub fn forget_through(&mut self, segment: u64) {
         let passed = self.earlier.partition_point(|it| it.0 <= segment);
         self.earlier.drain(..passed);
@@ -79,8 +81,8 @@ impl Expiry {
 }
 
 impl CommitMachine {
-    /// The offset below which the limits would trim a log if nothing held retention back, as far as the sweep
-    /// has looked.
+    /// The offset up to which the retention limits would trim the log if nothing held them back, as far as the sweep
+    /// has found.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.logs.get(log).expiry.due
     }
@@ -89,11 +91,11 @@ impl CommitMachine {
     pub fn hold_retention(&mut self, log: LogRef, from: u64) {
         let before = self.logs.get_mut(log).expiry.held_from.replace(from);
         if before.is_some_and(|before| before < from) {
-            self.reclaim.note_news();
+            self.reclaim.note_change();
         }
     }
 
-    /// So many bytes of a log do not count towards its byte limit.
+    /// Sets how many bytes of the log do not count towards its byte limit.
     pub fn exempt_from_limit(&mut self, log: LogRef, bytes: u64) {
         self.logs.get_mut(log).expiry.exempt_bytes = bytes;
     }
@@ -105,10 +107,10 @@ impl CommitMachine {
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 
-    /// At least the bytes that a log holds from `offset` on. Looks at every segment.
+    /// An upper bound on the bytes that the log holds from `offset` on. Scans the whole segment table.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
-        let here = self.segments.bytes_behind(self.logs.get(log).id, offset);
-        here + self.moved.bytes_behind(log, offset)
+        let here = self.segments.bytes_above(self.logs.get(log).id, offset);
+        here + self.moved.bytes_above(log, offset)
     }
 
     /// What retention has durably trimmed of a log since the last call.
@@ -123,14 +125,15 @@ impl CommitMachine {
         (!trim.offsets.is_empty()).then_some(trim)
     }
 
-    /// The offset below which all records of a log have reached its age limit at `wall_us`. Looks at every segment.
+    /// The offset below which all records of the log have reached its age limit at `wall_us`. Scans the whole segment
+    /// table.
     pub fn expired_below(&mut self, log: LogRef, wall_us: u64) -> u64 {
         let (id, base) = (self.logs.get(log).id, self.logs.get(log).base);
         let parts: Vec<_> = self.segments.parts_of(id, base).collect();
         let mut end = base;
         for (segment, time_us, part_end) in parts {
             if !self.is_expired_in(log, (segment, time_us), wall_us) {
-                // Other directories may hold what lies between the parts here.
+                // Records between the parts in this core's directory may lie in other cores' directories.
                 return self.expired_elsewhere_below(log, end, part_end, wall_us);
             }
             end = end.max(part_end);
@@ -138,7 +141,7 @@ impl CommitMachine {
         self.expired_elsewhere_below(log, end, u64::MAX, wall_us)
     }
 
-    /// Whether a log's records in a segment, given with its time, have reached the age limit.
+    /// Whether the log's records in a segment have reached the age limit. `segment` is its sequence and latest time.
     pub(super) fn is_expired_in(&mut self, log: LogRef, segment: (u64, u64), wall_us: u64) -> bool {
         let state = self.logs.get_mut(log);
         if state.retention.age_us == 0 {
@@ -152,7 +155,7 @@ impl CommitMachine {
         state.retention.is_expired(time_us, wall_us)
     }
 
-    /// Raises the base of a log towards `end`, as far as its bound allows. Returns the base that it has queued.
+    /// Raises the log's base towards `end`, as far as `retention_bound` allows. Returns the base that was queued.
     pub(super) fn trim_to(
         &mut self,
         log: LogRef,
@@ -162,7 +165,7 @@ impl CommitMachine {
     ) -> Option<u64> {
         let base = end.min(self.retention_bound(log));
         let state = self.logs.get_mut(log);
-        // Behind an event that is not durable yet the log may be another one than what its segments tell.
+        // While an event such as a truncation is pending, the segment table may not describe the log any more.
         if state.is_in_flux() {
             return None;
         }
@@ -171,7 +174,7 @@ impl CommitMachine {
         if base <= from || self.is_too_busy_to_reclaim() {
             return None;
         }
-        // A full queue or disk leaves it to the next sweep.
+        // If the queue or the disk is full, the next sweep tries again.
         self.queue_control(log, ControlEvent::Base(base), wall_us, now_us)
             .ok()?;
         self.stats.retention_raises += 1;
@@ -181,8 +184,8 @@ impl CommitMachine {
         Some(base)
     }
 
-    /// Applies the age limit in the newest segment, which the sweep leaves out and an idle broker never finishes.
-    /// Looks at a bounded number of logs in each call.
+    /// Applies the age limit to the newest segment, which the sweep skips and an idle broker never seals. Examines a
+    /// bounded number of logs per call.
     #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn expire_newest_segment(&mut self, wall_us: u64, now_us: u64) {
         let seq = self.durable_segment;

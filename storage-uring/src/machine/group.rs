@@ -1,8 +1,8 @@
 //! Building one commit group in memory: extents and records, in the order they were appended.
 //!
-//! A group's segment ordinal and position are fixed when it is opened, so that the first extent of a log in
-//! a segment can carry the log's name. Headers are filled in when the group is sealed, because only then are
-//! the segment's sequence and the durable mark known.
+//! A group's segment ordinal and position are fixed when it is opened, so that the first extent of a log in a segment
+//! can carry the log's name. Headers are filled in when the group is sealed, because only then are the segment's
+//! sequence and the highest durable group known.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,11 +19,10 @@ use crate::format::record::{self, Label};
 use crate::format::{align_up, Place};
 use crate::slab::{Draft, Region, SlabWriter};
 
-/// Record bytes after which an extent is ended, so that a read never has to pass more than this to find an
-/// offset inside an extent.
+/// Most record bytes in an extent of several records. Bounds what a read must skip to find an offset in an extent.
 pub(crate) const EXTENT_SOFT_BYTES: u32 = 64 * 1024;
 
-/// How far ahead of the records the slab is fetched.
+/// How far ahead of the write position the slab is prefetched.
 const PREFETCH_BYTES: usize = 2048;
 
 /// What the group remembers of one of its extents.
@@ -41,12 +40,12 @@ pub(crate) struct ExtentMeta {
     pub time_us: u64,
     /// The latest time of its records; 0 without any.
     pub latest_time_us: u64,
-    /// Events of the log so far, this one included.
+    /// Number of events that the log has had, including this extent if it is one.
     pub changes: u32,
     /// The log's tail and generation before this extent, for undoing it.
     pub tail_before: u64,
     pub generation_before: u64,
-    /// Filled in when sealed.
+    /// The extent's location on disk, and that of the log's previous record extent. Set when the group is sealed.
     pub place: Place,
     pub prev: Place,
 }
@@ -75,7 +74,7 @@ impl ExtentMeta {
     }
 }
 
-/// What a new extent is about.
+/// The header fields that are known when an extent is started.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExtentStart {
     pub log: LogRef,
@@ -85,26 +84,27 @@ pub(crate) struct ExtentStart {
     pub time_us: u64,
 }
 
-/// An event on its way, and what undoing it needs.
+/// An event that is not durable yet, and the log's earlier state for undoing it.
 #[derive(Debug)]
 pub(crate) struct PendingChange {
     pub change: Change,
     pub accepted_before: u64,
     pub base_before: u64,
     pub changes_before: u32,
-    /// What was wrong with the log that it makes begin anew.
+    /// The log's damage, if this event resets a damaged log.
     pub damage_before: Option<Arc<str>>,
 }
 
-/// Somebody waiting for an append to become durable.
+/// An append or event that gets a completion when its group is durable.
 #[derive(Debug, Clone)]
 pub(crate) struct Waiter {
     pub token: u64,
     pub log: LogRef,
     pub range: Range<u64>,
-    /// Ordinal and position of the group with its first record; none for what has no records.
+    /// Segment ordinal and position of the group that holds its first record; `None` if it has no records.
     pub first_group: Option<(u64, u64)>,
-    /// Set when it was undone while earlier appends are on their way: outcomes leave in order.
+    /// Set if the append was undone while earlier ones were in flight. The error is held back to keep completions in
+    /// order.
     pub refused: Option<CommitError>,
 }
 
@@ -112,12 +112,12 @@ pub(crate) struct Waiter {
 #[derive(Debug, Default)]
 pub(crate) struct GroupLists {
     pub extents: Vec<ExtentMeta>,
-    /// Of the extents that are events, in their order.
+    /// One entry for each extent that is an event, in the same order.
     pub changes: Vec<PendingChange>,
     pub waiters: Vec<Waiter>,
 }
 
-/// The group appends go into.
+/// The group that appends are currently copied into.
 pub(crate) struct OpenGroup {
     pub ordinal: u64,
     pub position: u64,
@@ -129,8 +129,8 @@ pub(crate) struct OpenGroup {
     pub opened_us: u64,
     pub flags: u16,
     pub lists: GroupLists,
-    /// The label of the last record, which follows the header of the record that stores it. Empty if
-    /// that record has none.
+    /// Where in the group the last record's label is stored, directly after some record's header. Empty if the last
+    /// record has no label.
     label: Range<usize>,
 }
 
@@ -139,12 +139,12 @@ pub(crate) struct OpenGroup {
 pub(crate) struct NewRecord<'a> {
     pub payload: &'a [u8],
     pub label: &'a [u8],
-    /// The record before it is of the same append and has the same label.
+    /// The previous record belongs to the same append and has the same label.
     pub has_same_label: bool,
 }
 
 impl NewRecord<'_> {
-    /// The most bytes it takes.
+    /// The most bytes that the encoded record takes.
     pub fn len(&self) -> usize {
         record::RECORD_HEADER_BYTES + self.label.len() + self.payload.len()
     }
@@ -248,7 +248,7 @@ impl OpenGroup {
         self.used = name_at + name_len;
     }
 
-    /// Copies one event in. The caller made sure that it fits.
+    /// Copies one event into the group. The caller has checked that it fits.
     pub fn push_change(
         &mut self,
         bytes: &mut [u8],
@@ -293,7 +293,7 @@ impl OpenGroup {
         });
     }
 
-    /// Restates a log's state. `content` is the body; the caller made sure that it fits.
+    /// Adds a state extent with the body `content`. The caller has checked that it fits.
     pub fn push_state(
         &mut self,
         bytes: &mut [u8],
@@ -307,7 +307,7 @@ impl OpenGroup {
             log,
             kind: ExtentKind::State,
             first_offset: state.tail,
-            // In the header too, which can be read when the body is damaged.
+            // The header repeats the accepted generation, so that it survives damage to the body.
             generation: state.generation.max(state.accepted),
             time_us,
         };
@@ -323,7 +323,7 @@ impl OpenGroup {
         }
     }
 
-    /// Copies one record in. The caller made sure that it fits.
+    /// Copies one record into the group. The caller has checked that it fits.
     pub fn push_record(
         &mut self,
         bytes: &mut [u8],
@@ -353,7 +353,7 @@ impl OpenGroup {
             self.label = 0..0;
             Label::None
         } else if !self.label.is_empty() && is_stored() {
-            // An extent of several records is no longer than `EXTENT_SOFT_BYTES`.
+            // The distance fits a u16: an extent of several records is no longer than `EXTENT_SOFT_BYTES`.
             Label::Shared((label_at - self.label.start) as u16)
         } else {
             self.label = label_at..label_at + new.label.len();
@@ -364,7 +364,7 @@ impl OpenGroup {
             return;
         };
         let delta = u32::try_from(time_us.saturating_sub(extent.time_us)).unwrap_or(u32::MAX);
-        // The slab was last used megabytes ago: its memory arrives while this record is summed.
+        // The slab is no longer in the CPU cache. Prefetch it while this record's checksum is computed.
         for at in (0..(EXTENT_HEADER_BYTES + record_len).min(PREFETCH_BYTES)).step_by(64) {
             prefetch(bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES + at));
         }
@@ -402,7 +402,7 @@ impl ClosedGroup {
         self.draft.len() as u64
     }
 
-    /// Gives every extent its place and back pointer and writes the extent headers. Returns the body checksum.
+    /// Sets each extent's disk location and back pointer, and writes the extent headers. Returns the body checksum.
     pub fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) -> u32 {
         let mut crc = BodyCrc::new(GROUP_HEADER_BYTES);
         let position = self.position;
@@ -449,16 +449,16 @@ impl ClosedGroup {
     }
 }
 
-/// A group handed to the device.
+/// A commit group in flight: sealed, and handed to the device.
 pub(crate) struct Flight {
-    /// Unique in the life of the machine, unlike the group number.
+    /// Never reused, unlike the group number, which an undo takes back.
     pub serial: u64,
     pub group: u64,
     pub segment: u64,
-    /// Of the segment.
+    /// Ordinal of the segment.
     pub ordinal: u64,
     pub position: u64,
-    /// End of the log before this group.
+    /// Segment and position at which the core log ended before this group.
     pub prev_end: (u64, u64),
     pub region: Region,
     pub header: GroupHeader,

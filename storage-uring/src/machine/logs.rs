@@ -1,7 +1,6 @@
-//! The logs of one core, in memory: tails, index, recent extents.
+//! The in-memory state of one core's logs: tails, indexes and recent extents.
 //!
-//! Does no I/O and knows no groups beyond the recent ones. A log that nobody writes to holds no index and no
-//! recent extents; its cost is this struct and its name.
+//! No I/O. A log that was never written to holds no index and no recent extents; it costs one `LogState` and its name.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -17,12 +16,12 @@ use crate::name::{LogId, LogKind, LogName};
 use crate::segment_index::OpenSpan;
 use crate::usage::UseSlot;
 
-/// A log opened on this core. Valid only for the storage that gave it out.
+/// A handle to a log opened on this core. Valid only for the storage that returned it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogRef(pub(crate) u32);
 
 impl LogRef {
-    /// The log's number on its core: numbers are given out in the order of opening, from 0 on.
+    /// The log's number on its core. Logs are numbered from 0 in the order of opening.
     pub const fn index(self) -> usize {
         self.0 as usize
     }
@@ -31,7 +30,7 @@ impl LogRef {
 /// What recovery knows about a log, handed to the core that opens it.
 #[derive(Debug, Clone, Default)]
 pub struct LogSeed {
-    /// First offset held.
+    /// The log start offset.
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
@@ -39,17 +38,17 @@ pub struct LogSeed {
     pub generation: u64,
     /// Accepted generation and history.
     pub control: Control,
-    /// Core directory it last wrote to, and number of cores of that start (0: not known).
+    /// The core directory that the log last wrote to, and the number of cores in that run (0 if unknown).
     pub home: Option<(u16, u16)>,
     /// Bytes of records at or above the base.
     pub held_bytes: u64,
-    /// Segment of this core's directory with the newest restatement of the log's state; 0: none.
+    /// The segment of this core's directory that holds the log's newest state extent; 0 if none.
     pub restated_in: u64,
     /// Where the records are.
     pub index: LogIndex,
-    /// Set when the log must be refused.
+    /// Why the log must be refused, if it is damaged.
     pub damage: Option<Arc<str>>,
-    /// What could be kept of it then.
+    /// The records that could be salvaged if the log is damaged.
     pub intact: Intact,
 }
 
@@ -58,18 +57,18 @@ pub struct LogSeed {
 pub struct Intact {
     /// From the base to the first hole.
     pub oldest: std::ops::Range<u64>,
-    /// From the last hole to the highest offset known to have been given out.
+    /// From the last hole to the highest offset known to have been assigned.
     pub newest: std::ops::Range<u64>,
 }
 
 /// How long a log's records are kept. What one segment holds of a log expires as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Bytes to keep at least; 0: no bound.
+    /// The byte limit: at least this much is kept. 0 means no limit.
     pub bytes: u64,
-    /// Microseconds to keep records at least; 0: for ever.
+    /// The age limit: records are kept for at least this many microseconds. 0 means no limit.
     pub age_us: u64,
-    /// Nothing at or above this offset is given up, whatever the bounds say.
+    /// Nothing at or above this offset is trimmed, whatever the limits say.
     pub below: u64,
 }
 
@@ -92,7 +91,7 @@ impl Default for Retention {
 
 pub(crate) struct LogState {
     pub name: Rc<LogName>,
-    /// That of the name, at hand for every extent.
+    /// A copy of `name.kind`, which saves following a pointer for every extent.
     pub kind: LogKind,
     pub encoded_name: Box<[u8]>,
     pub id: LogId,
@@ -102,35 +101,35 @@ pub(crate) struct LogState {
     pub generation: u64,
     /// Durable accepted generation and history.
     pub control: Control,
-    /// First offset held once everything queued is durable.
+    /// The base that the log will have once everything queued is durable.
     pub queued_base: u64,
     /// Accepted generation, durable or not.
     pub accepted: u64,
-    /// Events so far, durable or not.
+    /// Number of events that the log has had, durable or not.
     pub changes: u32,
-    /// Cuts (truncations and new starts) on their way, and the lowest offset any of them cuts at.
-    cuts_on_way: u32,
+    /// Number of pending cuts (*truncate* and *place* events), and the lowest offset that any of them cuts at.
+    pending_cuts: u32,
     cut_floor: u64,
-    /// Cuts ever queued; tells a reader that the log was cut since it looked.
+    /// Counts all cuts ever queued, so that a reader can detect a cut during its read.
     pub cuts: u32,
-    /// Segment of the newest durable restatement; 0 when there is none in this core's directory.
+    /// Segment of the newest durable state extent; 0 when there is none in this core's directory.
     pub restated_in: u64,
-    /// Where the log is in the list of the newest segment.
+    /// The log's entry in the newest segment's usage list.
     pub use_slot: UseSlot,
     pub open_span: OpenSpan,
-    /// A restatement is on its way.
+    /// A state extent is queued and not durable yet.
     pub restating: bool,
     /// The commit offset is above the stored one.
     pub commit_is_unsaved: bool,
-    /// Bytes of durable records not given up, as far as segments are finished.
+    /// Bytes of durable records. Trimmed records are subtracted one segment at a time.
     pub held_bytes: u64,
     pub retention: Retention,
     pub expiry: super::expiry::Expiry,
-    /// The base rose and nobody asked since.
-    pub base_is_news: bool,
-    /// Last sweep of the segments that found something to keep.
+    /// The base has risen and `poll_raised` has not returned the log yet.
+    pub base_rise_is_unpolled: bool,
+    /// The last sweep in which retention kept a part of this log. That sweep trims nothing after that part.
     pub kept_in_sweep: u64,
-    /// Newest record extent that was given a place, durable or not.
+    /// Disk location of the newest sealed record extent, durable or not.
     pub last_sealed: Place,
     /// Segment ordinal that already carries this log's name; 0 is none.
     pub named_in: u64,
@@ -144,7 +143,8 @@ impl LogState {
         let encoded_name = name.encode().into_boxed_slice();
         let mut seed = seed;
         if seed.damage.is_some() {
-            // The event that accepted the newest generation may be what was lost. A record names one, too.
+            // The damage may have destroyed the event that accepted the newest generation. Record extents carry
+            // generations too.
             seed.control.accepted = seed.control.accepted.max(seed.generation);
         }
         Self {
@@ -159,7 +159,7 @@ impl LogState {
             queued_base: seed.base,
             accepted: seed.control.accepted,
             changes: seed.control.changes,
-            cuts_on_way: 0,
+            pending_cuts: 0,
             cut_floor: u64::MAX,
             cuts: 0,
             control: seed.control,
@@ -171,7 +171,7 @@ impl LogState {
             held_bytes: seed.held_bytes,
             retention: Retention::default(),
             expiry: Default::default(),
-            base_is_news: false,
+            base_rise_is_unpolled: false,
             kept_in_sweep: u64::MAX,
             last_sealed: seed.index.last(),
             named_in: 0,
@@ -181,30 +181,30 @@ impl LogState {
         }
     }
 
-    /// Whether events of this log are on their way: its durable state is about to change.
+    /// Whether the log has pending events, so that its durable state is about to change.
     pub fn is_in_flux(&self) -> bool {
         self.changes != self.control.changes || self.queued_base != self.base
     }
 
-    /// One past the last record that is durable and is not about to be cut. Records appended behind a cut that
-    /// is on its way have the offsets of those it cuts: until the cut is durable they count as not there.
+    /// One past the last record that is durable and not about to be truncated. Records appended after a pending
+    /// truncation reuse the truncated offsets, so they do not count until the truncation is durable.
     pub fn settled_tail(&self) -> u64 {
         self.durable_tail.min(self.tail).min(self.cut_floor)
     }
 
-    /// A cut was queued: nothing from `offset` on is settled until it is durable.
+    /// A cut (*truncate* or *place*) was queued: offsets from `offset` on are unsettled until it is durable.
     pub fn on_cut_queued(&mut self, offset: u64) {
         self.cuts = self.cuts.wrapping_add(1);
-        self.cuts_on_way += 1;
+        self.pending_cuts += 1;
         self.expiry.due = 0;
         self.cut_floor = self.cut_floor.min(offset);
     }
 
-    /// A cut became durable, or was undone. While others are on their way the floor stays where it is, so that
-    /// a settled tail never falls but by a cut.
+    /// A cut became durable or was undone. `cut_floor` stays while other cuts are pending, so that `settled_tail`
+    /// falls only when a cut is queued.
     pub fn on_cut_over(&mut self) {
-        self.cuts_on_way -= 1;
-        if self.cuts_on_way == 0 {
+        self.pending_cuts -= 1;
+        if self.pending_cuts == 0 {
             self.cut_floor = u64::MAX;
         }
     }
@@ -222,8 +222,7 @@ impl LogState {
     }
 }
 
-/// Asks the CPU to fetch what is at `at`. Changes nothing but time: with a thousand logs their states do
-/// not fit the nearest cache.
+/// Prefetches `at` into the CPU cache. The states of a thousand logs do not fit the L1 cache.
 #[inline]
 pub(super) fn prefetch<T>(at: *const T) {
     #[cfg(target_arch = "x86_64")]
@@ -300,7 +299,7 @@ impl LogTable {
         &self.logs[log.0 as usize]
     }
 
-    /// Asks the CPU to fetch the state of a log that is about to take an extent.
+    /// Prefetches the fields that change when one of the log's extents becomes durable.
     #[inline]
     pub fn prefetch(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {
@@ -310,7 +309,7 @@ impl LogTable {
         }
     }
 
-    /// Asks the CPU to fetch what giving an extent its place needs.
+    /// Prefetches the fields that `place_extents` needs.
     #[inline]
     pub fn prefetch_sealed(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {
@@ -319,7 +318,7 @@ impl LogTable {
         }
     }
 
-    /// Asks for the place where the log's next recent extent goes; its state should be there already.
+    /// Prefetches the slot for the log's next recent extent. Call `prefetch` for the log some time before.
     #[inline]
     pub fn prefetch_recent(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {

@@ -10,7 +10,6 @@
 //! - INV-S3: positions in a segment are used at most once; undoing groups abandons the rest of the segment.
 //! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one batch.
 
-mod anew;
 mod append;
 mod batch;
 mod commit;
@@ -25,6 +24,7 @@ mod reclaim;
 mod reduce;
 mod regrouping;
 mod reserve;
+mod reset;
 mod rewriting;
 mod writes;
 
@@ -50,70 +50,70 @@ use group::{ClosedGroup, Flight, GroupLists, OpenGroup};
 use logs::LogTable;
 use recent::RecentRing;
 
-/// What a machine has to know about its surroundings.
+/// The parameters of a [`CommitMachine`], and where its core log continues.
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
-    /// Seeds header checksums.
+    /// The data directory's uuid, which seeds the header checksums.
     pub uuid: DataUuid,
-    /// Core directory written to.
+    /// Number of the core directory that is written to.
     pub core: u16,
-    /// This start's epoch.
+    /// Boot epoch of this run of the broker.
     pub boot_epoch: u64,
-    /// Size of every segment.
+    /// Size of every segment file, in bytes.
     pub segment_bytes: u64,
     /// Bytes after which a group takes no further record.
     pub commit_max_bytes: usize,
-    /// Bytes queued that are worth a commit of their own while their caller is still appending.
+    /// Queued bytes at which a commit starts without waiting for the caller to finish appending.
     pub early_commit_bytes: usize,
     /// How long a group may wait for more appends.
     pub commit_max_delay_us: u32,
-    /// Groups on their way to the device.
+    /// Most groups that may be in flight to the device at once.
     pub commits_in_flight: usize,
-    /// Largest single write.
+    /// Largest single write, in bytes. A larger group is written in parts.
     pub max_transfer_bytes: usize,
-    /// Bound of bytes not yet durable.
+    /// Most bytes that may be queued or in flight.
     pub max_queued_bytes: usize,
     /// Bytes of durable groups kept for readers.
     pub recent_bytes: usize,
     /// Whether a write needs a separate flush.
     pub flush_after_write: bool,
-    /// Number of the next group.
+    /// Number of the next commit group.
     pub next_group: u64,
-    /// Segment and position where the log ended before.
+    /// Segment and byte position at which the core log ended before this run.
     pub log_end: (u64, u64),
 }
 
 /// A segment file that is written, synced and named, ready for groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadySegment {
-    /// Its sequence.
+    /// The segment's sequence number.
     pub seq: u64,
 }
 
-/// Names one write or flush of one group.
+/// Identifies one write or flush of one commit group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct IoId {
     serial: u64,
     part: u32,
 }
 
-/// What the driver has to do.
+/// I/O that the commit machine asks its driver to carry out.
 #[derive(Debug)]
 pub enum Action {
     /// Write `data` at `position` of `segment`; synced unless `flush_after_write` is set.
     Write {
-        /// To be given back with the result.
+        /// Pass this to [`CommitMachine::on_write_done`].
         id: IoId,
         /// Sequence of the segment.
         segment: u64,
-        /// Position, a multiple of 4096.
+        /// Byte position in the segment, a multiple of 4096.
         position: u64,
-        /// The bytes, a multiple of 4096.
+        /// The bytes to write; their length is a multiple of 4096.
         data: Region,
     },
     /// Flush `segment`.
     Flush {
-        /// To be given back with the result.
+        /// Pass this to [`CommitMachine::on_flush_done`].
         id: IoId,
         /// Sequence of the segment.
         segment: u64,
@@ -123,16 +123,16 @@ pub enum Action {
         /// Sequence of the segment.
         segment: u64,
     },
-    /// Nothing in `segment` is needed: store the record of freed segments, then give the file back.
+    /// Nothing in `segment` is needed any more: store the list of freed segments, then remove or recycle the file.
     Free {
         /// Sequence of the segment.
         segment: u64,
-        /// The record with this segment in it, as a file's content.
+        /// The new content of the `freed` file, which includes this segment.
         record: Vec<u8>,
     },
-    /// Little of a segment is needed: write what is into a new file, which takes the place of the old one.
+    /// Little of a segment is still needed: copy that part into a new file, which replaces the old one.
     Rewrite {
-        /// Which one, and what stays.
+        /// The segment, and what to keep of it.
         plan: Box<RewritePlan>,
     },
 }
@@ -142,11 +142,11 @@ pub enum Action {
 pub struct Completion {
     /// The caller's token.
     pub token: u64,
-    /// The log.
+    /// The log that was appended to.
     pub log: LogRef,
     /// Offsets the append was given.
     pub range: Range<u64>,
-    /// Whether they are durable.
+    /// `Ok` if the records are durable.
     pub result: Result<(), CommitError>,
 }
 
@@ -155,7 +155,7 @@ pub struct Completion {
 pub struct MachineStats {
     /// Groups that became durable.
     pub commits: u64,
-    /// Bytes of those groups, padding included.
+    /// Bytes of the durable groups, padding included.
     pub committed_bytes: u64,
     /// Payload bytes of durable records.
     pub payload_bytes: u64,
@@ -163,31 +163,31 @@ pub struct MachineStats {
     pub records: u64,
     /// Sum over groups of microseconds between write and durability.
     pub commit_us_sum: u64,
-    /// Largest of those.
+    /// Longest time from write to durability of any group, in microseconds.
     pub commit_us_max: u64,
     /// Writes or flushes that failed on the sync path.
     pub flush_failures: u64,
-    /// Writes that stored less than asked.
+    /// Writes that stored fewer bytes than requested.
     pub short_writes: u64,
     /// Appends refused because the queue was full.
     pub refused_overloaded: u64,
-    /// Times that queued appends were undone for want of space. It rises before their completions come.
+    /// Times that queued appends were undone because the disk was full. Rises before their completions are returned.
     pub undos: u64,
     /// Appends refused or undone because the disk was full.
     pub refused_disk_full: u64,
     /// Times a group had to wait for a segment.
     pub segment_waits: u64,
-    /// Segments given back.
+    /// Segments freed.
     pub segments_freed: u64,
-    /// Times the state of a log was restated so that a segment could go.
+    /// State extents written. Each restates a log's state, so that its earlier events can be dropped.
     pub restatements: u64,
-    /// Times a base was raised by retention.
+    /// Times that retention raised a log's base.
     pub retention_raises: u64,
-    /// Segments rewritten without what nobody needs.
+    /// Segments rewritten, to drop obsolete data or to regroup them by log.
     pub segments_rewritten: u64,
-    /// Bytes written for that.
+    /// Bytes written by segment rewrites.
     pub rewrite_copied_bytes: u64,
-    /// Bytes by which files became shorter.
+    /// Disk space that segment rewrites freed, in bytes.
     pub rewrite_returned_bytes: u64,
 }
 
@@ -202,7 +202,8 @@ struct CurrentSegment {
     ordinal: u64,
 }
 
-/// See the module documentation.
+/// Batches the appends of all logs of one core into commit groups, and reports when they are durable. See the [module
+/// documentation](self).
 pub struct CommitMachine {
     config: MachineConfig,
     health: Health,
@@ -214,18 +215,19 @@ pub struct CommitMachine {
     flights: VecDeque<Flight>,
     ready: VecDeque<ReadySegment>,
     current: Option<CurrentSegment>,
-    /// Ordinal and position where the next group will be opened.
+    /// Segment ordinal and position at which the next group opens. Ordinals count this run's segments from 1, so a
+    /// group can be placed before its segment file exists.
     plan: (u64, u64),
-    /// Ordinal and position one past the newest sealed group or given-up position.
+    /// Segment ordinal and position just past the newest sealed group; after an undo, the start of the next segment.
     sealed_plan: (u64, u64),
     /// Segment and position one past the newest sealed group that is not undone.
     sealed_end: (u64, u64),
     next_group: u64,
     next_serial: u64,
     durable_group: u64,
-    /// Segment of that group; 0 when there is none.
+    /// Segment that holds `durable_group`; 0 when there is none.
     durable_segment: u64,
-    /// Position one past that group.
+    /// Byte position just past `durable_group`.
     durable_end: u64,
     queued_bytes: usize,
     /// Bytes of the open group that `queued_bytes` already counts.
@@ -235,27 +237,27 @@ pub struct CommitMachine {
     close_requested: bool,
     closed: bool,
     outbox: VecDeque<Action>,
-    writes_out: writes::WritesOut,
+    writes_out: writes::WritesInFlight,
     completions: VecDeque<Completion>,
-    /// Logs whose base rose since somebody asked; each once.
+    /// Logs whose base rose and that `poll_raised` has not returned yet, each listed once.
     raised: VecDeque<LogRef>,
     spare_lists: Vec<GroupLists>,
     recent: RecentRing,
     segments: SegmentTable,
-    /// Of the durable groups in the newest segment.
+    /// Index of the durable groups in the newest segment.
     index: SegmentIndex,
-    /// Indexes of the segments sealed last, until they are taken.
+    /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
     moved: moved::MovedLogs,
-    /// Next entry of the newest segment whose age is looked at.
+    /// Where `expire_newest_segment` resumes in the newest segment's list of logs.
     #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
-    /// Entries (log and segment) the sweep looks at in one step.
+    /// How many usage entries (one per log and segment) the reclaim sweep examines in one step.
     pub(crate) step_entries: usize,
     stats: MachineStats,
-    /// Hears how many microseconds each commit took.
+    /// Called with the duration of each commit, in microseconds.
     pub(crate) commit_observer: Option<Box<dyn Fn(u64) + Send + Sync>>,
 }
 
@@ -292,7 +294,7 @@ impl CommitMachine {
             close_requested: false,
             closed: false,
             outbox: VecDeque::new(),
-            writes_out: writes::WritesOut::default(),
+            writes_out: writes::WritesInFlight::default(),
             completions: VecDeque::new(),
             raised: VecDeque::new(),
             spare_lists: Vec::new(),
@@ -339,7 +341,7 @@ impl CommitMachine {
         is_settled
     }
 
-    /// The offsets of each open log that a segment holds and that are not trimmed.
+    /// For each open log, the untrimmed offsets that `segment` holds.
     #[cfg(feature = "runtime")]
     pub(crate) fn records_in(&self, segment: u64) -> Vec<(LogRef, std::ops::Range<u64>)> {
         let found = self.segments.iter().find(|(seq, _)| *seq == segment);
@@ -356,7 +358,7 @@ impl CommitMachine {
 
     /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
     pub fn stored_bytes(&self, log: LogRef) -> u64 {
-        self.logs.get(log).held_bytes + self.moved.bytes_behind(log, self.logs.get(log).base)
+        self.logs.get(log).held_bytes + self.moved.bytes_above(log, self.logs.get(log).base)
     }
 
     /// One past the last appended record, durable or not.
@@ -364,17 +366,17 @@ impl CommitMachine {
         self.logs.get(log).tail
     }
 
-    /// First offset held.
+    /// The log start offset: the first offset that is not trimmed.
     pub fn base(&self, log: LogRef) -> u64 {
         self.logs.get(log).base
     }
 
-    /// One past the last durable record that no cut on its way is about to drop.
+    /// One past the last durable record, leaving out records that a pending truncation is about to drop.
     pub fn durable_tail(&self, log: LogRef) -> u64 {
         self.logs.get(log).settled_tail()
     }
 
-    /// Whether nothing of a log is on its way, neither records nor events: its state is the durable one.
+    /// Whether the log has no pending records or events, so that its state in memory equals the durable state.
     pub fn is_settled(&self, log: LogRef) -> bool {
         let state = self.logs.get(log);
         state.settled_tail() == state.tail && !state.is_in_flux()
@@ -390,7 +392,7 @@ impl CommitMachine {
         self.logs.get(log).control.accepted
     }
 
-    /// Everything about a log but its records.
+    /// A snapshot of the log's offsets, accepted generation and leader history.
     pub fn view(&self, log: LogRef) -> LogView {
         let state = self.logs.get(log);
         LogView {
@@ -417,7 +419,7 @@ impl CommitMachine {
         self.logs.len()
     }
 
-    /// Counters.
+    /// The counters of this core log.
     pub fn stats(&self) -> &MachineStats {
         &self.stats
     }
@@ -432,7 +434,7 @@ impl CommitMachine {
         self.queued_bytes
     }
 
-    /// Segments ready and not started.
+    /// Number of segment files that are ready and not yet in use.
     pub fn ready_segments(&self) -> usize {
         self.ready.len()
     }
@@ -442,8 +444,8 @@ impl CommitMachine {
         self.durable_group
     }
 
-    /// Highest durable group that the next start must find, as far as this one wrote any. A closing group holds
-    /// nothing.
+    /// The highest group that the next recovery must find; 0 if this run wrote none. The closing group holds no data
+    /// and does not count.
     pub(crate) fn needed_group(&self) -> u64 {
         match self.stats.commits {
             0 => 0,
@@ -474,7 +476,7 @@ impl CommitMachine {
         }
     }
 
-    /// Segment of the oldest group that the device has.
+    /// Segment of the oldest group in flight.
     #[cfg(feature = "runtime")]
     pub(crate) fn oldest_segment_in_flight(&self) -> Option<u64> {
         self.flights.front().map(|flight| flight.segment)
@@ -485,7 +487,7 @@ impl CommitMachine {
         self.open.is_none() && self.queue.is_empty() && self.flights.is_empty()
     }
 
-    /// Whether the closing mark is durable, or never will be.
+    /// Whether the closing group of an orderly stop is durable, or will never be written.
     pub fn is_closed(&self) -> bool {
         self.closed
     }
@@ -506,7 +508,7 @@ impl CommitMachine {
         self.flights.len() < self.config.commits_in_flight
     }
 
-    /// When `poll_action` should be called again for a group that is waiting for company.
+    /// When the open group's commit delay ends, and `poll_action` should be called again.
     pub fn next_deadline_us(&self) -> Option<u64> {
         let open = self.open.as_ref()?;
         Some(open.opened_us + u64::from(self.config.commit_max_delay_us))
@@ -519,36 +521,36 @@ impl CommitMachine {
         self.logs.add(name, seed)
     }
 
-    /// The next outcome, if any.
+    /// The next completion, in the order of the appends.
     pub fn poll_completion(&mut self) -> Option<Completion> {
         self.completions.pop_front()
     }
 
-    /// All outcomes there are, behind what `out` holds.
+    /// Moves all completions to the end of `out`.
     #[cfg(feature = "runtime")]
     pub fn take_completions(&mut self, out: &mut Vec<Completion>) {
         out.extend(self.completions.drain(..));
     }
 
-    /// The next log whose base rose since it was last given out here, if any.
+    /// The next log whose base has risen since this method last returned it.
     pub fn poll_raised(&mut self) -> Option<LogRef> {
         let log = self.raised.pop_front()?;
-        self.logs.get_mut(log).base_is_news = false;
+        self.logs.get_mut(log).base_rise_is_unpolled = false;
         Some(log)
     }
 
-    /// The next segment that takes no more groups, with its index.
+    /// The next sealed segment, with its index.
     pub(crate) fn poll_sealed(&mut self) -> Option<(u64, SegmentIndex)> {
         self.sealed.pop_front()
     }
 
-    /// The next slab that groups will be built in and that has no pages yet.
+    /// The next slab whose pages should be faulted in before groups are built in it.
     #[cfg(feature = "runtime")]
     pub(crate) fn poll_unfaulted(&mut self) -> Option<crate::slab::Unfaulted> {
         self.pool.poll_unfaulted()
     }
 
-    /// Whether outcomes are waiting.
+    /// Whether completions are waiting to be polled.
     pub fn has_completions(&self) -> bool {
         !self.completions.is_empty()
     }

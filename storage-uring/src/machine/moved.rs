@@ -1,10 +1,10 @@
 //! Retention for logs with segments in another core's directory, after the number of cores has changed.
 //!
-//! The core that has the log decides what expires there, and *releases* it. Whoever sweeps that directory frees
-//! or rewrites the segments.
+//! The core that owns the log decides what has expired there, and publishes a *release*: the offset below which
+//! nothing is needed. The thread that sweeps the other directory then frees or rewrites the segments.
 //!
-//! Invariant: a release is published only after the log's state was restated in this start, and never exceeds
-//! what is durably given up. It only grows: nothing new is written to those segments.
+//! Invariant: a release is published only after a state extent for the log was written in this run, and never exceeds
+//! what is durably trimmed. It only grows, since the log writes nothing new to those segments.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,20 +13,21 @@ use std::sync::Mutex;
 use super::{CommitMachine, LogRef};
 use crate::name::LogId;
 
-/// Logs looked at in one call.
+/// Logs examined in one call of `expire_elsewhere`.
 const STEP_LOGS: usize = 64;
 
 /// What one segment of another directory holds of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Remnant {
-    /// One past the last offset; 0 for events alone.
+    /// One past the last offset; 0 if the segment holds only events of the log.
     pub end: u64,
     pub bytes: u64,
     pub newest_time_us: u64,
     pub core: u16,
 }
 
-/// Shared by all cores: for each moved log the offset below which other directories need keep nothing.
+/// Shared by all cores: for each log that moved to another core, the offset below which its old directories need keep
+/// nothing.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Releases {
     below: HashMap<LogId, u64>,
@@ -35,7 +36,7 @@ pub(crate) struct Releases {
 
 #[derive(Debug, Default)]
 pub(super) struct MovedLogs {
-    /// Of logs open here, ascending.
+    /// The remnants of each log that is open on this core, by ascending offset.
     remnants: BTreeMap<LogRef, Vec<Remnant>>,
     next_log: u32,
     unpublished: HashMap<LogId, u64>,
@@ -43,13 +44,13 @@ pub(super) struct MovedLogs {
 }
 
 impl MovedLogs {
-    /// What the core that has a log has released of it.
+    /// The offset below which the log's owning core has released its records, if it has published one.
     pub fn released_below(&self, log: LogId) -> Option<u64> {
         self.known.below.get(&log).copied()
     }
 
-    /// Bytes that other directories hold of a log behind `offset`.
-    pub fn bytes_behind(&self, log: LogRef, offset: u64) -> u64 {
+    /// Bytes of the log's remnants that end above `offset`.
+    pub fn bytes_above(&self, log: LogRef, offset: u64) -> u64 {
         let remnants = self.remnants.get(&log).into_iter().flatten();
         remnants
             .filter(|it| it.end > offset)
@@ -57,7 +58,7 @@ impl MovedLogs {
             .sum()
     }
 
-    /// A log was durably cut back to `offset`.
+    /// The log was durably truncated to `offset`.
     pub fn on_cut(&mut self, log: LogRef, offset: u64) {
         let remnants = self.remnants.get_mut(&log).into_iter().flatten();
         for remnant in remnants.filter(|it| it.end > offset) {
@@ -72,7 +73,7 @@ impl CommitMachine {
         if !remnants.is_empty() {
             remnants.sort_unstable();
             self.moved.remnants.insert(log, remnants);
-            // A restatement of an earlier start may be older than events in the other directories.
+            // A state extent from an earlier run may be older than the log's events in other directories.
             self.logs.get_mut(log).restated_in = 0;
         }
     }
@@ -114,17 +115,17 @@ impl CommitMachine {
         }
     }
 
-    /// The end of the oldest remnant of a log if retention gives it up, and whether the age limit does.
+    /// If retention allows trimming the log's oldest remnant: its end offset, and whether the age limit is the reason.
     fn expired_end(&mut self, log: LogRef, wall_us: u64) -> Option<(u64, bool)> {
         let state = self.logs.get(log);
         let keep = state.retention;
         let oldest = *self.moved.remnants.get(&log)?.first()?;
-        let elsewhere = self.moved.bytes_behind(log, oldest.end);
-        // The first sum is an upper bound that needs no look at the segments.
+        let elsewhere = self.moved.bytes_above(log, oldest.end);
+        // The sum with `held_bytes` is a cheap upper bound, which often saves scanning the segment table.
         let kept = state.expiry.kept_bytes(keep.bytes);
         let is_surplus = kept > 0
             && elsewhere + state.held_bytes >= kept
-            && elsewhere + self.segments.bytes_behind(state.id, oldest.end) >= kept;
+            && elsewhere + self.segments.bytes_above(state.id, oldest.end) >= kept;
         let is_old = keep.is_expired(oldest.newest_time_us, wall_us) && {
             let end = self.expired_below(log, wall_us);
             let due = &mut self.logs.get_mut(log).expiry.due;
@@ -134,8 +135,8 @@ impl CommitMachine {
         (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 
-    /// How far a log has expired, given that its records here have below `end`, and that its next part here, which
-    /// has not, ends at `next`.
+    /// The offset below which the log has expired, counting its remnants in other directories. In this directory, its
+    /// records below `end` have expired, and its next part, which has not, ends at `next`.
     pub(super) fn expired_elsewhere_below(
         &self,
         log: LogRef,
@@ -148,7 +149,7 @@ impl CommitMachine {
         let mut expired = state.base;
         for remnant in remnants.filter(|it| it.end > state.base && it.end < next) {
             if !state.retention.is_expired(remnant.newest_time_us, wall_us) {
-                // Where a remnant begins is not known.
+                // Only a remnant's end offset is known, so this one may begin right after the last expired one.
                 return if remnant.end <= end {
                     expired
                 } else {
@@ -160,7 +161,8 @@ impl CommitMachine {
         expired.max(end)
     }
 
-    /// Publishes this core's releases and learns those of the others. Never waits: the next call does as well.
+    /// Publishes this core's releases and reads those of the other cores. If the lock is taken, leaves that to the
+    /// next call.
     pub(crate) fn exchange_releases(&mut self, shared: &Mutex<Releases>) {
         let Ok(mut shared) = shared.try_lock() else {
             return;
@@ -169,11 +171,12 @@ impl CommitMachine {
         shared.below.extend(self.moved.unpublished.drain());
         if shared.version != self.moved.known.version {
             self.moved.known.clone_from(&shared);
-            self.reclaim.note_news();
+            self.reclaim.note_change();
         }
     }
 
-    /// Moves the end of the log out of a segment that holds extents: the newest segment is never freed.
+    /// Writes an empty group if the newest segment holds extents. The newest segment is never freed, so this moves the
+    /// end of the core log out of it.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

@@ -11,9 +11,9 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::record;
 use crate::slab::Region;
 
-/// Idle lists kept for use again.
+/// How many empty lists are kept for reuse.
 const SPARE_LISTS: usize = 64;
-/// How many extents ahead the state of a log is fetched.
+/// How many extents ahead of the current one a log's state is prefetched.
 pub(super) const PREFETCH_AHEAD: usize = 12;
 
 /// Extent of a group that is still in memory.
@@ -31,13 +31,13 @@ struct RecentExtent {
 
 /// The extents of one log that are in memory, ascending by offset.
 ///
-/// One for each time the ring's groups list the log, so that letting go of a group takes the oldest ones off
-/// without looking at them. Extents that were cut off stay, empty, at the offset where the log goes on.
+/// There is exactly one entry for each time a group in the ring lists the log, so evicting a group just pops the
+/// oldest entries. To keep it so, truncated extents stay as empty entries at the offset where the log continues.
 #[derive(Debug, Default)]
 pub(crate) struct RecentExtents(VecDeque<RecentExtent>);
 
 impl RecentExtents {
-    /// Cuts the log at `offset`.
+    /// Truncates the log to `offset`.
     pub fn truncate(&mut self, offset: u64) {
         let kept = self.0.partition_point(|it| it.first_offset < offset);
         self.empty_from(kept, offset);
@@ -47,12 +47,12 @@ impl RecentExtents {
         }
     }
 
-    /// The log is empty and goes on at `offset`.
+    /// Empties the log, which continues at `offset`.
     pub fn restart(&mut self, offset: u64) {
         self.empty_from(0, offset);
     }
 
-    /// The first offset held, if any. For who has a disk to read the rest from.
+    /// The first offset in memory, if any. Earlier records must be read from disk.
     #[cfg(any(test, feature = "runtime"))]
     pub fn oldest_offset(&self) -> Option<u64> {
         self.0.front().map(|oldest| oldest.first_offset)
@@ -72,7 +72,7 @@ impl RecentExtents {
         }
     }
 
-    /// Asks the CPU for the place of the next extent.
+    /// Prefetches the slot of the next extent.
     #[inline]
     pub fn prefetch_end(&self) {
         let (first, second) = self.0.as_slices();
@@ -85,18 +85,18 @@ impl RecentExtents {
 
 struct RecentGroup {
     region: Region,
-    /// Logs with records in it, as often as they have extents.
+    /// The log of each record extent in the group; a log may appear several times.
     logs: Vec<LogRef>,
 }
 
 /// The newest durable groups, bounded by bytes.
 pub(crate) struct RecentRing {
     groups: VecDeque<RecentGroup>,
-    /// Number of the oldest group; they are counted through, and round.
+    /// Number of the oldest group. Groups are numbered consecutively, wrapping at `u32::MAX`.
     first: u32,
     held_bytes: usize,
     limit_bytes: usize,
-    /// Lists of groups that had to go, used again.
+    /// The emptied lists of evicted groups, for reuse.
     spare: Vec<Vec<LogRef>>,
 }
 
@@ -116,7 +116,7 @@ impl RecentRing {
         len <= self.limit_bytes
     }
 
-    /// Lets go of as many groups as have to make room for `len` bytes.
+    /// Evicts the oldest groups until `len` more bytes fit.
     pub fn make_room(&mut self, len: usize, logs: &mut LogTable) {
         while self.held_bytes + len > self.limit_bytes {
             let Some(mut oldest) = self.groups.pop_front() else {
@@ -137,7 +137,7 @@ impl RecentRing {
         }
     }
 
-    /// Begins a group there is room for; `add` each of its record extents before the next one begins.
+    /// Adds a group, after `make_room`. Call `add` for each of its record extents before adding the next group.
     pub fn begin(&mut self, region: Region) {
         self.held_bytes += region.len();
         self.groups.push_back(RecentGroup {
@@ -162,14 +162,14 @@ impl RecentRing {
         });
     }
 
-    /// A handle on the bytes of a group; made here, so that groups nobody reads cost no allocation.
+    /// The bytes of a group. The handle is allocated on demand, so that unread groups cost no allocation.
     fn group(&self, number: u32) -> Option<Bytes> {
         let at = number.wrapping_sub(self.first) as usize;
         let group = self.groups.get(at)?;
         Some(Bytes::from_owner(group.region.clone()))
     }
 
-    /// Records `[from, tail)` as far as they are here and fit `max_bytes` (at least one record).
+    /// The records in `from..tail` that are in memory, up to `max_bytes` but at least one.
     pub fn read(
         &self,
         log: &LogState,
@@ -179,7 +179,8 @@ impl RecentRing {
     ) -> Option<ReadBatch> {
         let extents = &log.recent.0;
         let holds = |extent: &RecentExtent| extent.first_offset <= from;
-        // Most readers are at the end, and a search from the middle misses the CPU's cache at every step.
+        // Try the newest extents first: most readers are at the tail, and a binary search misses the CPU cache at
+        // every step.
         let near_end = extents.iter().rev().take(4).position(holds);
         let first = match near_end {
             Some(back) => extents.len() - 1 - back,
@@ -214,7 +215,7 @@ impl RecentRing {
     }
 }
 
-/// Copies out handles to the records of one extent; false when the byte limit was reached.
+/// Adds the records of one extent to `batch` without copying them. Returns false once the byte limit is reached.
 fn take_records(
     group: &Bytes,
     extent: &RecentExtent,
@@ -388,7 +389,8 @@ mod tests {
         rig.group(&[0], 2);
         rig.group(&[1, 0], 1);
         rig.assert_reads(0, 0..4);
-        // Three groups fit: the first goes, and with it three extents, one of them cut and one empty.
+        // The ring holds three groups, so the first is evicted with its three extents: one of them truncated, one
+        // empty.
         rig.group(&[1], 1);
         assert_eq!(rig.logs.get(LogRef(0)).recent.oldest_offset(), Some(1));
         rig.assert_reads(0, 1..4);
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_a_group_goes_round() {
+    fn group_numbers_wrap_around() {
         let mut rig = Rig::new(1, 2);
         rig.ring.first = u32::MAX - 1;
         for _ in 0..5 {

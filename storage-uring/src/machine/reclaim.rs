@@ -1,20 +1,19 @@
-//! Retention and giving segments back: which base rises, which segment can go, what has to be restated first.
+//! The reclaim sweep: applies retention and frees the segments that no log needs.
 //!
-//! A sweep looks at the finished segments from the oldest to the newest, a bounded number of entries a step,
-//! and then begins anew. In each it raises bases whose retention allows it; when nothing in a segment is
-//! needed any more, the state of logs whose newest copy is there is restated at the end of the log; once that
-//! is durable, the segment goes.
+//! A sweep visits the finished segments from oldest to newest, a bounded number of entries (one per log and segment)
+//! per step, and then starts over. In each segment it raises the bases that retention allows. When no records of a
+//! segment are needed, each log whose events there are not yet covered gets a state extent at the end of the core log.
+//! Once those are durable, the segment is freed.
 //!
-//! A segment of which little is needed is rewritten (`rewriting`), and so is one whose logs are
-//! costly to read alone (`regrouping`).
+//! A segment of which little is needed is rewritten (`rewriting`), and so is one whose logs are costly to read alone
+//! (`regrouping`).
 //!
 //! Invariants:
-//! - INV-S5: a segment is given back only when every record in it is below its log's durable base, every
-//!   event in it is covered by a durable restatement in a later segment, and the device has no write for it
-//!   any more: its file is used again;
-//! - INV-S6: one segment at a time is on its way to being given back; the record of freed segments names it
-//!   before its file goes;
-//! - INV-S7: what reclaiming queues never makes an append wait for room in the queue.
+//! - INV-S5: a segment is freed only when every record in it is below its log's durable base, every event in it is
+//!   covered by a durable state extent in a later segment, and no write to it is in flight, since its file may be
+//!   reused;
+//! - INV-S6: one segment is freed at a time, and the `freed` list names it before its file is removed;
+//! - INV-S7: what the sweep queues never makes an append wait for room in the queue.
 
 use super::append::state_name_bytes;
 use super::control::Restated;
@@ -27,41 +26,40 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::{FreedRuns, RUNS_MAX};
 use crate::usage::{LogUse, SegmentTable, SegmentUse};
 
-/// Entries (log and segment) looked at in one step.
+/// Usage entries (one per log and segment) examined in one step.
 pub(super) const STEP_ENTRIES: usize = 1024;
-/// What a step costs beside its entries, in entries.
+/// The fixed cost of a step, counted in entries.
 const STEP_COST: usize = 16;
-/// Restatements queued in one step.
+/// Most state extents queued in one step.
 const STEP_RESTATEMENTS: usize = 256;
 
-/// Where the sweep is.
+/// The state of the reclaim sweep.
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
     freed: FreedRuns,
-    /// Segment on its way to being given back.
+    /// The segment that is being freed.
     pub(super) leaving: Option<u64>,
     pub(super) rewriting: Rewriting,
     pub(super) regroup_after_us: Option<u64>,
     pub(super) is_low_on_space: bool,
     cursor: Cursor,
-    /// Number of the sweep under way.
+    /// Number of the current sweep.
     sweep: u64,
-    /// Since the sweep under way began something was done, or happened that may give the next one something to
-    /// do.
-    has_news: bool,
+    /// Something has changed since the current sweep began, so the next sweep may find work.
+    has_changed: bool,
     /// The last whole sweep found nothing to do, and nothing has happened since.
     is_fruitless: bool,
 }
 
 impl Reclaim {
     /// Something happened that may make a segment unneeded.
-    pub fn note_news(&mut self) {
-        self.has_news = true;
+    pub fn note_change(&mut self) {
+        self.has_changed = true;
         self.is_fruitless = false;
     }
 
-    /// The entries of a segment are others than they were: what the sweep under way knows of it is void.
-    pub fn look_again_at(&mut self, segment: u64) {
+    /// Restarts the sweep's pass over `segment`, whose entries have changed.
+    pub fn restart_pass_over(&mut self, segment: u64) {
         if self.cursor.segment == segment {
             self.cursor = Cursor {
                 segment,
@@ -70,10 +68,10 @@ impl Reclaim {
         }
     }
 
-    fn begin_anew(&mut self) {
+    fn restart_sweep(&mut self) {
         self.cursor = Cursor::default();
         self.sweep += 1;
-        self.is_fruitless = !self.has_news;
+        self.is_fruitless = !self.has_changed;
         self.rewriting.on_sweep_done();
     }
 }
@@ -81,11 +79,11 @@ impl Reclaim {
 /// What one step of the sweep did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Looked at that many entries.
+    /// Examined this many entries.
     Looked(usize),
-    /// The sweep has begun anew.
-    Anew,
-    /// Not now: the queue is long, or the log is ending.
+    /// The sweep reached the newest segment and starts over.
+    Restarted,
+    /// Did nothing: the queue is more than half full, or the core log is closing or has failed.
     Busy,
 }
 
@@ -95,29 +93,29 @@ struct Cursor {
     entry: usize,
     /// Something in the segment is needed.
     is_needed: bool,
-    /// Restatements the segment waits for.
+    /// State extents that must become durable before the segment can be freed.
     missing: usize,
-    /// Something in it is not to be judged now: it is not rewritten either.
+    /// An entry cannot be judged now, so the segment is neither freed nor rewritten.
     is_unsure: bool,
-    /// Bytes of a new file for what is needed of it, about.
+    /// Estimated size of the segment's needed data after a rewrite.
     kept_bytes: u64,
     read_cost: ReadCost,
 }
 
-/// What one entry means for its segment.
+/// What one log still needs from a segment.
 enum Need {
-    /// A log nobody opened, or one whose base is about to rise.
+    /// Cannot be judged now: the log is not open or is damaged, or its base is about to rise.
     Unsure,
-    /// Its records.
+    /// The log needs its records in the segment.
     Needed,
-    /// Its log's state has to be restated first.
+    /// Only the log's events are needed, until a state extent is written for it.
     Restate(LogRef),
-    /// Nothing.
+    /// The log needs nothing in the segment.
     Nothing,
 }
 
 impl CommitMachine {
-    /// Takes over the segments and freed runs recovery found; before the first group.
+    /// Takes over the segments and freed runs that recovery found. Call it before the first append.
     pub fn adopt_segments(&mut self, segments: SegmentTable, freed: FreedRuns) {
         self.segments = segments;
         self.reclaim.freed = freed;
@@ -127,13 +125,13 @@ impl CommitMachine {
     pub fn set_retention(&mut self, log: LogRef, retention: super::Retention) {
         let state = self.logs.get_mut(log);
         let has_bounds = retention.bytes > 0 || retention.age_us > 0;
-        let is_news = has_bounds && state.retention != retention;
+        let has_changed = has_bounds && state.retention != retention;
         if !has_bounds {
             state.expiry.due = 0;
         }
         state.retention = retention;
-        if is_news {
-            self.reclaim.note_news();
+        if has_changed {
+            self.reclaim.note_change();
         }
     }
 
@@ -142,23 +140,23 @@ impl CommitMachine {
         self.logs.get(log).retention
     }
 
-    /// Bytes of records that were not given up, as far as the sweep knows.
+    /// Bytes of untrimmed records, as of the sweep's last pass over each segment.
     pub fn held_bytes(&self) -> u64 {
         self.segments.held_bytes()
     }
 
-    /// Bytes of the files of segments that hold groups. Looks at each of them.
+    /// Total file size of the segments that hold groups. Scans the whole segment table.
     pub fn segment_bytes(&self) -> u64 {
         self.segments.iter().map(|(_, it)| it.file_bytes).sum()
     }
 
-    /// Segments that hold groups.
+    /// Number of segments that hold groups.
     pub fn segment_count(&self) -> usize {
         self.segments.len()
     }
 
-    /// Goes on with the sweep until it begins anew or has looked at `entries` entries; true when it is done
-    /// for now.
+    /// Continues the sweep for about `entries` entries. Returns true if the sweep has ended or must pause, false if it
+    /// should be called again.
     pub fn reclaim(&mut self, wall_us: u64, now_us: u64, entries: usize) -> bool {
         let mut left = entries;
         loop {
@@ -181,16 +179,16 @@ impl CommitMachine {
         if self.is_too_busy_to_reclaim() {
             return Step::Busy;
         }
-        // The segment with the newest durable group holds the end of the log; those behind it are in use.
+        // The segment with the newest durable group, and any later one, may still be written to.
         let finished_below = self.durable_segment;
         let Some(segment) = self.next_segment().filter(|seq| *seq < finished_below) else {
-            self.reclaim.begin_anew();
+            self.reclaim.restart_sweep();
             self.rewrite_next();
-            return Step::Anew;
+            return Step::Restarted;
         };
         if self.reclaim.cursor.segment == 0 {
-            // What happened before is seen by the sweep that begins.
-            self.reclaim.has_news = false;
+            // The sweep that begins here will see every earlier change.
+            self.reclaim.has_changed = false;
         }
         if self.reclaim.cursor.segment != segment {
             self.reclaim.cursor = Cursor {
@@ -198,24 +196,24 @@ impl CommitMachine {
                 ..Cursor::default()
             };
         }
-        Step::Looked(self.look_at_entries(segment, wall_us, now_us))
+        Step::Looked(self.examine_entries(segment, wall_us, now_us))
     }
 
-    /// The record of freed segments is durable and the file is gone.
+    /// Reports that [`Action::Free`] is done: the `freed` list is durable and the segment's file is gone.
     pub fn on_segment_freed(&mut self, segment: u64) {
         self.reclaim.leaving = None;
         self.segments.remove(segment);
         self.stats.segments_freed += 1;
-        self.reclaim.note_news();
+        self.reclaim.note_change();
     }
 
-    /// The record could not be stored: the segment stays for now.
+    /// Reports that the `freed` list could not be stored. The segment stays, and a later sweep tries again.
     pub fn on_free_failed(&mut self) {
         self.reclaim.leaving = None;
-        self.reclaim.note_news();
+        self.reclaim.note_change();
     }
 
-    /// Whether a segment is on its way to being given back, or the sweep may yet find one that can go.
+    /// Whether disk space may soon be freed: a segment is being freed or rewritten, or the sweep may still find one.
     pub fn may_give_back(&self) -> bool {
         let is_rewriting = self.reclaim.rewriting.frees_space();
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
@@ -230,8 +228,8 @@ impl CommitMachine {
         Some(next)
     }
 
-    /// Gives back how many entries it looked at.
-    fn look_at_entries(&mut self, segment: u64, wall_us: u64, now_us: u64) -> usize {
+    /// Examines the next entries of `segment`, and returns how many.
+    fn examine_entries(&mut self, segment: u64, wall_us: u64, now_us: u64) -> usize {
         let Some(found) = self.segments.get_mut(segment) else {
             return 0;
         };
@@ -245,7 +243,7 @@ impl CommitMachine {
             let Some(entry) = self.entry(segment, at) else {
                 break;
             };
-            let (bytes, need) = self.look_at(segment, entry, newest_us, wall_us, now_us);
+            let (bytes, need) = self.examine_entry(segment, entry, newest_us, wall_us, now_us);
             self.segments.set_bytes(segment, at, bytes);
             self.reclaim.cursor.kept_bytes += self.kept_bytes(segment, entry);
             match need {
@@ -257,12 +255,12 @@ impl CommitMachine {
                     self.reclaim.cursor.is_needed = true;
                     self.reclaim.cursor.is_unsure = true;
                 }
-                // Not for a segment that stays anyway.
+                // A state extent would be wasted on a segment that stays anyway.
                 Need::Restate(_) if self.reclaim.cursor.is_needed => {}
                 Need::Restate(log) => {
                     self.reclaim.cursor.missing += 1;
-                    // One that has to wait gives the next sweep something to do.
-                    self.reclaim.note_news();
+                    // If the state extent cannot be queued now, the next sweep must try again.
+                    self.reclaim.note_change();
                     if restated < STEP_RESTATEMENTS && self.restate(log, wall_us, now_us) {
                         restated += 1;
                     }
@@ -282,8 +280,9 @@ impl CommitMachine {
         found.logs.get(at).copied()
     }
 
-    /// Judges one entry; gives back the bytes it counts with from now on.
-    fn look_at(
+    /// Judges one log's entry in a segment. Returns the bytes that the entry counts for from now on, and what the log
+    /// needs.
+    fn examine_entry(
         &mut self,
         segment: u64,
         entry: LogUse,
@@ -304,7 +303,7 @@ impl CommitMachine {
         }
         if entry.end > state.base {
             let given_up = self.expire(log, entry, (segment, newest_us), wall_us, now_us);
-            // Until the raised base is durable its bytes do not count, and are needed all the same.
+            // While the raised base is pending, the entry's bytes no longer count, but the segment must stay.
             let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
             return match (given_up, is_raising) {
                 (true, _) => (0, Need::Unsure),
@@ -325,7 +324,7 @@ impl CommitMachine {
         (0, need)
     }
 
-    /// Raises the base over what a finished segment holds of a log, if its retention says so.
+    /// Trims what a finished segment holds of a log, if retention allows. Returns whether the trim was queued.
     fn expire(
         &mut self,
         log: LogRef,
@@ -341,11 +340,11 @@ impl CommitMachine {
         let (seen_in, overdue) = state.expiry.overdue;
         let overdue = if seen_in == sweep { overdue } else { 0 };
         let left = state.held_bytes.saturating_sub(overdue + entry.bytes);
-        let too_much = || kept > 0 && left + self.moved.bytes_behind(log, entry.end) >= kept;
-        // The log may have grown since this sweep kept something older: what is kept ends a log's turn, so that
-        // the base never passes bytes that still count.
+        let too_much = || kept > 0 && left + self.moved.bytes_above(log, entry.end) >= kept;
+        // Once a sweep has kept a part of a log, it trims no later part, even if the log has grown since. Otherwise
+        // the base would pass bytes that are still counted.
         let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        // Behind overdue bytes the sweep only finds out how much is due.
+        // If earlier expired bytes could not be trimmed, the sweep only adds up how much is due.
         let is_gone = may_go
             && overdue == 0
             && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
@@ -360,11 +359,11 @@ impl CommitMachine {
             return false;
         }
         state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
-        self.reclaim.note_news();
+        self.reclaim.note_change();
         true
     }
 
-    /// The body of a restatement of a log, and the most bytes its extent takes.
+    /// The body of a state extent for the log, and an upper bound on the extent's size.
     pub(super) fn restatement(&self, log: LogRef) -> (Vec<u8>, usize) {
         let state = self.logs.get(log);
         let restated = Restated {
@@ -378,10 +377,10 @@ impl CommitMachine {
         (content, len)
     }
 
-    /// Queues a restatement of a log's state; false when it has to wait.
+    /// Queues a state extent for the log. Returns false if that is not possible now.
     pub(super) fn restate(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> bool {
         let state = self.logs.get(log);
-        // Events on their way are not in the durable state yet.
+        // The extent restates the durable state, so it would omit pending events.
         if state.restating || state.is_in_flux() || state.damage.is_some() {
             return false;
         }
@@ -395,7 +394,7 @@ impl CommitMachine {
         }
         self.count_open();
         self.logs.get_mut(log).restating = true;
-        self.reclaim.note_news();
+        self.reclaim.note_change();
         true
     }
 
@@ -411,8 +410,8 @@ impl CommitMachine {
         let can_go = !is_needed && missing == 0;
         if can_go && self.reclaim.leaving.is_none() && !self.is_being_rewritten(segment) {
             if self.writes_out.reach(segment) {
-                // One of a group that was undone: the next sweep looks again.
-                self.reclaim.note_news();
+                // A write of an undone group is still in flight. The next sweep tries again.
+                self.reclaim.note_change();
             } else {
                 self.free(segment);
             }
@@ -442,10 +441,11 @@ impl CommitMachine {
             return;
         }
         let record = freed.encode(&self.config.uuid, self.config.core);
-        // Should storing it fail, its naming a segment that is still there does no harm: nothing needs it.
+        // If storing the list fails, a later list names a segment that still exists. That is harmless: no log needs
+        // it.
         self.reclaim.freed = freed;
         self.reclaim.leaving = Some(segment);
-        self.reclaim.note_news();
+        self.reclaim.note_change();
         self.outbox.push_back(Action::Free { segment, record });
     }
 }

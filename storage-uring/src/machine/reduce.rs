@@ -1,4 +1,4 @@
-//! What the offline commands write: a log reduced to a range of its records, damaged or not.
+//! Writes for the offline commands: reduces a log, damaged or not, to a range of its records.
 
 use std::ops::Range;
 
@@ -16,8 +16,8 @@ impl CommitMachine {
         self.logs.add_unnamed(id, seed)
     }
 
-    /// Queues, in one group, the event that leaves only `kept` of an idle log and its state after that. `kept`
-    /// is empty, or begins at the base, or ends at the tail.
+    /// Queues, in one group, the event that reduces an idle log to the offsets `kept` and a state extent with the
+    /// result. `kept` must be empty, begin at the base or end at the tail.
     pub(crate) fn reduce(&mut self, log: LogRef, kept: Range<u64>) {
         let state = self.logs.get_mut(log);
         state.damage = None;
@@ -54,7 +54,7 @@ impl CommitMachine {
         self.count_open();
     }
 
-    /// Queues a group, with or without extents: its link fixes where the log ended before this start.
+    /// Queues a group even if it has no extents. Its link records where the core log ended before this run.
     pub(crate) fn force_group(&mut self) {
         self.ensure_room_for_event(0, GROUP_HEADER_BYTES);
     }

@@ -15,7 +15,7 @@ use crate::usage::LogUse;
 /// Regrouping must divide the bytes that readers of single logs read by at least this.
 const LEAST_GAIN: u64 = 3;
 
-/// Device bytes that it takes to read each log of a segment by itself.
+/// Estimated bytes read from the device if each log of a segment is read separately, before and after regrouping.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadCost {
     logs: u32,
@@ -39,7 +39,7 @@ impl ReadCost {
 }
 
 impl CommitMachine {
-    /// Has segments regrouped once their newest record is `delay_us` old; with `None`, as at first, never.
+    /// Regroups segments once their newest record is `delay_us` old. `None`, the default, turns regrouping off.
     #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn regroup_after(&mut self, delay_us: Option<u64>) {
         self.reclaim.regroup_after_us = delay_us;
@@ -52,7 +52,8 @@ impl CommitMachine {
             && !self.segments.is_regrouped(segment)
     }
 
-    /// The delay spares records that retention removes soon. A time far ahead is a wrong clock's, and is not waited for.
+    /// The delay avoids rewriting records that retention will remove soon. A time far in the future comes from a wrong
+    /// clock and also counts as due.
     pub(super) fn is_regrouping_due(&self, newest_us: u64, wall_us: u64) -> bool {
         let has_passed = |delay_us| wall_us.abs_diff(newest_us) >= delay_us;
         !self.space.is_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)

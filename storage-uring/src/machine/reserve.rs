@@ -11,15 +11,15 @@ use crate::format::ALIGN;
 
 /// A reserve segment is sealed after this much, or after a quarter of a smaller segment.
 const RESERVE_SEGMENT_BYTES: u64 = 2 << 20;
-/// The free space that a new reserve segment needs. Limited writes leave it too.
+/// The free disk space that a new reserve segment needs. [`ReserveUse::Limited`] appends must leave this much too.
 pub(crate) const RESERVE_FLOOR_BYTES: u64 = 2 * RESERVE_SEGMENT_BYTES;
 
 /// Why records may be appended although the disk is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReserveUse {
-    /// They are small and soon obsolete, as consumer positions and deletes are.
+    /// The records are small and soon obsolete, like consumer positions and deletes.
     Essential,
-    /// They stay. Such records take at most half a segment until the disk has room again.
+    /// The records are long-lived. Such appends may total half a segment until the disk has room again.
     Limited,
 }
 
@@ -27,24 +27,24 @@ pub enum ReserveUse {
 pub(super) struct Space {
     /// No ordinary segment can be created now.
     pub is_exhausted: bool,
-    /// The newest segment at hand is a reserve segment.
+    /// The newest available segment is a reserve segment.
     is_in_reserve: bool,
     /// The ordinal of the newest reserve segment.
     reserve_ordinal: u64,
-    /// Waiting for space has timed out, so nothing waits again until a segment arrives.
+    /// A wait for space has timed out. Appends fail without waiting until a segment arrives.
     has_timed_out: bool,
     /// Ordinary records were refused since the last ordinary segment arrived.
     has_refused: bool,
-    /// All that waits for the next segment may use the reserve.
+    /// Everything that waits for the next segment is allowed to use the reserve.
     awaits_reserve: bool,
     /// Bytes of [`ReserveUse::Limited`] records since the last ordinary segment arrived.
     limited_bytes: u64,
-    /// `None` if the driver does not tell.
+    /// Free disk space; `None` if the driver has not reported it.
     free_bytes: Option<u64>,
 }
 
 impl CommitMachine {
-    /// A segment is ready.
+    /// Hands the machine a new ordinary segment, which also means that the disk has room again.
     pub fn on_segment_ready(&mut self, segment: ReadySegment) {
         self.ready.push_back(segment);
         self.space = Space {
@@ -67,7 +67,7 @@ impl CommitMachine {
         self.waiting_for_segment_since_us = None;
     }
 
-    /// No further segment can be had now.
+    /// Reports that no further ordinary segment can be created now.
     pub fn on_no_space(&mut self) {
         self.space.is_exhausted = true;
     }
@@ -77,8 +77,8 @@ impl CommitMachine {
         self.space.free_bytes = Some(free_bytes);
     }
 
-    /// Refuses what waits for a segment, because none came in time. Nothing waits again until one comes: what gives
-    /// space back would have to wait behind it.
+    /// Fails the appends that have waited too long for a segment. Until one arrives, later appends fail without
+    /// waiting, so that they do not block the events that free space.
     pub fn give_up_waiting_for_space(&mut self) {
         if self.waiting_for_segment_since_us.take().is_some() {
             let space = &mut self.space;
@@ -88,7 +88,7 @@ impl CommitMachine {
         }
     }
 
-    /// Whether no further ordinary segment can be created. Those at hand may still have room.
+    /// Whether no further ordinary segment can be created. The existing ones may still have room.
     pub fn is_out_of_segments(&self) -> bool {
         self.space.is_exhausted
     }
@@ -128,7 +128,8 @@ impl CommitMachine {
         self.refuse_unless(is_taken)
     }
 
-    /// While space may come back appends wait for it, but not again and again.
+    /// Whether an append may wait for the sweep to free space. Not after such a wait has timed out, nor while the
+    /// reserve is in use.
     fn may_wait_for_space(&self) -> bool {
         let space = &self.space;
         self.may_give_back()
@@ -140,7 +141,7 @@ impl CommitMachine {
         let is_affordable = reserve == ReserveUse::Essential
             || (space.limited_bytes + bytes <= self.config.segment_bytes / 2
                 && (space.free_bytes).is_none_or(|free| free >= bytes + RESERVE_FLOOR_BYTES));
-        // A reserve segment that has no successor must not grow until nothing is left for events.
+        // While no next segment exists, records must not fill the reserve segment and leave no space for events.
         let is_overgrown = space.is_in_reserve
             && self.plan.0 == self.last_ordinal()
             && self.plan.1 > 2 * self.reserve_segment_bytes();
@@ -148,7 +149,7 @@ impl CommitMachine {
             return false;
         }
         if !self.has_room(total, self.room_kept_for_events()) {
-            // Without a prospect of a segment, waiting would only hold up the events behind it.
+            // No reserve segment can be expected, so waiting would only block the events queued later.
             if (self.space.free_bytes)
                 .map_or(self.space.has_timed_out, |it| it < RESERVE_FLOOR_BYTES)
             {
@@ -162,7 +163,7 @@ impl CommitMachine {
         true
     }
 
-    /// Whether the segments at hand have room for an event of `len` bytes; counts a refusal.
+    /// Fails with `DiskFull`, and counts that, unless the available segments have room for an event of `len` bytes.
     pub(super) fn check_space_for_event(&mut self, len: usize) -> Result<(), AppendError> {
         self.refuse_unless(self.has_room(len, 0))
     }
@@ -177,14 +178,16 @@ impl CommitMachine {
         self.check_queue(len).is_ok() && self.has_room(len, 0)
     }
 
-    /// Whether `total` bytes fit the segments at hand when no more can be had, `kept` bytes left free.
+    /// Whether `total` bytes fit the available segments and leave `kept` bytes free. Always true while new segments
+    /// can be created.
     fn has_room(&self, total: usize, kept: u64) -> bool {
         let groups = total / self.config.commit_max_bytes + 2;
         let needed = total as u64 + (groups * 2 * ALIGN) as u64;
         !self.space.is_exhausted || needed.saturating_add(kept) <= self.room_in_segments()
     }
 
-    /// What ordinary records leave of the last segment at hand: a sixteenth, at most 1 MiB, and all of a reserve segment.
+    /// Bytes of the last available segment that ordinary records may not use: a sixteenth, at most 1 MiB, or all of a
+    /// reserve segment.
     fn room_for_events(&self) -> u64 {
         match self.space.is_in_reserve {
             true => self.config.segment_bytes,
@@ -192,7 +195,7 @@ impl CommitMachine {
         }
     }
 
-    /// What records from the reserve leave of it.
+    /// Bytes of the last available segment that only events may use, not even records with a `ReserveUse`.
     fn room_kept_for_events(&self) -> u64 {
         (self.config.segment_bytes / 64).min(256 << 10)
     }
@@ -223,12 +226,12 @@ impl CommitMachine {
         self.current.as_ref().map_or(0, |current| current.ordinal) + self.ready.len() as u64
     }
 
-    /// Whether groups are planned for a segment that is not at hand.
+    /// Whether groups are queued for a segment that does not exist yet.
     fn is_planned_ahead(&self) -> bool {
         self.plan.0 > self.last_ordinal()
     }
 
-    /// Bytes that fit the segments at hand behind what is planned already.
+    /// Bytes that still fit the available segments after all queued groups.
     fn room_in_segments(&self) -> u64 {
         let (last, usable) = (
             self.last_ordinal(),

@@ -1,16 +1,14 @@
-//! Which segments are rewritten without what nobody needs, and what stays of them.
+//! Chooses the segments to rewrite without their obsolete data, and what to keep of them.
 //!
-//! A sweep notes finished segments of which little is needed; when it is done, they are rewritten one after
-//! the other, first those of which the smallest share is needed. One that is not worth it after all is left
-//! alone until less of it is needed.
+//! A sweep collects the finished segments of which little is needed. When it ends they are rewritten one at a time,
+//! the emptiest first. A segment whose rewrite turns out not to pay is left alone until less of it is needed.
 //!
 //! Invariants:
-//! - INV-S8: what a rewriting drops is below its log's durable base, or belongs to a log that was placed
-//!   anew since, or is an event that a durable restatement in a later segment covers;
-//! - INV-S9: one segment at a time is being rewritten; it is not given back meanwhile, and one on its way to
-//!   being given back is not rewritten;
-//! - INV-S10: a rewriting that does not regroup gives back at least as many bytes as it writes, unless a log was
-//!   deleted from the segment.
+//! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
+//!   emptied since, and events that a durable state extent in a later segment covers;
+//! - INV-S9: one segment is rewritten at a time, and a segment is never rewritten and freed at once;
+//! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless a log was deleted from
+//!   the segment.
 
 use super::{Action, CommitMachine, Health};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
@@ -19,30 +17,31 @@ use crate::format::ALIGN;
 use crate::rewrite::{LogNeed, RewriteFault, RewritePlan, RewriteTotals};
 use crate::usage::LogUse;
 
-/// A segment is rewritten when what is needed of it takes at most this share of its file. With a half, disk use stays
-/// below twice what is needed, and no byte is copied for which another is not given back.
+/// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
+/// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// The same for a segment of which a whole log was deleted: retention may never free the rest. On a disk that is
-/// nearly full, even an eighth is worth having, since adding a broker takes only so much from each of the others.
+/// The fraction for a segment from which a whole log was deleted: retention may never free the rest. On a nearly full
+/// disk even an eighth is worth freeing, since a new broker takes over only a small part of each other broker's
+/// shards.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
-/// Segments noted in one sweep; what is noted beyond replaces the fullest.
+/// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
 const NOTED_MAX: usize = 64;
-/// Sweeps that pass after an attempt that failed: what was in its way may take a while to go.
+/// Sweeps to skip after a failed rewrite, since the cause may take a while to clear.
 const PAUSED_SWEEPS: u32 = 8;
 
 /// A segment worth rewriting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Noted {
+struct Candidate {
     segment: u64,
     kept_bytes: u64,
     file_bytes: u64,
-    /// The longest new file that makes a rewriting worth it.
+    /// The largest new file for which the rewrite is worthwhile.
     max_bytes: u64,
     regroups: bool,
 }
 
-impl Noted {
+impl Candidate {
     fn frees_space(&self) -> bool {
         file_bytes_for(self.kept_bytes) <= self.max_bytes
     }
@@ -57,20 +56,20 @@ impl Noted {
 /// What is being rewritten, and what comes next.
 #[derive(Debug, Default)]
 pub(super) struct Rewriting {
-    under_way: Option<Noted>,
-    /// Of the last whole sweep, smallest share last.
-    waiting: Vec<Noted>,
-    /// Of the sweep under way.
-    noted: Vec<Noted>,
+    in_progress: Option<Candidate>,
+    /// Candidates from the last complete sweep, the emptiest last.
+    waiting: Vec<Candidate>,
+    /// Candidates from the current sweep.
+    noted: Vec<Candidate>,
     /// Sweeps until the next attempt, after one that failed.
     paused_sweeps: u32,
 }
 
 impl Rewriting {
-    /// Whether a rewriting that gives space back is in progress or waits.
+    /// Whether a rewrite that frees space is running or queued.
     pub fn frees_space(&self) -> bool {
-        let mut all = self.under_way.iter().chain(&self.waiting);
-        all.any(Noted::frees_space)
+        let mut all = self.in_progress.iter().chain(&self.waiting);
+        all.any(Candidate::frees_space)
     }
 
     pub fn on_sweep_done(&mut self) {
@@ -83,7 +82,7 @@ impl Rewriting {
             .sort_by_key(|noted| std::cmp::Reverse(noted.share()));
     }
 
-    fn note(&mut self, new: Noted) {
+    fn note(&mut self, new: Candidate) {
         if self.noted.len() == NOTED_MAX {
             let fullest = self.noted.iter().enumerate();
             let fullest = fullest.max_by_key(|(_, noted)| noted.share());
@@ -96,16 +95,17 @@ impl Rewriting {
     }
 }
 
-/// Length of a file that holds pieces of `bytes`, at most: its header, frames begun and not filled, padding.
+/// Upper bound on the size of a rewritten file with `bytes` of pieces, including its header, partly filled frames and
+/// padding.
 fn file_bytes_for(bytes: u64) -> u64 {
     let per_frame = (FRAME_BYTES / 2) as u64;
-    // A frame is ended when the next piece does not fit; two of them hold more than one full one.
+    // A frame ends when the next piece does not fit, so frames are on average at least half full.
     let frames = bytes / per_frame + 1;
     SEGMENT_HEADER_BYTES + bytes + frames * (FRAME_HEADER_BYTES + ALIGN) as u64
 }
 
 impl CommitMachine {
-    /// The segment was rewritten, durably, and nobody reads the old file any more.
+    /// Reports that the segment's rewrite is durable and that no read uses the old file any more.
     pub fn on_segment_rewritten(&mut self, segment: u64, totals: &RewriteTotals) {
         let Some(noted) = self.end_rewriting(segment) else {
             return;
@@ -120,16 +120,16 @@ impl CommitMachine {
         if noted.regroups {
             self.segments.mark_regrouped(segment);
         }
-        self.reclaim.look_again_at(segment);
+        self.reclaim.restart_pass_over(segment);
         self.stats.segments_rewritten += 1;
         self.stats.rewrite_copied_bytes += totals.file_bytes;
         self.stats.rewrite_returned_bytes += noted.file_bytes.saturating_sub(totals.file_bytes);
-        self.reclaim.note_news();
+        self.reclaim.note_change();
         self.rewrite_next();
     }
 
-    /// A rewriting came to nothing; the segment is as it was. Without a fault of the segment it is tried again
-    /// some sweeps later.
+    /// Reports that a rewrite failed and left the segment unchanged. If `fault` is `None`, it is retried some sweeps
+    /// later.
     pub fn on_rewrite_failed(&mut self, segment: u64, fault: Option<RewriteFault>) {
         let Some(noted) = self.end_rewriting(segment) else {
             return;
@@ -146,11 +146,11 @@ impl CommitMachine {
                     found.tried_at = noted.kept_bytes;
                 }
             }
-            // Those that wait are only to be regrouped too, and need as much.
+            // The queued rewrites only regroup, so they would need just as much free space.
             Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
                 self.reclaim.rewriting.waiting.clear();
             }
-            // Another may need less.
+            // Another candidate may need less free space.
             Some(RewriteFault::NoRoom) => {}
             None => {
                 self.reclaim.rewriting.waiting.clear();
@@ -165,17 +165,17 @@ impl CommitMachine {
         &mut self.segments
     }
 
-    fn end_rewriting(&mut self, segment: u64) -> Option<Noted> {
-        let under_way = &mut self.reclaim.rewriting.under_way;
-        under_way.take_if(|noted| noted.segment == segment)
+    fn end_rewriting(&mut self, segment: u64) -> Option<Candidate> {
+        let in_progress = &mut self.reclaim.rewriting.in_progress;
+        in_progress.take_if(|noted| noted.segment == segment)
     }
 
     pub(super) fn is_being_rewritten(&self, segment: u64) -> bool {
-        let under_way = &self.reclaim.rewriting.under_way;
-        under_way.is_some_and(|noted| noted.segment == segment)
+        let in_progress = &self.reclaim.rewriting.in_progress;
+        in_progress.is_some_and(|noted| noted.segment == segment)
     }
 
-    /// Bytes of a new file that one log of a segment takes, about.
+    /// Estimated bytes that one log's entry would take in the rewritten segment.
     pub(super) fn kept_bytes(&self, segment: u64, entry: LogUse) -> u64 {
         let Some(log) = self.logs.by_id(entry.log) else {
             let released = self.moved.released_below(entry.log);
@@ -190,15 +190,15 @@ impl CommitMachine {
         }
     }
 
-    /// Whether the disk is nearly full.
+    /// Records whether the disk is nearly full.
     #[cfg(feature = "runtime")]
     pub(crate) fn on_low_space(&mut self, is_low: bool) {
         if !std::mem::replace(&mut self.reclaim.is_low_on_space, is_low) && is_low {
-            self.reclaim.note_news();
+            self.reclaim.note_change();
         }
     }
 
-    /// Notes a segment a sweep went through, when rewriting it is worth it.
+    /// Makes a segment that the sweep has examined a candidate, if rewriting it is worthwhile.
     pub(super) fn consider_rewriting(
         &mut self,
         segment: u64,
@@ -217,41 +217,43 @@ impl CommitMachine {
             (true, false) => KEPT_SHARE_AFTER_DELETION,
             (true, true) => KEPT_SHARE_IN_NEED,
         };
-        let noted = Noted {
+        let mut noted = Candidate {
             segment,
             kept_bytes,
             file_bytes: found.file_bytes,
             max_bytes: found.file_bytes / of * kept,
             regroups,
         };
+        // Regrouping may grow the file, and after a deletion the disk may have no room for that.
+        noted.regroups &= !(found.has_deleted_log && noted.frees_space());
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
-        if is_new && (noted.frees_space() || regroups && is_regrouping_due) {
+        if is_new && (noted.frees_space() || noted.regroups && is_regrouping_due) {
             self.reclaim.rewriting.note(noted);
         }
     }
 
-    /// Begins with the next segment that was noted, if none is being rewritten.
+    /// Starts rewriting the next candidate, unless a rewrite is running.
     pub(super) fn rewrite_next(&mut self) {
         let is_ending = matches!(self.health, Health::Failed(_)) || self.close_requested;
-        while self.reclaim.rewriting.under_way.is_none() && !is_ending {
+        while self.reclaim.rewriting.in_progress.is_none() && !is_ending {
             let Some(noted) = self.reclaim.rewriting.waiting.pop() else {
                 return;
             };
-            // It may have left since it was noted.
+            // The sweep may have begun to free the segment since it became a candidate.
             let is_leaving = self.reclaim.leaving == Some(noted.segment);
             if let Some(plan) = self.plan_rewriting(noted).filter(|_| !is_leaving) {
-                self.reclaim.rewriting.under_way = Some(noted);
+                self.reclaim.rewriting.in_progress = Some(noted);
                 let plan = Box::new(plan);
                 self.outbox.push_back(Action::Rewrite { plan });
             }
         }
     }
 
-    /// What stays of a segment; none when it is not known well enough. A look at a log for each of its logs.
-    fn plan_rewriting(&mut self, noted: Noted) -> Option<RewritePlan> {
+    /// Decides what to keep of each log in the segment. `None` if the segment cannot be rewritten safely now.
+    fn plan_rewriting(&mut self, noted: Candidate) -> Option<RewritePlan> {
         let segment = noted.segment;
         let found = self.segments.get(segment)?;
-        // It may have been noted by two sweeps, and rewritten after the first.
+        // Two sweeps may have chosen the segment, and the first rewrite may be done already.
         let is_as_noted = found.file_bytes == noted.file_bytes
             && !(noted.regroups && self.segments.is_regrouped(segment));
         let is_written = segment >= self.durable_segment || self.writes_out.reach(segment);
@@ -282,7 +284,7 @@ impl CommitMachine {
             logs,
             file_bytes: found.file_bytes,
             expected_bytes: file_bytes_for(noted.kept_bytes),
-            max_bytes: match noted.regroups && !(found.has_deleted_log && noted.frees_space()) {
+            max_bytes: match noted.regroups {
                 // Each extent gains the header of a piece, so the file may grow.
                 true => file_bytes_for(found.file_bytes + found.file_bytes / 4),
                 false => noted.max_bytes,
@@ -299,7 +301,7 @@ mod tests {
     fn the_emptiest_come_first_and_the_fullest_are_left_out() {
         let mut rewriting = Rewriting::default();
         for segment in 1..=NOTED_MAX as u64 + 10 {
-            rewriting.note(Noted {
+            rewriting.note(Candidate {
                 segment,
                 kept_bytes: 1000 - segment,
                 file_bytes: 1 << 20,
@@ -307,7 +309,7 @@ mod tests {
                 regroups: false,
             });
         }
-        rewriting.note(Noted {
+        rewriting.note(Candidate {
             segment: 500,
             kept_bytes: 999,
             file_bytes: 1 << 20,

@@ -1,16 +1,16 @@
-//! Which segments the device still has writes for.
+//! Tracks which segments have writes in flight.
 //!
-//! A group that was undone may leave writes behind that take long: until the last of them has answered it may
-//! still change the file it was for.
+//! An undone group may leave slow writes behind. Until the last of them completes, the segment's file may still
+//! change.
 
 use super::Action;
 
-/// Writes handed out and not answered, counted by segment. Few segments are written at once.
+/// The number of writes in flight for each segment. A list suffices: few segments are written at once.
 #[derive(Debug, Default)]
-pub(super) struct WritesOut(Vec<(u64, u32)>);
+pub(super) struct WritesInFlight(Vec<(u64, u32)>);
 
-impl WritesOut {
-    /// Notes an action that is handed out.
+impl WritesInFlight {
+    /// Counts a write action that is handed to the driver.
     pub fn begin(&mut self, action: &Action) {
         let Action::Write { segment, .. } = action else {
             return;
@@ -21,7 +21,7 @@ impl WritesOut {
         }
     }
 
-    /// Notes that an action was answered.
+    /// Counts a write action as completed.
     pub fn end(&mut self, action: &Action) {
         let Action::Write { segment, .. } = action else {
             return;

@@ -1,4 +1,4 @@
-//! Property: whatever is appended, in whatever order writes finish, the logs are the plain lists.
+//! Property: whatever is appended, and in whatever order writes finish, each log equals a plain list of its records.
 
 use proptest::prelude::*;
 
@@ -61,7 +61,7 @@ fn run(steps: Vec<Step>, options: SimOptions) {
                 }
             }
             Step::Truncate { shard, back } => {
-                // On a quiet log, as a follower does; then the shadow is exact.
+                // Truncate only an idle log, as a follower does, so that the expected content is exact.
                 sim.settle();
                 let log = sim.log(shard);
                 let to = sim.machine.tail(log).saturating_sub(back);

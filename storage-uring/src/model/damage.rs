@@ -82,7 +82,7 @@ fn a_flipped_payload_bit_refuses_its_log_and_no_other() {
     let mut rng = Rng(12);
     let sim = written(&mut rng);
     let mut images = sim.durable.clone();
-    // Group 9 holds one append of shard 1 or 0; flip a bit near its end.
+    // Group 9 holds one append of shard 0 or 1; flip a bit near its end.
     let (at, used) = groups(&images[&1])[9];
     images.get_mut(&1).expect("exists")[at + used - 30] ^= 4;
     let recovered = recover(images.clone());
@@ -110,8 +110,8 @@ fn a_lost_durable_header_refuses_the_logs_that_cannot_be_proven_whole() {
     images.get_mut(&1).expect("exists")[at..at + 512].fill(0);
     let recovered = recover(images);
     let is_refused = |shard: u32| recovered.logs[&shard].0.damage.is_some();
-    // One of the busy shards wrote in the lost group and has a gap; the other goes on without one; the
-    // quiet shard wrote nothing since, so nobody can tell.
+    // One of the busy shards wrote in the lost group and has a gap; the other continues without one. The quiet shard
+    // wrote nothing later, so nothing proves it complete.
     assert_ne!(is_refused(0), is_refused(1));
     assert!(is_refused(2));
 }
@@ -139,7 +139,7 @@ fn the_last_group_with_a_flipped_bit_is_refused_on_every_start() {
                 "flip at {flip}, epoch {epoch}"
             );
             assert_eq!(recovered.cuts, 0);
-            // Another log goes on writing; the verdict on this one must not change.
+            // Another log keeps writing; the verdict on this one must not change.
             let mut next = Sim::start(SimOptions::default(), recovered, epoch);
             let log = next
                 .machine
@@ -230,10 +230,10 @@ fn a_file_that_is_shorter_than_the_log_in_it_is_damage_the_oldest_included() {
     }
 }
 
-/// A lost group whose segment's end nobody tells, because the next segment begins with garbage: what lies
-/// behind it was durable, and is not cut as the rest of an unfinished end.
+/// A group is lost in a segment whose end no link names, because the next segment begins with garbage. The groups
+/// after it were durable, and must not be cut as a torn tail.
 #[test]
-fn groups_behind_a_lost_one_are_looked_at_without_a_link_to_their_end() {
+fn groups_after_a_lost_one_are_scanned_without_a_link_to_their_end() {
     let mut rng = Rng(16);
     let sim = written(&mut rng);
     let used: Vec<u64> = sim

@@ -1,10 +1,10 @@
 //! Random damage to copies of a log, judged by an independent oracle.
 //!
-//! For every copy: no panic; a log that is not refused holds exactly what it held after the last group that
-//! recovery kept; a group is only left off the end if nothing that is left vouches for it; no record is read
-//! that was not at that offset at some time; and every start decides the same.
+//! For every copy: no panic; a log that is not refused holds exactly what it held after the last group that recovery
+//! kept; a group is dropped from the end only if no remaining group vouches for it; no record is read that was not at
+//! that offset at some time; and every start decides the same.
 //!
-//! `FELIX_DAMAGED_COPIES=1000` makes that many instead of the suite's share.
+//! `FELIX_DAMAGED_COPIES=1000` sets the number of copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,15 +27,15 @@ struct Whole {
 type States = BTreeMap<u32, (u64, Vec<Vec<u8>>)>;
 
 pub(super) struct Original {
-    /// What is damaged; some segments may be rewritten.
+    /// The images that get damaged; some segments may be rewritten.
     pub images: Images,
-    /// The same before segments were rewritten.
+    /// The images before any segment was rewritten.
     as_written: Images,
     groups: Vec<Whole>,
-    /// After group n at index n; index 0 is the empty log.
+    /// The logs' states after group n, at index n; index 0 is the empty log.
     after: Vec<States>,
-    /// Every record a log ever had, by log and offset: one that was cut off again within its group is in no
-    /// state after a group.
+    /// Every record that a log ever had, by log and offset. A record truncated within its own group appears in none of
+    /// the `after` states.
     ever: BTreeSet<(u32, u64, Vec<u8>)>,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn written(rng: &mut Rng, rewrites: bool) -> Original {
             let base = log.tail() - kept;
             rig.control(shard, Op::Base(base));
         }
-        // Restatements come before the groups are counted.
+        // Let the sweep write its state extents before the groups are counted.
         for _ in 0..4 {
             rig.settle();
             rig.sim.machine.reclaim(0, rig.sim.now_us, usize::MAX);
@@ -142,7 +142,7 @@ pub(super) fn damage(images: &mut Images, rng: &mut Rng) -> String {
         .unwrap_or(0)
         + 1;
     let image = images.get_mut(&segment).expect("exists");
-    // Mostly where something is.
+    // Mostly damage the used part of the file.
     let bound = if rng.below(8) == 0 {
         image.len()
     } else {
@@ -223,8 +223,8 @@ fn judge(original: &Original, copy: &Images, what: &str, outcomes: &mut Outcomes
     for shard in 0..SHARDS {
         let expected = original.after[kept].get(&shard);
         let Some((seed, records)) = recovered.logs.get(&shard) else {
-            // Nobody knows a log all of whose records lie in a place that cannot be read, or in missing oldest
-            // segments; that is what the report of the damage is for.
+            // Recovery cannot see a log that lies wholly in unreadable data or in missing oldest segments. It can only
+            // report the damage.
             let oldest = copy.keys().next() > original.images.keys().next();
             let is_excused = expected.is_none() || oldest || recovered.damages > 0;
             assert!(is_excused, "log {shard} has vanished; {}", detail());

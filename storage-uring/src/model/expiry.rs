@@ -19,7 +19,7 @@ fn append(sim: &mut Sim, shard: u32, time_us: u64) {
     sim.settle();
 }
 
-/// Young records of another log fill the segment.
+/// Fills the current segment with recent records of another log.
 fn finish_segment(sim: &mut Sim) {
     let segment = sim.machine.durable_segment();
     while sim.machine.durable_segment() == segment {

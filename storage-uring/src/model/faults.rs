@@ -17,7 +17,7 @@ fn outcomes(sim: &mut Sim) -> Vec<Result<(), CommitError>> {
         .collect()
 }
 
-/// Ten appends to shard 0 wait, one failure, and then everything works again, for the device.
+/// One failure hits ten pending appends to shard 0. The core log stays failed although the device works again.
 fn a_failure_is_final(flush: bool) {
     let options = SimOptions {
         flush,
@@ -168,7 +168,7 @@ fn a_write_without_space_is_undone_and_heals() {
             sim.machine
                 .on_write_done(write_id(&first), &first, Err(errno), 0);
         }
-        // The answer of the undone second group comes late and means nothing.
+        // The late result of the undone second group is ignored.
         sim.machine
             .on_write_done(write_id(&later.action), &later.action, Ok(4096), 0);
         let answers = outcomes(&mut sim);
@@ -185,7 +185,7 @@ fn a_write_without_space_is_undone_and_heals() {
         for shadow in sim.shadows.values_mut() {
             shadow.submitted.truncate(shadow.acknowledged as usize);
         }
-        // A power cut now: the undone group behind the hole must not come back as more than submitted.
+        // After a power cut now, the undone group after the hole must not look like damage.
         assert_eq!(recover(sim.durable.clone()).damages, 0);
         sim.append(0, &[payload(&mut rng, 50)]);
         sim.append(1, &[payload(&mut rng, 60)]);
@@ -199,7 +199,7 @@ fn a_write_without_space_is_undone_and_heals() {
     }
 }
 
-/// No segment can be had, and nothing can be given back.
+/// No segment can be created, and none can be freed.
 fn no_space(sim: &mut Sim) {
     sim.machine.on_no_space();
     for _ in 0..2 {
@@ -260,7 +260,7 @@ fn what_waits_for_a_segment_that_never_comes_is_answered() {
     sim.append(0, &[payload(&mut rng, 10)]);
     sim.settle();
     sim.give_segments = false;
-    // Not known to be full yet: the queue takes more than the segments hold.
+    // The machine does not know yet that the disk is full, so it queues more than the segments hold.
     for _ in 0..30 {
         let record = payload(&mut rng, 8000);
         sim.append(0, &[record]);
@@ -348,7 +348,7 @@ fn a_record_above_the_bound_of_a_read_comes_alone() {
     assert_eq!(read(11).next_offset, 3);
 }
 
-/// The first pending write finds no space, after all.
+/// Fails the first pending write with ENOSPC.
 fn refuse_first_write(sim: &mut Sim) -> Action {
     let Pending { action, .. } = sim.pending.remove(0);
     let id = write_id(&action);
@@ -368,7 +368,8 @@ fn a_batch_behind_an_undone_truncation_is_not_stored_in_part() {
     let machine = &mut sim.machine;
     let cut = machine.push_control(log, ControlEvent::Truncate(1), 7, 0, 0);
     assert_eq!(cut, Ok(()));
-    // These are undone with it, though the tail they leave, 4, lies among their offsets.
+    // This batch is undone with the truncation. The restored tail, 4, lies among its offsets, but none of it is
+    // stored.
     assert_eq!(machine.append(log, 1, 7, 0, records(6), 0), Ok(1..7));
     sim.pump();
     refuse_first_write(&mut sim);
@@ -377,7 +378,7 @@ fn a_batch_behind_an_undone_truncation_is_not_stored_in_part() {
 }
 
 #[test]
-fn what_a_cut_on_its_way_drops_counts_as_durable_no_more() {
+fn records_under_a_pending_truncation_do_not_count_as_durable() {
     let mut sim = Sim::new(SimOptions::default());
     let log = sim.log(0);
     let records = |text: &'static str, count: usize| vec![text.as_bytes(); count].into_iter();
@@ -389,7 +390,7 @@ fn what_a_cut_on_its_way_drops_counts_as_durable_no_more() {
         (machine.durable_tail(log), machine.is_settled(log)),
         (20, true)
     );
-    // Cut at 10; what is appended behind it has the offsets of what is cut.
+    // Truncate to 10; the records appended afterwards reuse the truncated offsets.
     let cut = |machine: &mut CommitMachine, event, count| {
         assert_eq!(machine.push_control(log, event, 7, 0, 0), Ok(()));
         assert!(!machine.is_settled(log), "{event:?}");
@@ -402,7 +403,7 @@ fn what_a_cut_on_its_way_drops_counts_as_durable_no_more() {
     assert_eq!(machine.read_recent(log, 10, 100), None, "an old one");
     let read = machine.read_recent(log, 8, 100).expect("is there");
     assert_eq!((read.next_offset, &read.records[1][..]), (10, &b"old"[..]));
-    // A second cut and the start of a flight between them change nothing of that.
+    // The durable tail stays at 10 when the first truncation is in flight and a second one is queued.
     sim.pump();
     cut(&mut sim.machine, ControlEvent::Truncate(12), 3);
     assert_eq!(seen(&sim.machine), (10, 10));
@@ -410,7 +411,7 @@ fn what_a_cut_on_its_way_drops_counts_as_durable_no_more() {
     let first_is_durable = sim.machine.read_recent(log, 10, 100);
     assert_eq!(
         first_is_durable, None,
-        "never above a cut while one is on its way"
+        "never above a cut while one is in flight"
     );
     sim.settle();
     assert_eq!(
@@ -419,7 +420,7 @@ fn what_a_cut_on_its_way_drops_counts_as_durable_no_more() {
     );
     let read = sim.machine.read_recent(log, 9, 100).expect("is there");
     assert_eq!(&read.records[1][..], b"new");
-    // A new start drops everything; undone, it has dropped nothing.
+    // A pending *place* event hides all records; after it is undone they are all back.
     cut(&mut sim.machine, ControlEvent::Place(5), 9);
     assert_eq!((sim.machine.tail(log), seen(&sim.machine)), (14, (0, 0)));
     sim.pump();
@@ -439,7 +440,7 @@ fn a_batch_whose_first_group_stays_is_stored_in_part() {
     let batch: Vec<_> = (0..4).map(|_| payload(&mut rng, 9000)).collect();
     sim.append(0, &batch);
     sim.pump();
-    assert_eq!(sim.pending.len(), 2, "two groups are on their way");
+    assert_eq!(sim.pending.len(), 2, "two groups are in flight");
     sim.pending.swap(0, 1);
     refuse_first_write(&mut sim);
     sim.settle();
@@ -456,7 +457,7 @@ fn an_interrupted_start_does_not_bring_back_what_was_undone() {
     sim.settle();
     sim.append(0, &[payload(&mut rng, 200)]);
     sim.pump();
-    // All of it is on the medium all the same.
+    // The undone group reaches the medium completely, despite the error.
     let undone = refuse_first_write(&mut sim);
     sim.store(&undone);
     if let Some(shadow) = sim.shadows.get_mut(&0) {
@@ -478,8 +479,8 @@ fn an_interrupted_start_does_not_bring_back_what_was_undone() {
     }
 }
 
-/// Two attempts at the same groups find no space for the first of them, of which all but the header is on the
-/// medium; the others are whole. Then the power is cut during a third.
+/// Two attempts to write four groups fail with ENOSPC on the first group, which reaches the medium without its header;
+/// the other three are complete. Then the power is cut during a third attempt.
 #[test]
 fn groups_undone_twice_are_no_damage() {
     let mut rng = Rng(29);
@@ -524,7 +525,7 @@ fn groups_undone_twice_are_no_damage() {
 }
 
 #[test]
-fn a_segment_without_a_group_goes_with_the_garbage_behind_it() {
+fn a_segment_without_a_group_is_removed_with_the_garbage_after_it() {
     let mut garbage = blank_segment(2, 1);
     garbage[4096..5000].fill(0x55);
     let mut short = blank_segment(1, 1);

@@ -1,5 +1,5 @@
-//! Groups whose checksums all match and that no build of this program wrote: what cannot be read is damage,
-//! and no number in them stops a recovery or a machine.
+//! Forged groups with valid checksums: an unreadable extent is damage, and no value of a field makes recovery or the
+//! machine panic.
 
 use super::{payload, recover, write_id, Images, Rng, Sim, SimOptions, UUID};
 use crate::format::body;
@@ -8,7 +8,7 @@ use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::ALIGN;
 use crate::machine::{Control, ControlEvent, LogSeed};
 
-/// Changes every extent of one kind with its header and body, and seals its group anew.
+/// Applies `change` to the header and body of every extent of one kind, and recomputes the group's checksums.
 fn forge(
     images: &mut Images,
     kind: ExtentKind,
@@ -101,7 +101,7 @@ fn the_last_number_an_event_can_have_is_no_end() {
         let event = ControlEvent::Accept(generation);
         assert_eq!(sim.machine.push_control(log, event, 7, 0, 99), Ok(()));
     };
-    // Undone, it leaves the number as it was.
+    // An undone event leaves the event count as it was.
     accept(&mut sim, 3);
     sim.pump();
     let action = sim.pending.remove(0).action;

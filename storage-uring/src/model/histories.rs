@@ -1,8 +1,8 @@
-//! Property: whatever happens to logs, in whatever order writes finish, and however often the power is cut,
-//! they are the plain lists of the contract.
+//! Property: whatever happens to logs, in whatever order writes finish, and however often the power is cut, they match
+//! the reference model.
 //!
-//! `FELIX_HISTORIES=10000` runs that many instead of the suite's share; `FELIX_HISTORIES_SEED` names the
-//! first seed (a failure names its own).
+//! `FELIX_HISTORIES=10000` sets the number of histories; `FELIX_HISTORIES_SEED` the first seed (a failure prints its
+//! own).
 
 use super::count;
 use crate::sim::{run_history, HistoryCounts};

@@ -1,4 +1,5 @@
-//! A start with indexes against one that reads everything. Power cuts with indexes are in `Rig::check_cut`.
+//! Compares a recovery that uses segment indexes with one that reads everything. Power cuts with indexes are in
+//! `Rig::check_cut`.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ fn scan(images: &Images, indexes: &Images) -> CoreScan {
     )
 }
 
-/// Everything a start decides, but for which extents the logs' sparse indexes name.
+/// Everything that recovery decides, except which extents the logs' sparse indexes name.
 fn outcome(images: &Images, indexes: &Images) -> impl PartialEq {
     let found = recover_indexed(images.clone(), Since::epoch(UNKNOWN_EPOCH), indexes);
     let logs = found.logs.into_values().map(|(mut seed, records)| {
@@ -113,7 +114,7 @@ fn torn_foreign_and_contradicting_indexes_are_not_used() {
     }
 }
 
-/// Damage below the file system leaves the indexes in force.
+/// Damage below the file system does not change a file's stamp, so recovery still trusts its index.
 #[test]
 fn hidden_damage_yields_no_wrong_record_and_the_scrub_finds_it() {
     let mut failed_reads = 0;

@@ -1,8 +1,7 @@
-//! The log contract with everything in it: appends, truncate, place, base, accept, begin, against plain
-//! values, with power cuts at any moment.
+//! Checks appends and all control events against a reference model, with power cuts at any moment.
 //!
-//! Every step of a log gives one more *version* of it. What a power cut leaves must be exactly one version,
-//! not older than the last acknowledged one, and must be the same on a second start.
+//! Every operation on a log gives one more *version* of it. What a power cut leaves must be exactly one version, not
+//! older than the last acknowledged one, and must be the same on a second start.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -13,7 +12,7 @@ use super::{name, payload, recover, Recovered, Rng, Sim, SimOptions};
 use crate::error::AppendError;
 use crate::machine::{ControlEvent, LogRef, LogSeed};
 
-/// One log, plainly.
+/// The reference model of one version of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plain {
     pub base: u64,
@@ -163,7 +162,7 @@ impl World {
         self.seen = self.sim.completions.len();
     }
 
-    /// What recovery made of a log is one of the versions that may be.
+    /// Checks that each recovered log is its last acknowledged version or a later one.
     pub fn check(&self, recovered: &Recovered) {
         assert_eq!(recovered.damages, 0, "{}", recovered.notes);
         for (shard, versions) in &self.logs {
@@ -200,7 +199,7 @@ impl World {
         }
     }
 
-    /// Starts over what a power cut left; the versions found are the only ones from then on.
+    /// Cuts the power and restarts. Each log's recovered version becomes its only one.
     pub fn restart(&mut self, options: SimOptions, rng: &mut Rng, keep: u64, epoch: u64) {
         let recovered = recover(self.sim.cut_power(|_, _| rng.below(16) < keep));
         self.check(&recovered);
@@ -377,7 +376,7 @@ fn a_lost_event_refuses_its_log_and_no_other() {
     let at = at.expect("written").next_multiple_of(4096);
     world.control(0, ControlEvent::Accept(9));
     world.sim.settle();
-    // Both go on without a gap in their offsets.
+    // Both logs continue without a gap in their offsets.
     world.append(0, &[payload(&mut rng, 100)]);
     world.append(1, &[payload(&mut rng, 100)]);
     world.sim.settle();

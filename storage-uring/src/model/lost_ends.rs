@@ -1,4 +1,5 @@
-//! The end of a log that is lost with its file: the files made ahead of it, and the length it was made with, tell.
+//! A core log that loses its last segment or part of it. The blank segments created ahead, and the length in the
+//! header, reveal the loss.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use crate::recovery::scan::Since;
 
 const SHARDS: u32 = 3;
 
-/// Logs over several segments, made by one start, with blank segments made ahead.
+/// Logs over several segments, written in one run, with two blank segments created ahead.
 fn written() -> (Sim, u64) {
     let mut rng = Rng(23);
     let mut sim = Sim::new(SimOptions::default());
@@ -32,7 +33,7 @@ fn written() -> (Sim, u64) {
     (sim, newest)
 }
 
-/// Each log is whole or refused.
+/// Checks that damage is reported, and that each log is complete or refused.
 fn check(sim: &Sim, found: &Recovered, what: &str) {
     assert!(
         found.damages > 0,
@@ -52,8 +53,8 @@ fn check(sim: &Sim, found: &Recovered, what: &str) {
     }
 }
 
-/// The first start of them judges what `last_epoch` left; then come one that writes nothing, one whose only group
-/// is torn, and two that write.
+/// Recovers what `last_epoch` left, then restarts four times: once without writing, once with a torn group, and twice
+/// with writes. The same logs must be refused each time.
 fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str) {
     let mut marks = BTreeSet::new();
     let mut found = recover_since(images, Since::epoch(last_epoch));
@@ -72,7 +73,7 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
         next.pump();
         let mut images = next.durable.clone();
         if writes {
-            // A log that begins behind the loss.
+            // A new log, which begins after the loss.
             next.append(SHARDS + start as u32, &[vec![7; 9000]]);
             next.pump();
             images = next.cut_power(|_, sector| sector > 2);
@@ -116,7 +117,7 @@ fn lost_segments_before_blank_ones_are_damage_at_every_start() {
             images.remove(&(newest - lost));
         }
         start_again_and_again(&sim, images, 1, &format!("the newest {count} lost"));
-        // However many of the blank ones are left.
+        // The loss is detected even if only one of the blank segments is left.
         let mut images = sim.durable.clone();
         images.retain(|seq, _| *seq <= newest - count || *seq == newest + 2);
         start_again_and_again(
@@ -126,7 +127,7 @@ fn lost_segments_before_blank_ones_are_damage_at_every_start() {
             &format!("the newest {count} and a blank lost"),
         );
     }
-    // Nothing but a blank one is left: no log is known, but the loss is.
+    // Only blank segments are left: no log is found, but the loss is still reported.
     let mut images = sim.durable.clone();
     images.retain(|seq, _| *seq > newest);
     assert!(recover_since(images, Since::epoch(1)).damages > 0);
@@ -171,7 +172,8 @@ fn a_newest_segment_that_is_shorter_than_it_was_made_is_damage_at_every_start() 
     }
 }
 
-/// What a start does to the segments of the one before, in any part, is no damage.
+/// Recovery shortens and removes segments of the previous run. Even if it is interrupted, that must not look like
+/// damage.
 #[test]
 fn segments_that_a_start_shortened_or_removed_are_no_damage() {
     let (sim, newest) = written();
@@ -189,17 +191,17 @@ fn segments_that_a_start_shortened_or_removed_are_no_damage() {
         found
     };
     let found = whole(sim.durable.clone(), 1, "as it was left");
-    // The next start has its epoch, and died when it had settled.
+    // The next start raised the epoch, finished its recovery and crashed.
     let settled = found.images.clone();
     assert!(settled[&newest].len() < SEGMENT_BYTES as usize);
     whole(settled.clone(), 2, "settled");
-    // It died in the middle: blank ones go newest first.
+    // That start crashed while it removed the blank segments, newest first.
     for left in 0..=2 {
         let mut images = sim.durable.clone();
         images.retain(|seq, _| *seq <= newest + left);
         whole(images, 2, "settled in part");
     }
-    // A later start has numbers behind those of the blank ones that are gone, or the same ones again.
+    // A later run's segments either reuse the numbers of the removed blank ones or continue after them.
     for first in [newest + 1, newest + 3] {
         let mut images = settled.clone();
         images.insert(first, blank_segment(first, 2));
@@ -224,7 +226,7 @@ fn segments_under_each_others_names_are_damage_and_stay() {
             let images = exchanged(*one, *other);
             let what = format!("{one} and {other} exchanged");
             if *one > newest {
-                // Nothing was ever in them.
+                // Both segments are blank, so nothing is lost.
                 assert_eq!(recover_since(images, Since::epoch(1)).damages, 0);
                 continue;
             }

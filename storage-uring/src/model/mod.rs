@@ -1,8 +1,7 @@
-//! Tests over the model device of [`crate::sim`] that cut its power at every boundary of a script or damage
-//! its bytes.
+//! Tests over the model device of [`crate::sim`], which cut the power at every step of a script or damage the stored
+//! bytes.
 
 mod against_plain;
-mod anew;
 mod commit_offsets;
 mod damage;
 mod damaged_copies;
@@ -17,6 +16,7 @@ mod lost_ends;
 mod power_cut;
 mod reclaim;
 mod regrouping;
+mod reset;
 mod rewriting;
 mod rewritten_damage;
 mod scattered;
@@ -36,7 +36,7 @@ fn scan(images: &Images) -> CoreScan {
     scan_since(images, Since::epoch(UNKNOWN_EPOCH))
 }
 
-/// A count from the environment, for runs by hand that are larger than the suite's.
+/// The number in the environment variable `variable`, for longer runs by hand; the second argument if it is unset.
 pub fn count(variable: &str, of_the_suite: u64) -> u64 {
     let set = std::env::var(variable).ok();
     set.map_or(of_the_suite, |text| {

@@ -1,7 +1,7 @@
-//! Power cuts: acknowledged within recovered within submitted, at every boundary of a script and for many
-//! survivor sets.
+//! Power cuts after every step of a script, with many sets of surviving sectors. What is recovered must include all
+//! that was acknowledged, and nothing that was not submitted.
 //!
-//! `FELIX_POWER_CUTS=100000` samples that many survivor sets instead of the suite's share.
+//! `FELIX_POWER_CUTS=100000` sets the number of sampled sets.
 
 use super::{count, payload, Rng, SimOptions};
 use crate::sim::plain::Op;
@@ -10,7 +10,7 @@ use crate::sim::rig::{Rig, LEADERS};
 /// Lengths that cross sectors, blocks and transfers.
 const LENGTHS: [usize; 10] = [0, 1, 100, 511, 513, 3000, 4096, 9000, 12_000, 40];
 
-/// What was done at the boundaries of a script.
+/// Counts of the power cuts that were checked.
 #[derive(Default)]
 struct Cuts {
     boundaries: u64,
@@ -20,7 +20,7 @@ struct Cuts {
     rewritten: u64,
 }
 
-/// Cuts the power now: nothing, everything, each write alone, and sampled sector sets.
+/// Checks a power cut now, with these survivors: nothing, everything, each write alone, and sampled sets of sectors.
 fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     let mut check =
         |rig: &Rig, rng: &mut Rng, survives: &mut dyn FnMut(usize, usize, &mut Rng) -> bool| {
@@ -37,7 +37,7 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     for alone in 0..rig.sim.pending.len() {
         check(rig, rng, &mut |at, _, _| at == alone);
         check(rig, rng, &mut |at, _, _| at != alone);
-        // The first sector alone, and all but the first: header and body apart.
+        // Only the write's first sector survives, or all but that: the header without the body, and the reverse.
         check(rig, rng, &mut |at, sector, _| at == alone && sector == 0);
         check(rig, rng, &mut |at, sector, _| at != alone || sector != 0);
     }
@@ -55,7 +55,7 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     cuts.boundaries += 1;
 }
 
-/// What was cut stays cut when a new start goes on from there, and its power is cut, too.
+/// Restarts on a recovery, appends, and cuts the power again: what the first recovery cut must not come back.
 fn go_on(rig: &Rig, recovered: super::Recovered, rng: &mut Rng) {
     let mut next = Rig::start(rig.options, recovered, 2);
     for shard in 0..3 {
@@ -67,12 +67,12 @@ fn go_on(rig: &Rig, recovered: super::Recovered, rng: &mut Rng) {
     next.restart(rng);
 }
 
-/// Rewrites segments of which little is needed; the power is cut while the next ones are on their way.
+/// Trims the logs and rewrites segments, then cuts the power while the sweep's writes are in flight.
 fn rewrite(rig: &mut Rig, rng: &mut Rng, cuts: &mut Cuts) {
     for shard in 0..3 {
         let log = &rig.logs.entry(shard).or_default().submitted;
         let (base, tail) = (log.base, log.tail());
-        // Of one log more is kept than of the others.
+        // Each log keeps a different share of its records.
         let kept = (tail - base) / (8 >> shard);
         rig.control(shard, Op::Base(tail - kept));
     }
@@ -83,7 +83,7 @@ fn rewrite(rig: &mut Rig, rng: &mut Rng, cuts: &mut Cuts) {
     cut_everywhere(rig, rng, 1, cuts);
 }
 
-/// The script: publishes over three logs that roll segments, and between them every event a log has.
+/// One step of the script: appends to three logs that fill several segments, with every kind of event in between.
 fn scripted(rig: &mut Rig, rng: &mut Rng, step: u64) {
     let shard = rng.below(3) as u32;
     let log = &rig.logs.entry(shard).or_default().submitted;
@@ -136,7 +136,7 @@ fn run(options: SimOptions, seed: u64, steps: u64, samples: u64) -> Cuts {
     cuts
 }
 
-/// All survivor sets of all ways to write: O_DSYNC and flushes, one to four commits in flight.
+/// Runs the script with O_DSYNC and with flushes, and with one to four commits in flight.
 #[test]
 fn every_boundary_of_a_script() {
     let wanted = count("FELIX_POWER_CUTS", 200);
@@ -148,7 +148,8 @@ fn every_boundary_of_a_script() {
         (false, 1),
         (true, 1),
     ];
-    // By hand the whole script and many samples at each boundary; in the suite its first part, three ways.
+    // A long run does the whole script with many samples per step. The default does its first part, in three
+    // configurations.
     let (ways, steps, samples) = match wanted > 1000 {
         true => (&ways[..], 64, 40),
         false => (&ways[..3], 24, 2),

@@ -1,4 +1,4 @@
-//! Retention and giving segments back, with power cuts before, between and after every step of it.
+//! Retention and the freeing of segments, with power cuts before, between and after every step.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -9,11 +9,11 @@ use crate::machine::{ControlEvent, Retention};
 
 pub(super) const DAY_US: u64 = 86_400_000_000;
 
-/// One sweep of the machine; bases it raises are versions like any other.
+/// Runs one reclaim sweep. Each base that it raises becomes a new version of its log.
 pub(super) fn sweep(world: &mut World, wall_us: u64) {
     for _ in 0..200 {
-        // An entry at a time, so that its steps are met on their own.
-        let anew = world.sim.machine.reclaim(wall_us, 0, 1);
+        // One step per call, so that each raised base is seen separately.
+        let is_done = world.sim.machine.reclaim(wall_us, 0, 1);
         for (shard, versions) in &mut world.logs {
             let Some(log) = world.sim.logs.get(shard) else {
                 continue;
@@ -25,13 +25,13 @@ pub(super) fn sweep(world: &mut World, wall_us: u64) {
                 versions.all.push(plain);
             }
         }
-        if anew {
+        if is_done {
             break;
         }
     }
 }
 
-/// The states a power cut can leave while a segment is on its way out, oldest first.
+/// The images that a power cut can leave while a segment is being freed, in order.
 fn leaving_states(world: &World) -> Vec<Images> {
     let Some((segment, record)) = world.sim.leaving.front() else {
         return Vec::new();
@@ -39,7 +39,7 @@ fn leaving_states(world: &World) -> Vec<Images> {
     let mut named = world.sim.durable.clone();
     named.insert(FREED, record.clone());
     let mut zeroed = named.clone();
-    // Its bytes are gone and its name is not.
+    // The file is already zeroed for reuse, but still has its segment name.
     if let Some(image) = zeroed.get_mut(segment) {
         image.fill(0);
     }
@@ -58,7 +58,7 @@ pub(super) fn check_everywhere(world: &World) {
     }
 }
 
-/// Without the record (or with a damaged one) no log may be served wrongly: refused, or exactly a version.
+/// With a missing or damaged `freed` list, each log must be refused or equal one of its versions.
 pub(super) fn check_without_record(world: &World, rng: &mut Rng) {
     let Some(record) = world.sim.durable.get(&FREED) else {
         return;
@@ -93,7 +93,7 @@ pub(super) fn check_without_record(world: &World, rng: &mut Rng) {
     }
 }
 
-/// Carries out the next step of freeing.
+/// Carries out or fails the next pending `Action::Free`.
 pub(super) fn free(world: &mut World, succeeds: bool) {
     let Some((segment, record)) = world.sim.leaving.pop_front() else {
         return;
@@ -120,7 +120,7 @@ fn random_history(seed: u64) -> (u64, bool) {
         world.random_step(&mut rng);
         match rng.below(12) {
             0 | 1 => {
-                // Shard 2 keeps more, so that segments in the middle go.
+                // Shard 2 keeps more, so that segments in the middle of the core log are freed.
                 let shard = rng.below(5).min(2) as u32;
                 let plain = world.log(shard).1.newest().clone();
                 let up = plain.records.len() as u64;
@@ -219,7 +219,7 @@ fn an_empty_log_outlives_the_segments_it_was_in() {
     let (seed, records) = &recovered.logs[&0];
     assert_eq!((seed.base, seed.tail, records.len()), (20, 20, 0));
     assert_eq!(seed.control.accepted, 6);
-    // A deposed leader is still refused after the restart, and offsets go on.
+    // After a restart the log keeps its accepted generation and continues at its next offset.
     world.restart(SimOptions::default(), &mut rng, 16, 2);
     world.append(0, &[payload(&mut rng, 10)]);
     world.sim.settle();
@@ -278,7 +278,7 @@ fn retention_keeps_what_it_was_told_to_keep() {
 }
 
 #[test]
-fn what_was_appended_behind_a_cut_is_not_given_up_with_what_was_cut() {
+fn records_appended_after_a_truncation_are_not_trimmed_with_the_truncated_ones() {
     let mut rng = Rng(6);
     for flush in [false, true] {
         let mut world = World::new(SimOptions {
@@ -297,7 +297,7 @@ fn what_was_appended_behind_a_cut_is_not_given_up_with_what_was_cut() {
             below: u64::MAX,
         };
         world.sim.machine.set_retention(log, retention);
-        // The copy of a former leader is cut and written anew: nothing of that is durable at the sweep.
+        // Truncate and refill the log, as on a former leader. None of that is durable when the sweep runs.
         world.control(0, ControlEvent::Truncate(15));
         for _ in 0..10 {
             world.append(0, &[payload(&mut rng, 100)]);
@@ -308,7 +308,7 @@ fn what_was_appended_behind_a_cut_is_not_given_up_with_what_was_cut() {
         let base = world.sim.machine.base(log);
         assert!(base <= 15, "records from 15 on are new: {base}");
         assert_eq!(world.sim.machine.tail(log), 25);
-        // Old ones go in the next sweeps; the new ones are in the segment being written.
+        // The next sweeps trim the old records; the new ones are in the segment being written.
         for _ in 0..5 {
             sweep(&mut world, 2 * DAY_US);
             world.sim.settle();
@@ -324,7 +324,7 @@ fn a_segment_waits_for_the_writes_of_what_was_undone() {
     let mut sim = Sim::new(SimOptions::default());
     sim.append(0, &[payload(&mut rng, 5000)]);
     sim.settle();
-    // A group in two transfers: one finds no space, the other one is stuck.
+    // A group in two writes: one fails with ENOSPC, the other stays in flight.
     sim.append(0, &[payload(&mut rng, 12_000)]);
     sim.pump();
     let [refused, stuck] = [sim.pending.remove(0), sim.pending.remove(0)].map(|it| it.action);

@@ -5,12 +5,13 @@
 use super::log_state::{histories, World};
 use super::reclaim::{check_everywhere, check_without_record, free, sweep, DAY_US};
 use super::{payload, recover, Images, Rng, SimOptions, FREED, UUID};
+use crate::format::piece_order::PieceOrder;
 use crate::format::segment::SegmentHeader;
 use crate::machine::{ControlEvent, Retention};
 use crate::recovery::images::rewrite_image;
 use crate::rewrite::{RewriteFault, RewritePlan, RewriteTotals};
 
-/// The new file of a segment.
+/// The rewritten file of the segment in `plan`.
 pub(super) fn rewritten(
     images: &Images,
     plan: &RewritePlan,
@@ -18,7 +19,7 @@ pub(super) fn rewritten(
     rewrite_image(&UUID, 0, &images[&plan.segment], plan)
 }
 
-/// What a power cut leaves while the next segment is rewritten: the old file or the new one.
+/// Checks a power cut just after the next pending rewrite has replaced its file.
 pub(super) fn check_rewriting(world: &World) {
     let Some(plan) = world.sim.rewriting.front() else {
         return;
@@ -39,7 +40,7 @@ pub(super) fn check_rewriting(world: &World) {
     world.check(&second);
 }
 
-/// Carries the next rewriting out; true when a file was replaced.
+/// Carries out or fails the next pending rewrite. Returns true if a file was replaced.
 pub(super) fn rewrite(world: &mut World, succeeds: bool) -> bool {
     let Some(plan) = world.sim.rewriting.pop_front() else {
         return false;
@@ -55,7 +56,7 @@ pub(super) fn rewrite(world: &mut World, succeeds: bool) -> bool {
             let old = world.sim.durable[&plan.segment].len();
             let left = file.len();
             assert!(
-                left as u64 <= plan.max_bytes && left * 3 <= old * 2,
+                left as u64 <= plan.max_bytes && (plan.regroups() || left * 3 <= old * 2),
                 "{left} of {old} bytes are left"
             );
             world.sim.durable.insert(plan.segment, file);
@@ -90,7 +91,7 @@ fn random_history(seed: u64, seen: &mut Seen) {
         world.random_step(&mut rng);
         match rng.below(12) {
             0..=2 => {
-                // Shard 2 keeps more: little of it stays in many segments.
+                // Shard 2 keeps more, so that many segments hold a little needed data.
                 let shard = rng.below(5).min(2) as u32;
                 let plain = world.log(shard).1.newest().clone();
                 let up = plain.records.len() as u64;
@@ -163,7 +164,7 @@ fn segments_shrink_and_no_power_cut_shows() {
     assert!(again > 0 && freed > 0, "{again} again, {freed} given back");
 }
 
-/// A slow log that keeps everything beside a busy one whose records were given up.
+/// A slow log that keeps everything, beside a busy one whose records were trimmed.
 pub(super) fn slow_beside_busy(rng: &mut Rng) -> World {
     let mut world = World::new(SimOptions::default());
     let begin = ControlEvent::Begin {
@@ -173,7 +174,7 @@ pub(super) fn slow_beside_busy(rng: &mut Rng) -> World {
     world.control(0, begin);
     world.control(1, begin);
     for round in 0..40 {
-        // The busy log's record comes first where a segment begins; the slow one's lie between.
+        // Each segment begins with a record of the busy log, and the slow log's records lie in between.
         world.append(1, &[payload(rng, 9000)]);
         if round % 2 == 0 {
             world.append(0, &[payload(rng, 100 + round)]);
@@ -235,7 +236,7 @@ fn one_slow_log_no_longer_keeps_whole_segments() {
     world.check(&recover(world.sim.durable.clone()));
 }
 
-/// A segment can be read alone, also when the extent that carried a log's name went.
+/// A rewritten segment can be read on its own, even if the extent that carried a log's name was dropped.
 #[test]
 fn a_name_outlives_the_extent_that_carried_it() {
     let mut rng = Rng(80);
@@ -250,7 +251,7 @@ fn a_name_outlives_the_extent_that_carried_it() {
     world.control(1, ControlEvent::Base(3));
     world.sim.settle();
     world.collect();
-    // What is left is rewritten once more, with the name in a piece of its own already.
+    // The second round rewrites the result again, when the name is already in a piece of its own.
     for _ in 0..2 {
         sweep(&mut world, 10);
         world.sim.pump();
@@ -267,15 +268,14 @@ fn a_name_outlives_the_extent_that_carried_it() {
         assert_eq!(names.get(&super::name(0).id()), Some(&super::name(0)));
         assert_eq!(names.len(), 1, "{names:?}");
         world.check(&recover(world.sim.durable.clone()));
-        // As if less of it were needed.
+        // Pretend that the file is larger, so that the next sweep rewrites it again.
         if let Some(segment) = world.sim.machine.segments_for_tests().get_mut(1) {
             segment.file_bytes = 1 << 20;
         }
     }
 }
 
-/// What a sweep gives up does not count at once, and is needed until the raised base is durable: nothing is
-/// tried before.
+/// Records that a sweep trims are needed until the raised base is durable, so no rewrite may start before.
 #[test]
 fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
     let mut rng = Rng(81);
@@ -295,7 +295,7 @@ fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
         sweep(&mut world, 10);
     }
     world.sim.pump();
-    assert!(world.sim.rewriting.is_empty(), "the base is on its way");
+    assert!(world.sim.rewriting.is_empty(), "the base is in flight");
     world.sim.settle();
     world.collect();
     sweep(&mut world, 10);
@@ -304,10 +304,10 @@ fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
     assert!(rewritten(&world.sim.durable, plan).is_ok());
 }
 
-/// A sweep that is inside a segment while its entries change begins with it anew: else it would pass over what
-/// is needed, and give the segment back.
+/// If a segment is rewritten while the sweep is inside it, the sweep must restart that segment. Otherwise it would
+/// skip needed entries and free it.
 #[test]
-fn a_sweep_inside_a_segment_that_was_rewritten_begins_with_it_anew() {
+fn a_sweep_restarts_a_segment_that_is_rewritten_under_it() {
     let mut rng = Rng(82);
     let mut shards = [0, 1, 2];
     shards.sort_by_key(|shard| super::name(*shard).id());
@@ -353,7 +353,7 @@ fn a_sweep_inside_a_segment_that_was_rewritten_begins_with_it_anew() {
     }
 }
 
-/// One that finds no room does not keep the others from being rewritten.
+/// A rewrite that fails for lack of space does not keep other segments from being rewritten.
 #[test]
 fn without_room_for_one_another_is_tried() {
     let mut rng = Rng(83);
@@ -373,15 +373,15 @@ fn without_room_for_one_another_is_tried() {
         tried.len() > 3 && segments.len() == tried.len(),
         "{tried:?}"
     );
-    // And all of them again, once a sweep has found them again.
+    // The next sweep makes the segments candidates again.
     sweep(&mut world, 10);
     world.sim.pump();
     assert!(!world.sim.rewriting.is_empty());
 }
 
-/// What is given up of a rewritten segment is given back, a little at first and then the whole.
+/// As more of a rewritten segment is trimmed, it is rewritten again and finally freed.
 #[test]
-fn a_rewritten_segment_shrinks_again_and_goes() {
+fn a_rewritten_segment_shrinks_again_and_is_freed() {
     let mut rng = Rng(72);
     let mut world = World::new(SimOptions::default());
     for _ in 0..6 {
@@ -418,7 +418,7 @@ fn a_rewritten_segment_shrinks_again_and_goes() {
     world.check(&recover(world.sim.durable.clone()));
 }
 
-/// As when a replica has moved away. The same bytes trimmed are left to retention.
+/// Deleting a log, as when its replica has moved away, triggers a rewrite. Merely trimming the same bytes does not.
 #[test]
 fn deleting_a_log_gives_its_space_back_although_half_of_each_segment_stays() {
     for (is_deleted, is_rewritten) in [(false, false), (true, true)] {
@@ -436,5 +436,9 @@ fn deleting_a_log_gives_its_space_back_although_half_of_each_segment_stays() {
         world.sim.settle();
         world.collect();
         assert_eq!(rewrite_all(&mut world) >= 3, is_rewritten);
+        // Regrouping is off, so no file may need the newer format. The device regroups odd segments by itself.
+        for (_, file) in world.sim.durable.iter().filter(|(seq, _)| *seq % 2 == 0) {
+            assert_ne!(PieceOrder::of_header(file), PieceOrder::ByLog);
+        }
     }
 }

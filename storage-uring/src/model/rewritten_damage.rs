@@ -13,7 +13,7 @@ use crate::recovery::scan::{scan_core, ScanOptions, Since};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource};
 use crate::rewrite::RewriteFault;
 
-/// No log is served wrongly: it is refused, or it is the version it was.
+/// Checks that each log is refused or equals its newest version. Returns the number of refused logs.
 pub(super) fn check_damaged(world: &World, recovered: &Recovered) -> u64 {
     let mut refused = 0;
     for (shard, versions) in &world.logs {
@@ -80,7 +80,7 @@ fn damage_in_a_rewritten_segment_refuses_logs_and_serves_nothing_wrong() {
     );
 }
 
-/// A damaged first block does no harm: every frame tells what the segment is.
+/// A damaged first block does no harm: every frame repeats the segment's metadata.
 #[test]
 fn a_lost_first_block_of_a_rewritten_segment_does_no_harm() {
     let mut rng = Rng(74);
@@ -94,7 +94,7 @@ fn a_lost_first_block_of_a_rewritten_segment_does_no_harm() {
     world.check(&recovered);
 }
 
-/// Damage before a rewritten segment is not taken for an unfinished end: what was rewritten was durable.
+/// A missing rewritten segment is damage and not a torn tail, since only durable segments are rewritten.
 #[test]
 fn a_lost_group_before_a_rewritten_segment_is_damage() {
     let mut rng = Rng(75);
@@ -116,7 +116,7 @@ fn a_lost_group_before_a_rewritten_segment_is_damage() {
     }
 }
 
-/// What was rewritten was durable, and so was everything before it, also when no group that is left says so.
+/// A rewritten segment proves that it and everything before it was durable, even if no remaining group does.
 #[test]
 fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     let mut rng = Rng(78);
@@ -155,8 +155,8 @@ fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     assert!(recovered.images.contains_key(&2), "{}", recovered.notes);
 }
 
-/// What went may be needed without the events that came later: a log that has lost its end is damaged, also
-/// when what is missing would pass for an unfinished write.
+/// A rewrite drops data on the strength of later events. So a log that has lost its end is damaged, even if the loss
+/// looks like a torn write.
 #[test]
 fn a_lost_end_is_damage_once_segments_were_rewritten() {
     let mut rng = Rng(79);
@@ -167,7 +167,7 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         world.append(0, &[payload(&mut rng, 50)]);
         world.sim.settle();
     }
-    // Of the last group more than a block is used, and it was durable when the last segments were rewritten.
+    // The last group is durable when the last segments are rewritten, so they vouch for it.
     world.control(1, ControlEvent::Base(44));
     world.sim.settle();
     world.append(0, &[payload(&mut rng, 3000)]);
@@ -193,7 +193,7 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         images
     };
     let mut copies = vec![
-        // The segments behind the last rewritten one, the last group, its first sector.
+        // Lose the segments after the last rewritten one, the last group, or its first sector.
         lose(&|images| drop(images.split_off(&(newest_rewritten + 1)))),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..].fill(0)),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..at + 512].fill(0)),
@@ -212,7 +212,7 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
             second.images == first.images,
             "a second start changes no byte"
         );
-        // Other logs go on behind it, and are whole on every start; the damage does not go away.
+        // A new log written after the damage is intact at every start, and the damage is still reported.
         let mut sim = super::Sim::start(SimOptions::default(), second, 2);
         let record = payload(&mut rng, 3000);
         for _ in 0..30 {
@@ -232,7 +232,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
             );
             sim.durable = after.images;
         }
-        // Also once nobody vouches any more: what was rewritten and holds no damage has been given back.
+        // The new log also stays intact after the undamaged rewritten segments, which vouched for the lost end, are
+        // freed.
         let after = recover(sim.durable.clone());
         let (mut images, mut freed) = (after.images, FreedRuns::default());
         for (seq, segment) in after.segments.iter() {
@@ -267,7 +268,7 @@ fn last_group(images: &Images) -> (u64, usize, u64) {
     last
 }
 
-/// A position inside the last record of the first such extent of a segment.
+/// A position inside the last record of the segment's first extent that `is_wanted` accepts.
 fn inside_a_record(image: &[u8], is_wanted: impl Fn(&ExtentHeader) -> bool) -> usize {
     let mut group = 4096;
     loop {
@@ -284,7 +285,7 @@ fn inside_a_record(image: &[u8], is_wanted: impl Fn(&ExtentHeader) -> bool) -> u
     }
 }
 
-/// As after a replica was rebuilt: the damage goes with the records.
+/// Damage in obsolete records, as after a replica was rebuilt, is dropped with them.
 #[test]
 fn damage_in_records_that_are_dropped_does_not_stop_a_rewrite() {
     let mut world = slow_beside_busy(&mut Rng(76));
@@ -331,7 +332,7 @@ fn a_segment_with_damage_is_not_rewritten() {
     }
 }
 
-/// A plan that lets too little go is given up, and not repeated until less is needed.
+/// A rewrite that drops too little is abandoned, and not repeated until less of the segment is needed.
 #[test]
 fn what_is_not_worth_it_is_left_alone() {
     let mut rng = Rng(77);
@@ -358,7 +359,7 @@ fn what_is_not_worth_it_is_left_alone() {
     }
 }
 
-/// A segment that is another one when it is looked at again.
+/// A segment file that has been replaced by the time it is refreshed.
 struct Replaced {
     now: ImageSource,
     later: Vec<u8>,
@@ -378,10 +379,10 @@ impl SegmentSource for Replaced {
     }
 }
 
-/// A running broker rewrote segments after they were listed, and what went is explained by groups in segments
-/// that were not: that is to be looked at again, not to be told as damage of logs.
+/// A running broker rewrote segments after they were listed, and the events that justify this are in newer, unlisted
+/// segments. The scan must report a lost end, which causes a rescan, and the rescan finds no damage.
 #[test]
-fn what_was_rewritten_after_it_was_listed_is_looked_at_again() {
+fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
     let mut rng = Rng(84);
     let mut world = slow_beside_busy(&mut rng);
     let listed = world.sim.durable.clone();

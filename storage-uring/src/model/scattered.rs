@@ -52,7 +52,7 @@ fn single_records_among_those_of_many_shards_cost_their_blocks_and_few_more() {
     }
     for shard in [0, 7, SHARDS - 1] {
         let (reads, bytes) = reads_of(&mut sim, shard);
-        // One read a record: a record and its header fit one block, or lie in two.
+        // One read per record, of the one or two blocks that hold its extent.
         assert!(reads <= 105, "{reads} reads");
         let of_a_record = bytes / 100;
         assert!(of_a_record <= 9000, "{of_a_record} bytes a record");
@@ -82,7 +82,7 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     let mut rng = Rng(83);
     let mut sim = Sim::new(SimOptions::default());
     for _ in 0..20 {
-        // A long one, then a short one; the walk from the next long one leads over the short one.
+        // A long extent, then a short one; the walk back from the next long one passes the short one.
         sim.append(0, &[payload(&mut rng, 36_000)]);
         sim.settle();
         sim.append(0, &[payload(&mut rng, 1000)]);
@@ -93,7 +93,7 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     }
     let (_, bytes) = reads_of(&mut sim, 0);
     let of_a_round = bytes / 20;
-    // The long one, with a window around its header, and a window for the short one.
+    // The long extent, one default read for its header, and one for the short extent.
     assert!(
         of_a_round <= 40_960 + 2 * 16_384,
         "{of_a_round} bytes a round"

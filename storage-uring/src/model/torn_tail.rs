@@ -1,7 +1,7 @@
-//! A log cut at each byte of its end: every whole record is kept, nothing else is served, and a second start
-//! finds nothing to do.
+//! A log cut at each byte of its end: every whole record is kept, nothing else is served, and a second start finds
+//! nothing to do.
 //!
-//! `FELIX_TORN_BYTES=65536` cuts at each byte of the last 64 KiB instead of the suite's share.
+//! `FELIX_TORN_BYTES=65536` cuts at each byte of the last 64 KiB.
 
 use super::{count, payload, recover, Images, Rng, Sim, SimOptions};
 use crate::format::group::GroupHeader;
@@ -42,8 +42,8 @@ fn every_byte_of_the_end_of_a_log() {
         .rfind(|(_, image)| image[4096] != 0)
         .expect("some")
         .0;
-    // The newest segment alone is shorter than the wanted share: go on in the one before it, without its
-    // successors, as if they had not been made yet.
+    // The newest segment may hold fewer bytes than are to be tested. Then continue in the one before it, as if the
+    // later segments did not exist yet.
     let mut left = count("FELIX_TORN_BYTES", 1500) as usize;
     let mut checked = 0;
     for segment in [newest, newest - 1] {

@@ -1,4 +1,4 @@
-//! A directory of format version 1 is read, and gone on with in version 2.
+//! A directory of format version 1 is read, and continued in version 2.
 
 use super::{payload, recover, Images, Rng, Sim, SimOptions, FREED, UUID};
 use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
@@ -77,7 +77,7 @@ fn version_1_is_read_and_gone_on_with() {
     assert_eq!(records[12], b"after");
 }
 
-/// Appends without a shadow: offsets of a log that was cut are not those of what was submitted.
+/// Appends without updating the shadow, whose offsets would be wrong after a truncation.
 fn append(sim: &mut Sim, shard: u32, payload: &[u8]) {
     let log = sim.log(shard);
     (sim.machine)
@@ -94,7 +94,7 @@ fn control(sim: &mut Sim, shard: u32, event: ControlEvent<'_>) {
     sim.settle();
 }
 
-/// Fills more than a segment with records of a log that nothing else is about.
+/// Fills more than a segment with records of an unrelated log.
 fn fill(sim: &mut Sim) {
     for _ in 0..10 {
         append(sim, 1, &[1; 9000]);

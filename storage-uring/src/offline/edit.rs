@@ -1,6 +1,6 @@
-//! Giving up data of a stopped broker: accepting a loss, deleting logs.
+//! Discards data of a stopped broker: accepts a loss, or deletes logs.
 //!
-//! Both count as a start: they recover the directory and append events. Each log changes atomically, and an
+//! Both act like a broker start: they recover the directory and append events. Each log changes atomically, and an
 //! interrupted command can be run again.
 
 use std::ops::Range;
@@ -17,12 +17,12 @@ use crate::recovery::{
     accepted, check_not_emptied, recover_locked, scan_all, Logs, RecoveredSet, RecoveryProgress,
 };
 
-/// Which records stay of a log with holes: a log is one unbroken run.
+/// Which records to keep of a log with holes. A log must be one unbroken run of offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// Those behind the last hole. No offset known to have been given out is given out again.
+    /// The records after the last hole. No offset that is known to have been assigned is reused.
     Newest,
-    /// Those before the first hole. The offsets from there on are given out again.
+    /// The records before the first hole. The offsets from there on are reused.
     Oldest,
 }
 
@@ -53,9 +53,9 @@ impl Editor {
     /// Reduces every damaged log to the records `keep` names, and accepts all damage there is now.
     pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
         let recovered = self.recover()?;
-        // Whole logs are restated too: should an accepted gap grow, their missing records show.
+        // Intact logs get a state extent too, so that their missing records are detected if an accepted gap grows.
         self.reduce(&recovered, recovered.take_all(), keep)?;
-        // With groups behind it, the damage now looks as it will at every later start.
+        // Scan again: now that groups follow the damage, it looks as it will at every later start.
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let options = ScanOptions {
             in_use: false,

@@ -1,4 +1,4 @@
-//! What lies in a segment file, for `inspect`.
+//! Lists the groups or frames of a segment file, for `inspect`.
 
 use super::{GroupView, SegmentView};
 use crate::datadir::Meta;

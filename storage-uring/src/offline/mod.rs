@@ -39,11 +39,11 @@ const OPEN_FILES_MAX: usize = 64;
 /// One log, as found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OfflineLog {
-    /// Its name; none when every extent that carried it is lost.
+    /// The log's name; `None` if every extent that carried it is lost.
     pub name: Option<LogName>,
-    /// Its id.
+    /// The log's id.
     pub id: u64,
-    /// First offset held.
+    /// The log start offset.
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
@@ -51,9 +51,9 @@ pub struct OfflineLog {
     pub generation: u64,
     /// Highest accepted generation.
     pub accepted: u64,
-    /// Leaderships, ascending.
+    /// Leader history, by ascending generation.
     pub history: Vec<HistoryEntry>,
-    /// Why a broker would refuse it.
+    /// Why a broker would refuse the log, if it is damaged.
     pub damage: Option<String>,
 }
 
@@ -64,11 +64,11 @@ pub struct VerifyReport {
     pub logs: u64,
     /// Records whose checksum matched.
     pub records: u64,
-    /// Their payload bytes.
+    /// Payload bytes of those records.
     pub payload_bytes: u64,
-    /// Logs with damage, and what it is.
+    /// The name of each damaged log, and what is wrong with it.
     pub damaged: Vec<(String, String)>,
-    /// Logs of a running broker that gave segments back before they were read.
+    /// Logs that were not fully verified, because a running broker freed their segments first.
     pub given_back: Vec<String>,
 }
 
@@ -92,11 +92,11 @@ pub struct SegmentView {
     pub file_bytes: u64,
     /// Boot epoch of the header; none when the header is not readable.
     pub boot_epoch: Option<u64>,
-    /// Groups that were in it before it was rewritten, first and last; none when it was not.
+    /// If the segment was rewritten: the first and last group that it originally held.
     pub rewritten_groups: Option<(u64, u64)>,
 }
 
-/// One group, for `inspect`; of a rewritten segment a frame, with the last group of the segment as its number.
+/// One group, for `inspect`. In a rewritten segment it describes a frame, numbered as the segment's last group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GroupView {
     /// Position in the segment.
@@ -115,7 +115,7 @@ pub struct GroupView {
     pub extents: u32,
     /// Records.
     pub records: u32,
-    /// Whether it is the closing mark of an orderly stop.
+    /// Whether it is the closing group of an orderly stop.
     pub closing: bool,
     /// Whether the body matches its checksum.
     pub body_matches: bool,
@@ -129,8 +129,8 @@ pub struct Reader {
     logs: HashMap<LogId, (Option<LogName>, LogSeed)>,
     maps: RewrittenMaps,
     files: HashMap<(u16, u64), SegmentFile>,
-    /// Segments that were there before the scan.
     uses_page_cache: bool,
+    /// Segments that existed before the scan.
     listed: HashSet<(u16, u64)>,
 }
 
@@ -140,7 +140,7 @@ impl Reader {
         Self::open_with(dir, threads, &RecoveryProgress::default())
     }
 
-    /// As [`Reader::open`], saying in `progress` how far it is.
+    /// Like [`Reader::open`], and reports its progress in `progress`.
     pub fn open_with(
         dir: &Path,
         threads: usize,
@@ -207,7 +207,7 @@ impl Reader {
             let mut block = Vec::new();
             let read = std::fs::File::open(&file)
                 .and_then(|it| it.take(2 * ALIGN as u64).read_to_end(&mut block));
-            // A blank file is recovery's to judge: it knows whether records were there.
+            // Leave a blank file to recovery, which knows whether it held records.
             if block.len() > ALIGN && is_zero(&block) {
                 continue;
             }
@@ -222,7 +222,7 @@ impl Reader {
         Ok(damaged)
     }
 
-    /// Records of a log from `from` on; empty at the tail. Reads damaged logs as far as they are whole.
+    /// Records of a log from `from` on; empty at the tail. A damaged log is read up to the damage.
     pub fn read(&mut self, id: u64, from: u64, max_bytes: usize) -> Result<ReadBatch, ReadError> {
         let empty = ReadBatch::empty_at(from);
         let Some((_, seed)) = self.logs.get(&LogId(id)) else {
@@ -248,7 +248,7 @@ impl Reader {
         };
         loop {
             let step = match walk.step(input.take()) {
-                // A running broker has rewritten the segment without it since the directory was scanned.
+                // Since the scan, a running broker has rewritten the segment and dropped these records.
                 Err(ReadError::Damaged { core, segment, .. }) if self.is_newer(core, segment) => {
                     return Err(given_back);
                 }
@@ -267,7 +267,8 @@ impl Reader {
         }
     }
 
-    /// What a missing segment says; nothing when a running broker gave it back, because it was there before.
+    /// The error for a missing segment. `None` if it existed before the scan, since a running broker has then freed
+    /// it.
     fn why_gone(&self, wanted: WantedRead) -> Option<ReadError> {
         let was_there = self.listed.contains(&(wanted.core, wanted.segment));
         (!was_there).then_some(ReadError::Damaged {
@@ -301,7 +302,7 @@ impl Reader {
         self.verify_with(|_| {})
     }
 
-    /// As [`Reader::verify`]; `on_progress` sees the counts again and again.
+    /// Like [`Reader::verify`]; calls `on_progress` with the counts so far every 4096 records.
     pub fn verify_with(&mut self, mut on_progress: impl FnMut(&VerifyReport)) -> VerifyReport {
         let mut report = VerifyReport::default();
         for log in self.logs() {
@@ -351,7 +352,7 @@ impl Reader {
                 let file = self.layout.segment(core, segment);
                 let source = match FileSource::new(&file) {
                     Ok(source) => source,
-                    // Given back by a running broker since it was listed.
+                    // A running broker freed the segment after it was listed.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
                     Err(error) => return Err(StorageError::io("opening", &file, error)),
                 };

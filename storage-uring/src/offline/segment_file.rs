@@ -15,7 +15,7 @@ use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
 use crate::walk::WantedRead;
 
-/// A file is replaced seldom; one that is gone is not there the second time either.
+/// Attempts to open a file that is being replaced. Replacement is rare, and a removed file fails at once.
 const LOOK_UPS_MAX: u32 = 4;
 
 pub(crate) struct SegmentFile {
@@ -25,8 +25,8 @@ pub(crate) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Opens the file that has the name now; `scanned` is the map of the file that had it when the directory
-    /// was scanned. A rewritten file is never as long as the one before.
+    /// Opens the current file at `path`. `scanned` is the map from the directory scan; it is still valid if the length
+    /// matches, because a rewrite always changes the length.
     pub fn open(
         path: &Path,
         uuid: &DataUuid,
@@ -66,7 +66,7 @@ impl SegmentFile {
         self.source.use_page_cache()
     }
 
-    /// Whether the file took the place of the one that was scanned.
+    /// Whether the file has replaced the one that was scanned.
     pub fn is_newer_than_the_scan(&self) -> bool {
         self.is_newer
     }
@@ -86,7 +86,7 @@ impl SegmentFile {
     }
 }
 
-/// The file that has the name; looked up again when another took it meanwhile.
+/// Opens `path`, and retries if the file is replaced between the look-up and the open.
 fn opened(path: &Path) -> std::io::Result<FileSource> {
     let mut left = LOOK_UPS_MAX;
     loop {

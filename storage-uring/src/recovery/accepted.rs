@@ -1,7 +1,7 @@
 //! The list of damaged places that an operator has accepted, one text file per core directory.
 //!
-//! Damaged bytes stay on disk, so every start finds them again. A listed place no longer casts doubt on logs.
-//! A line that cannot be parsed accepts nothing.
+//! Damaged bytes stay on disk, so every start finds them again. A listed place no longer causes logs to be refused.
+//! Lines that cannot be parsed are ignored.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,7 +12,7 @@ use crate::error::StorageError;
 
 const FILE_NAME: &str = "accepted-loss";
 
-/// Segment and position of each place; position 0 stands for what is missing before the segment.
+/// Segment and byte position of each accepted damage. Position 0 stands for missing segments before that segment.
 pub(crate) type Places = BTreeSet<(u64, u64)>;
 
 pub(crate) fn read(layout: &Layout, core: u16) -> Result<Places, StorageError> {

@@ -1,7 +1,8 @@
 //! Which segments of a core directory hold the log, and where each of them ends.
 //!
-//! The first group of a segment says where the log ended before it. Following these links from the newest
-//! segment back makes every cut of an earlier recovery permanent: what lies between is not log any more.
+//! The first group of a segment records where the log ended before it: its *link*. Following the links back from the
+//! newest segment makes every truncation by an earlier recovery permanent: bytes that a link skips are not part of the
+//! log.
 
 use std::collections::HashMap;
 
@@ -19,9 +20,9 @@ use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
 pub struct SegmentInput {
     /// Sequence, from the file name.
     pub seq: u64,
-    /// For messages.
+    /// The file's path, for messages.
     pub file: std::path::PathBuf,
-    /// The bytes.
+    /// The file's content.
     pub source: Box<dyn SegmentSource>,
 }
 
@@ -29,35 +30,34 @@ pub(crate) struct Segment {
     pub seq: u64,
     pub file: std::path::PathBuf,
     pub window: Window,
-    /// Epoch and number of cores of the start that created it, and so wrote every group in it.
+    /// Boot epoch and number of cores of the run that created the segment, and so wrote every group in it.
     pub born: Option<(u64, u16)>,
-    /// Link of the first group, if that is readable.
+    /// Header of the first group, which holds the link, if it is readable.
     pub first: Option<GroupHeader>,
     /// The bytes where the header of the first group or frame belongs.
     pub first_header: Vec<u8>,
-    /// The header of its first group is there and damaged, which no unfinished write explains.
+    /// The first group's header is present but damaged in a way that no torn write explains.
     pub has_damaged_link: bool,
-    /// Set when it was rewritten without what nobody needs.
+    /// What the segment originally held, if it has been rewritten.
     pub rewritten: Option<Rewritten>,
-    /// Groups may start before this position.
+    /// The file's length; groups can start only before this position.
     pub len: u64,
-    /// Where a later segment says the log ended in this one.
+    /// The position at which the log ends in this segment, according to a later segment's link.
     pub limit: Option<u64>,
-    /// What the record of freed segments says was between the segment before and this one: first and last
-    /// group.
+    /// First and last group of the freed segments between the previous live segment and this one.
     pub freed_before: Option<(u64, u64)>,
-    /// Group numbers may jump at the start of this segment: what was before it is missing.
+    /// Group numbers may jump at the start of this segment, because its predecessor is missing.
     pub after_gap: bool,
-    /// Segments between the one before and this one are gone and not recorded as freed.
+    /// Segments between the previous live one and this one are gone and not recorded as freed.
     pub missing_before: bool,
-    /// Why the file cannot be as it was left: whatever is missing in it was not cut by anybody.
+    /// Why the file itself is damaged, if it is. Data missing from it is then a loss, not an earlier truncation.
     pub fault: Option<&'static str>,
-    /// The start that made it made others before it that are neither here nor freed.
+    /// The run that created this segment created earlier ones that are neither present nor recorded as freed.
     hole_before: bool,
 }
 
-/// What nothing but damage makes of a file.
-const SHORTENED: &str = "the file is shorter than it was made";
+/// Values of `Segment::fault`: states of a file that only damage explains.
+const SHORTENED: &str = "the file is shorter than when it was created";
 const MISNAMED: &str = "the file is another segment of this data directory";
 
 impl Segment {
@@ -73,36 +73,36 @@ impl Segment {
         rewritten.or_else(|| self.first.as_ref().map(|first| first.group))
     }
 
-    /// Epoch of the start that made it, where anything tells.
+    /// Boot epoch of the run that created the segment, if its header or first group is readable.
     fn epoch(&self) -> Option<u64> {
         let born = self.born.map(|(epoch, _)| epoch);
         born.or(self.first.as_ref().map(|first| first.boot_epoch))
     }
 
-    /// Segments before it are lost, and no link in it says so.
+    /// Whether segments before this one are lost and its link, which would show that, is unreadable.
     pub fn is_behind_hole(&self) -> bool {
         self.hole_before && self.link().is_none()
     }
 
-    /// Why the log in it did not end at `position`, if its file does.
+    /// Given that the data in the file ends at `position`: why the log should have continued, if it should.
     pub fn lost_end(&self, position: u64) -> Option<&'static str> {
         match self.limit {
-            Some(limit) if position < limit => Some("the file ends before the log in it did"),
+            Some(limit) if position < limit => Some("the file ends before its last commit group"),
             Some(_) => None,
             None => self.fault,
         }
     }
 
-    /// Looks at a file again that a running broker may have rewritten since.
-    pub fn look_again(&mut self, uuid: &DataUuid, core: u16) {
+    /// Rereads the file's length and header, because a running broker may have rewritten it.
+    pub fn reread_header(&mut self, uuid: &DataUuid, core: u16) {
         self.window.refresh();
         self.len = self.window.len();
         self.rewritten = rewritten_of(uuid, core, self.seq, &mut self.window).map(|found| found.1);
     }
 }
 
-/// What a rewritten segment says about itself and when it was born, in its first block or, when that is not
-/// readable, in any of its frames.
+/// For a rewritten segment: the boot epoch and core count of its creation, and what it originally held. Read from the
+/// segment header or, if that is damaged, from any frame.
 fn rewritten_of(
     uuid: &DataUuid,
     core: u16,
@@ -117,7 +117,7 @@ fn rewritten_of(
     if GroupHeader::decode(uuid, group).is_ok() {
         return None;
     }
-    // Any frame tells; an ordinary segment has none.
+    // Every frame repeats this information; an ordinary segment has no frames.
     let mut position = SEGMENT_HEADER_BYTES;
     while position < window.len() {
         let frame = FrameHeader::decode(uuid, window.get(position, FRAME_HEADER_BYTES));
@@ -129,24 +129,24 @@ fn rewritten_of(
     None
 }
 
-/// The segments of a core directory, sorted out.
+/// The segments of a core directory, classified.
 #[derive(Default)]
 pub(crate) struct Chain {
-    /// Oldest first.
+    /// The segments that hold the log, oldest first.
     pub live: Vec<Segment>,
     /// No longer part of the log: the link of a later segment leaves them out.
     pub skipped: Vec<u64>,
-    /// Recorded as freed.
+    /// Segments that are recorded as freed.
     pub given_back: Vec<u64>,
     /// Never held a group.
     pub unused: Vec<u64>,
-    /// Those among them of which nothing says that a start of this directory made them.
+    /// The `unused` segments with no readable header to show that they belong to this directory.
     pub unknown: Vec<u64>,
     /// Not of this data directory, or not a segment.
     pub strays: Vec<(u64, &'static str)>,
 }
 
-/// A group header that is live in `seq` at `position`, if there is one.
+/// Decodes `bytes` as a group header. `None` unless it is valid and belongs to segment `seq` of `core`.
 pub(crate) fn live_header(
     uuid: &DataUuid,
     core: u16,
@@ -168,7 +168,7 @@ pub(crate) fn live_header(
     }
 }
 
-/// The next live group header at or behind `from`.
+/// The next valid group header of this segment at or after position `from`.
 pub(crate) fn find_group(
     uuid: &DataUuid,
     core: u16,
@@ -187,13 +187,13 @@ pub(crate) fn find_group(
     Ok(None)
 }
 
-/// Marks the segments before which others of the same start are lost.
+/// Sets `hole_before` on each segment whose predecessors from the same run are lost.
 ///
-/// A start numbers its segments without a gap, and each has its name durably before the next one gets one. What
-/// is removed at an end of the log goes newest first, durably, so nothing but a loss leaves a hole; except that a
-/// later link leaves segments out, which is the link's to say.
+/// A run numbers its segments without gaps, and each file name is durable before the next is created. Segments are
+/// removed from the end of the log newest first, durably. So only a loss leaves a hole, unless a later link skips the
+/// missing segments; `link` checks for that.
 fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
-    // The very first start begins with the first segment.
+    // The very first run (epoch 1) begins with segment 1.
     let mut before = Some((0, 1));
     for segment in segments {
         let epoch = segment.epoch();
@@ -204,7 +204,7 @@ fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     }
 }
 
-/// Whether there are sequences between two that were not given back.
+/// Whether any segment between `before` and `seq` is not recorded as freed.
 fn is_hole(before: u64, seq: u64, freed: &FreedRuns) -> bool {
     let mut at = seq - 1;
     while at > before {
@@ -216,13 +216,13 @@ fn is_hole(before: u64, seq: u64, freed: &FreedRuns) -> bool {
     false
 }
 
-/// Those that are shorter than they were made.
+/// The segments whose files are shorter than they were created.
 pub(crate) fn shortened(segments: &[Segment]) -> Vec<u64> {
     let short = segments.iter().filter(|it| it.fault == Some(SHORTENED));
     short.map(|segment| segment.seq).collect()
 }
 
-/// Sorts segments (ascending by sequence) into live ones and the others.
+/// Follows the links through `inputs`, which ascend by sequence, and classifies the segments.
 pub(crate) fn link(
     uuid: &DataUuid,
     core: u16,
@@ -234,7 +234,7 @@ pub(crate) fn link(
     let mut segments = Vec::new();
     for input in inputs {
         if freed.run_of(input.seq).is_some() {
-            // Freed, and the power went before the file did.
+            // The segment was recorded as freed, and a crash came before its file was removed.
             chain.given_back.push(input.seq);
             continue;
         }
@@ -260,8 +260,8 @@ pub(crate) fn link(
             let holds_anything = holds_anything(uuid, core, &mut segment)?;
             segment.window.release();
             segment.window.check(&segment.file)?;
-            let tells_of_loss = segment.fault.is_some() || segment.hole_before;
-            if !holds_anything && !tells_of_loss {
+            let shows_loss = segment.fault.is_some() || segment.hole_before;
+            if !holds_anything && !shows_loss {
                 chain.unused.push(segment.seq);
                 if segment.born.is_none() {
                     chain.unknown.push(segment.seq);
@@ -305,7 +305,7 @@ fn open_segment(
     let SegmentInput { seq, file, source } = input;
     let mut window = Window::new(source);
     let len = window.len();
-    // No start leaves less than the header of a file, and each file is whole before it is named.
+    // Recovery never truncates into the header, and a file is complete before it gets its name.
     let mut fault = (len < SEGMENT_HEADER_BYTES).then_some(SHORTENED);
     let born = match SegmentHeader::decode(window.get(0, ALIGN)) {
         Err(HeaderFault::Version(found)) => {
@@ -325,7 +325,7 @@ fn open_segment(
             if (header.seq != seq || header.core != core)
                 && holds_group_of(uuid, &header, &mut window) =>
         {
-            // Not foreign: it is missing elsewhere, and stands where another is missing.
+            // Data of this directory under another segment's name is damage, not a stray file to set aside.
             fault = Some(MISNAMED);
             Some((header.boot_epoch, header.core_count))
         }
@@ -333,7 +333,6 @@ fn open_segment(
             chain.strays.push((seq, "a segment under a wrong name"));
             return Ok(None);
         }
-        // A damaged header does no harm: every group names its segment itself.
         Ok(header) => {
             let is_rewritten = header.rewritten.is_some();
             if since.is_untouched(seq, header.boot_epoch)
@@ -349,7 +348,7 @@ fn open_segment(
         ) => None,
     };
     let rewritten = match fault {
-        // What it says of itself is of no use here.
+        // The file's header describes a different segment.
         Some(MISNAMED) => None,
         _ => rewritten_of(uuid, core, seq, &mut window),
     };
@@ -359,7 +358,8 @@ fn open_segment(
     let first_header = bytes.to_vec();
     let has_damaged_link =
         first.is_none() && rewritten.is_none() && resembles_header(bytes, seq, 0);
-    // The group stays damaged, but without its link groups that were undone before it would pass for the log's.
+    // Correct a single flipped bit. The group stays damaged, but without its link, undone groups in the previous
+    // segment would pass as part of the log.
     let decode = |bytes: &[u8]| live_header(uuid, core, seq, &file, bytes).ok()?;
     let first = match has_damaged_link {
         true => corrected(&mut bytes.to_vec(), GROUP_HEADER_BYTES, decode),
@@ -386,7 +386,7 @@ fn open_segment(
     }))
 }
 
-/// Whether a file with this header holds a group or a frame that belongs where the header says.
+/// Whether the file holds a group or frame of the segment that `header` names.
 fn holds_group_of(uuid: &DataUuid, header: &SegmentHeader, window: &mut Window) -> bool {
     let mut position = SEGMENT_HEADER_BYTES;
     while position < window.len() {
@@ -403,7 +403,7 @@ fn holds_group_of(uuid: &DataUuid, header: &SegmentHeader, window: &mut Window) 
     false
 }
 
-/// Whether a segment without newer live ones has anything to say: a group, or bytes that were one.
+/// Whether a trailing segment holds a group, or bytes that may be the remains of one.
 fn holds_anything(uuid: &DataUuid, core: u16, segment: &mut Segment) -> Result<bool, StorageError> {
     if segment.first.is_some() || segment.rewritten.is_some() {
         return Ok(true);

@@ -1,7 +1,7 @@
-//! What a scan learns about each log, and how the pieces of several core directories become one log.
+//! What a scan learns about each log, and how the parts from several core directories are assembled into one log.
 //!
-//! A log's records may lie in several core directories, because the number of cores may change between
-//! starts. Within one boot epoch a log lives on one core, so pieces ("chapters") are ordered by epoch.
+//! A log's records may lie in several core directories, because the number of cores may change between runs. Within
+//! one boot epoch a log lives on one core, so its parts ("chapters") are ordered by epoch.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub(crate) struct Run {
     first: u64,
     end: u64,
     generation: u64,
-    /// Events of the log before these records.
+    /// Number of events that the log had before these records.
     changes: u32,
     index: LogIndex,
 }
@@ -29,13 +29,13 @@ pub(crate) struct Run {
 #[derive(Debug, Clone)]
 pub(crate) enum ScanEvent {
     Run(Run),
-    /// An event, with its number (0 when version 1 wrote it).
+    /// An event, with its number (0 if format version 1 wrote it).
     Change(Change, u32),
-    /// The state, restated.
+    /// A state extent.
     Restated(Box<Restated>),
-    /// Records of this log may have been lost here; the next run tells.
+    /// Data of unknown logs was lost here. Later extents of this log show whether it was affected.
     Suspect(Arc<str>),
-    /// An extent of this log is damaged here, and with it these offsets.
+    /// An extent of this log is damaged here; the range is the offsets that this affects.
     Damaged(Range<u64>, Arc<str>),
     /// The generation in the header of an extent that cannot be used.
     Rescued(u64),
@@ -49,8 +49,8 @@ pub(crate) struct Chapter {
 }
 
 impl Chapter {
-    /// The lowest tail the log had at any time in it, as far as its events tell: records of earlier chapters at
-    /// or above that were cut.
+    /// The lowest tail that the log had during this chapter. Records of earlier chapters at or above it were
+    /// truncated.
     pub fn lowest(&self) -> u64 {
         let tails = self.events.iter().filter_map(|event| match event {
             ScanEvent::Run(run) => Some(run.first),
@@ -67,7 +67,7 @@ impl Chapter {
 pub(crate) struct Chapters {
     pub logs: HashMap<LogId, Vec<Chapter>>,
     pub names: HashMap<LogId, LogName>,
-    /// The newest loss of which nobody can say whose it was, and its epoch.
+    /// The newest loss that cannot be attributed to a log: its epoch and description.
     unknown_loss: Option<(u64, Arc<str>)>,
 }
 
@@ -75,7 +75,7 @@ impl Chapters {
     fn events(&mut self, log: LogId, epoch: u64) -> &mut Vec<ScanEvent> {
         let chapters = self.logs.entry(log).or_default();
         if chapters.last().is_none_or(|chapter| chapter.epoch != epoch) {
-            // What this log wrote in this epoch before may have been lost with the rest.
+            // The log's first extents of this epoch may have been in data that was lost earlier in the scan.
             let lost = self.unknown_loss.as_ref().filter(|(at, _)| *at == epoch);
             let events = lost.map(|(_, detail)| ScanEvent::Suspect(Arc::clone(detail)));
             chapters.push(Chapter {
@@ -87,8 +87,8 @@ impl Chapters {
         &mut chapters[last].events
     }
 
-    /// Notes an extent whose checksums match. `bytes` starts at its header. False when it cannot be read all the
-    /// same: its log is damaged.
+    /// Notes an extent whose checksums match. `bytes` starts at its header. Returns false, and marks the log damaged,
+    /// if the extent still cannot be decoded.
     #[must_use]
     pub fn on_extent(
         &mut self,
@@ -105,7 +105,7 @@ impl Chapters {
         } else if let Some(change) = Change::decode(header, bytes) {
             events.push(ScanEvent::Change(change, header.changes));
         } else {
-            // Its checksums match: whoever wrote it meant something this build does not understand.
+            // The checksums match, so the event was written in a form that this build does not understand.
             let detail = format!("an event at {place:?} cannot be read");
             self.on_damaged(header, epoch, &detail.into());
             return false;
@@ -113,12 +113,12 @@ impl Chapters {
         true
     }
 
-    /// Notes records from an index; the first extent is at `place`.
+    /// Notes a span of records from a segment index; its first extent is at `place`.
     pub fn on_span(&mut self, epoch: u64, span: &Span, place: Place) {
         on_records(self.events(span.log, epoch), span, place);
     }
 
-    /// Notes lost records of a known log.
+    /// Notes a damaged extent whose header, and so whose log, is known.
     pub fn on_damaged(&mut self, extent: &ExtentHeader, epoch: u64, detail: &Arc<str>) {
         let offsets = match extent.kind {
             ExtentKind::Records => extent.first_offset..extent.end_offset(),
@@ -167,22 +167,22 @@ fn on_records(events: &mut Vec<ScanEvent>, span: &Span, place: Place) {
     events.push(ScanEvent::Run(run));
 }
 
-/// A log while its chapters are put together.
+/// A log while its chapters are replayed in order.
 #[derive(Default)]
 struct Assembly {
     seed: LogSeed,
-    /// Missing ranges; harmless when retention gave them up.
+    /// Missing offset ranges; harmless if they end at or below the base.
     gaps: Vec<(u64, u64)>,
     suspect: Option<Arc<str>>,
-    /// Damaged extents. One counts until a restatement shows that the log needs none of its offsets.
+    /// Damaged extents. Each counts until a state extent shows that the log needs none of its offsets.
     damage: Vec<(Range<u64>, Arc<str>)>,
     /// Highest generation of extents that cannot be used.
     rescued: u64,
-    /// An event is missing; whatever it said is not known.
+    /// The event numbers have a gap: an event of unknown content is missing.
     lost_change: bool,
-    /// Events may have been lost since the last thing that is known of the log.
+    /// A loss since the log's last known extent may have included events.
     may_lack_events: bool,
-    /// Records below this may have been cut by an event that was lost.
+    /// Records below this offset may have been truncated by an event that was lost.
     doubtful_below: u64,
 }
 
@@ -201,9 +201,9 @@ impl Assembly {
         }
     }
 
-    /// Looks at the number of events that something says were before it. Where numbers are missing, the events
-    /// went with their segments, which cuts never do unless what they cut is gone as well. Behind a loss they may be
-    /// what was lost, and one of them a cut: then nobody knows which of the records before it still count.
+    /// Compares `number`, an extent's count of earlier events, with the events seen so far. A gap is normal when
+    /// segments were freed, since a truncation is freed only with the records that it dropped. But after a loss, a
+    /// missing event may have been a truncation, which puts all earlier records in doubt.
     fn check_numbers(&mut self, number: u32) {
         if self.may_lack_events && number != self.seed.control.changes {
             self.doubtful_below = self.doubtful_below.max(self.seed.tail);
@@ -234,7 +234,7 @@ impl Assembly {
         }
     }
 
-    /// What is restated is the whole truth about everything but records: events before it may be gone.
+    /// A state extent is authoritative for everything but records, so events before it may be missing.
     fn apply_restated(&mut self, restated: Restated) {
         self.check_numbers(restated.control.changes);
         self.cut_damage(restated.tail);
@@ -251,11 +251,11 @@ impl Assembly {
         seed.generation = seed.generation.max(restated.generation);
         seed.control = restated.control;
         self.lost_change = false;
-        // Tail and number of events are known again; holes below the tail show by themselves.
+        // The tail and the event count are known again, and missing records below the tail show up as gaps.
         self.suspect = None;
     }
 
-    /// The log starts anew; what was missing before does not matter any more.
+    /// Restarts the log, empty, at `offset`. Records that were missing before no longer matter.
     fn place(&mut self, offset: u64) {
         let seed = LogSeed {
             base: offset,
@@ -272,7 +272,7 @@ impl Assembly {
         };
     }
 
-    /// Nothing at or above `offset` counts any more, and what was missing there does not matter.
+    /// Truncates the log to `offset`, and forgets gaps and damage above it.
     fn cut(&mut self, offset: u64) {
         self.seed.index.on_truncate(offset);
         cut_gaps(&mut self.gaps, offset);
@@ -283,38 +283,38 @@ impl Assembly {
     fn apply_run(&mut self, run: Run) {
         self.check_numbers(run.changes);
         self.cut_damage(run.first);
-        // A change that was missed before may have been the cut that these records lie behind.
+        // A missing event may have been a truncation that came before these records.
         let no_change_lost = run.changes == self.seed.control.changes && !self.lost_change;
         self.lost_change |= !no_change_lost;
         if no_change_lost {
-            // Nothing but records can be missing, and that shows as a gap: the loss before was of other logs.
+            // No event is missing, and missing records show up as a gap. So the earlier loss needs no suspicion.
             self.suspect = None;
         }
-        // Version 1 numbered no events: a cut may have been between, in a segment that was given back since.
+        // Format version 1 did not number events, so a truncation may have been in a segment that was freed since.
         let may_be_cut = !no_change_lost || run.changes == 0;
         if run.first > self.seed.tail || (run.first < self.seed.tail && !may_be_cut) {
             let (from, to) = (self.seed.tail.min(run.first), self.seed.tail.max(run.first));
             self.gaps.push((from, to));
         } else if run.first < self.seed.tail {
-            // The cut before it is not here; unless a restatement follows, the log is refused for that.
+            // The truncation before these records was not found. The log is refused unless a state extent follows.
             self.lost_change = true;
             self.cut(run.first);
         }
-        // Events up to this number are behind; which they were a restatement tells.
+        // Continue from this event count. A later state extent supplies the effect of any missing events.
         self.seed.control.changes = run.changes;
         self.seed.tail = run.end;
         self.seed.generation = self.seed.generation.max(run.generation);
         self.seed.index.append(run.index);
     }
 
-    /// The tail was at `tail` after the damaged extents: what they held above it was cut.
+    /// The log's tail was `tail` at some time after the damaged extents, so their offsets above it were truncated.
     fn cut_damage(&mut self, tail: u64) {
         for (offsets, _) in &mut self.damage {
             offsets.end = offsets.end.min(tail);
         }
     }
 
-    /// The records before the first hole and behind the last.
+    /// The records before the first hole and after the last.
     fn intact(&self) -> Intact {
         let (base, tail) = (self.seed.base, self.seed.tail.max(self.seed.base));
         let damaged = self
@@ -358,8 +358,9 @@ impl Assembly {
             }
             (None, None, None) if self.doubtful_below > base => {
                 let end = self.doubtful_below;
-                let why =
-                    format!("records below {end} may have been cut by an event that was lost");
+                let why = format!(
+                    "records below {end} may have been truncated by an event that was lost"
+                );
                 Some(why.into())
             }
             (None, None, None) => None,
@@ -376,7 +377,7 @@ impl Assembly {
     }
 }
 
-/// What was missing above a cut does not matter.
+/// Forgets the gaps above a truncation to `tail`.
 fn cut_gaps(gaps: &mut Vec<(u64, u64)>, tail: u64) {
     gaps.retain(|(from, _)| *from < tail);
     for (_, to) in gaps {
@@ -384,17 +385,17 @@ fn cut_gaps(gaps: &mut Vec<(u64, u64)>, tail: u64) {
     }
 }
 
-/// Loss of records of unknown logs: which core directory, which epoch.
+/// Lost data that cannot be attributed to a log, with the core directory and epoch that wrote it.
 pub(crate) struct UnknownLoss {
     pub core: u16,
     pub epoch: u64,
     pub detail: Arc<str>,
 }
 
-/// Pieces of one log: epoch, core directory, events.
+/// The chapters of one log: epoch, core directory, events.
 type Pieces = Vec<(u64, u16, Vec<ScanEvent>)>;
 
-/// Puts the logs of all core directories together. `core_counts` gives the number of cores per epoch.
+/// Assembles the logs from the chapters of all core directories. `core_counts` gives the number of cores per epoch.
 pub(crate) fn assemble(
     cores: Vec<(u16, Chapters)>,
     losses: &[UnknownLoss],
@@ -442,11 +443,11 @@ pub(crate) fn assemble(
         .collect()
 }
 
-/// Whether a log that is not known to have written in the lost place may have.
+/// Whether the log with these chapters may have had data in `loss`, although the scan did not suspect it.
 ///
-/// A log that wrote anywhere in that epoch either has its suspicion in place already or lived on another
-/// core. Otherwise it lived where it last wrote before (or first wrote afterwards), unless the number of cores
-/// changed in between or nobody knows that it did not.
+/// A log with a chapter in the epoch of the loss is either suspected already or lived on another core. Any other log
+/// lived where it last wrote before (or first wrote afterwards), unless the number of cores changed in between or is
+/// unknown.
 fn may_have_lost(pieces: &Pieces, loss: &UnknownLoss, core_counts: &HashMap<u64, u16>) -> bool {
     if pieces.iter().any(|(epoch, _, _)| *epoch == loss.epoch) {
         return false;
@@ -525,7 +526,7 @@ mod tests {
     fn a_cut_that_may_have_been_lost_makes_what_it_may_have_cut_doubtful() {
         let suspect = || ScanEvent::Suspect("a lost group".into());
         let cut = |offset, number| ScanEvent::Change(Change::Truncate(offset), number);
-        // Whatever closes the jump in numbers: a state, or records and a state.
+        // The log is refused whatever follows the jump in event numbers: a state extent, records or an event.
         assert!(damage([run(0, 100, 1), suspect(), restated(0, 100, 3)]).is_some());
         let records_between = [
             run(0, 100, 1),
@@ -541,9 +542,9 @@ mod tests {
             restated(0, 100, 4),
         ];
         assert!(damage(event_between).is_some());
-        // Nothing was lost: the events went with their segments.
+        // Without a loss the jump is harmless: the events were freed with their segments.
         assert_eq!(damage([run(0, 100, 1), restated(0, 100, 3)]), None);
-        // No number is missing over the loss; later ones may be.
+        // The event numbers continue across the loss, so a later jump is harmless.
         let proven = [
             run(0, 100, 1),
             suspect(),
@@ -558,7 +559,7 @@ mod tests {
             restated(0, 100, 5),
         ];
         assert_eq!(damage(proven), None);
-        // What is doubtful was given up, cut or placed anew.
+        // The doubt ends when the doubtful records are trimmed, truncated or dropped by a *place* event.
         assert_eq!(
             damage([run(0, 100, 1), suspect(), restated(100, 100, 3)]),
             None
@@ -615,13 +616,13 @@ mod tests {
     #[test]
     fn what_was_cut_before_events_had_numbers_is_known_by_a_restatement_alone() {
         let restated = || restated(0, 25, 0);
-        // Records that begin below the tail, and no cut between: it was lost, or given back with its segment.
+        // Records begin below the tail with no truncation before them: it was lost, or freed with its segment.
         let overlap = || vec![run(0, 20, 0), run(15, 25, 0)];
         assert!(damage(overlap()).is_some());
         let mut closed = overlap();
         closed.push(restated());
         assert_eq!(damage(closed), None);
-        // A gap is one, whatever restates the tail behind it.
+        // A gap in the offsets stays damage even if a state extent follows.
         assert!(damage(vec![run(0, 20, 0), run(22, 25, 0), restated()]).is_some());
     }
 
@@ -641,7 +642,7 @@ mod tests {
             logs[&log].1.damage.is_none()
         };
         assert!(is_cleared(&[(1, 2), (2, 2)]));
-        // It may have moved to the core with the loss.
+        // If the number of cores changed or is unknown, the log may have moved to the core with the loss.
         for counts in [&[(1, 2), (2, 3)][..], &[(1, 2)], &[(2, 2)], &[]] {
             assert!(!is_cleared(counts), "{counts:?}");
         }

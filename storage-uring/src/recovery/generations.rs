@@ -1,7 +1,8 @@
-//! Generations and names read out of a damaged group or frame, so that a flipped bit does not lift a fence.
+//! Rescues generations and log names from a damaged group or frame, so that a flipped bit cannot unfence a deposed
+//! leader.
 //!
-//! Extent headers have checksums of their own, and one flipped bit in a header is found by trying each. Nothing
-//! else is taken from such a place: its logs stay refused.
+//! Extent headers have checksums of their own, and one flipped bit in a header is found by trying each. Nothing else
+//! is taken from the damaged group or frame: its logs stay refused.
 
 use super::scan::{note_name, Scanner};
 use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
@@ -30,7 +31,7 @@ pub(super) fn corrected<T>(
 }
 
 impl Scanner<'_> {
-    /// Notes the generation of every extent that can be told in the group or frame at `position`.
+    /// Notes the generation of every extent whose header can be recovered from the group or frame at `position`.
     pub(super) fn rescue_generations(&mut self, at: usize, position: u64, epoch: u64) {
         if self.segments[at].rewritten.is_none() {
             let mut position = position + GROUP_HEADER_BYTES as u64;
@@ -55,7 +56,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Returns the length of the extent at `position`, if one is there.
+    /// Notes the name and generation of the extent at `position`. Returns its length, or `None` if its header is
+    /// unreadable.
     fn rescue_extent(&mut self, at: usize, position: u64, epoch: u64) -> Option<u64> {
         let segment = Some(&mut self.segments[at]).filter(|it| position < it.len)?;
         let mut bytes = segment

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::scan::{scan_core, CoreScan, ScanOptions, Since};
 use super::settle::{self, SettleStep};
 use super::Window;
-use super::{maps_of, put_together, Logs, PutTogether, RewrittenMaps};
+use super::{maps_of, merge_scans, Logs, MergedScans, RewrittenMaps};
 use super::{ImageSource, RecoveryProgress, RecoveryReport, SegmentInput};
 use crate::error::{ReadError, StorageError};
 use crate::format::freed::FreedRuns;
@@ -23,25 +23,25 @@ pub type Images = BTreeMap<(u16, u64), Vec<u8>>;
 /// A log that was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageLog {
-    /// Its id.
+    /// The log's id.
     pub id: u64,
-    /// First offset held.
+    /// The log start offset.
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
-    /// Why it is refused, if it is.
+    /// Why the log is refused, if it is.
     pub damage: Option<String>,
 }
 
 /// What a recovery found.
 pub struct ImageRecovery {
-    /// As for files.
+    /// The same report that a recovery of files gives.
     pub report: RecoveryReport,
     logs: Logs,
     maps: RewrittenMaps,
 }
 
-/// Recovers `images` and changes them as a start changes its files.
+/// Recovers `images` and changes them as a broker start changes its files.
 ///
 /// # Errors
 /// When a header of an unknown version is found.
@@ -49,7 +49,7 @@ pub fn recover_images(uuid: &DataUuid, images: &mut Images) -> Result<ImageRecov
     let progress = RecoveryProgress::default();
     let options = ScanOptions {
         in_use: false,
-        // Nothing says which start was the last.
+        // Images have no `meta` file to name the last boot epoch.
         since: Since::epoch(u64::MAX),
         progress: &progress,
     };
@@ -75,7 +75,7 @@ pub fn recover_images(uuid: &DataUuid, images: &mut Images) -> Result<ImageRecov
         settle_images(images, scan);
     }
     let maps = maps_of(&scans);
-    let PutTogether { report, logs, .. } = put_together(0, scans);
+    let MergedScans { report, logs, .. } = merge_scans(0, scans);
     Ok(ImageRecovery { report, logs, maps })
 }
 
@@ -147,10 +147,10 @@ impl ImageRecovery {
     }
 }
 
-/// The file of a segment rewritten by a plan, from the one it has.
+/// Rewrites the segment `image` according to `plan`, and returns the new file.
 ///
 /// # Errors
-/// When it is not what the plan says, or too much of it is kept.
+/// When the segment does not match the plan, or too much of it would be kept.
 pub fn rewrite_image(
     uuid: &DataUuid,
     core: u16,
@@ -172,7 +172,7 @@ pub fn rewrite_image(
     }
 }
 
-/// What a read of a segment gives whose file is `image`.
+/// Carries out the read `wanted` on the segment file `image`.
 pub(crate) fn read_image(
     image: &[u8],
     map: Option<&RewrittenMap>,
@@ -203,7 +203,7 @@ mod tests {
     const SEGMENT_BYTES: u64 = 16 * 1024;
     const CORES: u16 = 2;
 
-    /// Fills segments of a core with groups of one record of 5000 bytes, one to a turn.
+    /// Writes `groups` groups to a core's segments, each with one record of 5000 bytes.
     fn write(images: &mut Images, core: u16, epoch: u64, log: &LogName, groups: u8) {
         let mut machine = CommitMachine::new(MachineConfig {
             uuid: UUID,
@@ -276,7 +276,7 @@ mod tests {
         }
     }
 
-    /// Only a segment that goes with a cut knows how many cores there were when a log last wrote.
+    /// Recovery removes the only segment whose header gives the number of cores in the log's last epoch.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();
@@ -290,10 +290,10 @@ mod tests {
         };
         assert_eq!(of_log(&mut images.clone()).1.damage, None);
 
-        // The header of its first segment is lost, and the group in its second one is unfinished.
+        // Core 0: the first segment's header is lost, and the group in the second segment is torn.
         images.get_mut(&(0, 1)).expect("made")[..4096].fill(0);
         images.get_mut(&(0, 2)).expect("made")[8192..].fill(0);
-        // On the other core something is lost later, of which nothing says whose it was.
+        // Core 1, in a later epoch: damage that cannot be attributed to a log.
         let other = images.get_mut(&(1, 1)).expect("made");
         other[12288..].fill(1);
         other[12288..12296].copy_from_slice(&GROUP_MAGIC.to_le_bytes());

@@ -1,5 +1,5 @@
-//! Taking in a sealed segment from its index, where that agrees with the segment's first header and with the
-//! segments around it. Otherwise the segment is read.
+//! Recovers a sealed segment from its index, if that agrees with the segment's first group header and with the
+//! neighbouring segments. Otherwise the segment is read.
 
 use std::collections::hash_map::Entry;
 
@@ -13,7 +13,8 @@ use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;
 
 impl Scanner<'_> {
-    /// The newest segment has no link to it, and is always read.
+    /// The segment's index, if it matches the file. No link confirms the end of the newest segment, so that one is
+    /// always read.
     fn index_of(&self, at: usize) -> Option<SegmentIndex> {
         let segment = &self.segments[at];
         let limit = segment.limit.filter(|_| segment.fault.is_none())?;
@@ -24,7 +25,7 @@ impl Scanner<'_> {
         fits.then_some(index)
     }
 
-    /// For a segment as it was written; none when it has to be read.
+    /// Recovers an ordinary segment from its index. `None` if the segment must be read instead.
     pub(super) fn take_indexed(&mut self, at: usize) -> Option<()> {
         let index = self.index_of(at)?;
         let (segment, next) = (&self.segments[at], self.segments.get(at + 1)?);
@@ -58,7 +59,7 @@ impl Scanner<'_> {
         Some(())
     }
 
-    /// For the frames of a rewritten segment; none when they have to be read.
+    /// Recovers a rewritten segment from its index. `None` if its frames must be read instead.
     pub(super) fn take_indexed_frames(&mut self, at: usize, epoch: u64) -> Option<()> {
         let index = self.index_of(at)?;
         let (seq, len) = (self.segments[at].seq, self.segments[at].len);
@@ -86,7 +87,7 @@ impl Scanner<'_> {
                 }
             } else if let Ok(extent) = ExtentHeader::decode(bytes) {
                 note_use(&mut out.uses, &mut out.restated, &extent, seq);
-                // An index with an unreadable event does not decode.
+                // This cannot fail: an index with an unreadable event is rejected when it is decoded.
                 let _ = out
                     .chapters
                     .on_extent(epoch, &extent, place(position), bytes);

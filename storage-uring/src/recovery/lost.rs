@@ -1,7 +1,7 @@
-//! Stretches of a core log that are gone: before a segment, or at the end, where only the end marker tells.
+//! Detects lost parts of a core log: before a segment, or at the end, where only the end marker reveals them.
 //!
-//! Invariant: a lost end leaves a jump in the group numbers. The marker holds that number until a group behind
-//! the jump is durable, so every later start finds the loss again.
+//! Invariant: a lost end leaves a jump in the group numbers. The marker holds that number until a group after the jump
+//! is durable, so every later start finds the loss again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,11 +10,12 @@ use super::scan::{CoreScan, Damage, Scanner, SURVIVORS_MAX};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 
-/// Starts that one missing stretch is taken to span, at most; epochs come from the disk.
+/// Most boot epochs that one loss is assumed to span. Epochs are read from disk, so the loop needs a bound.
 const EPOCHS_MAX: u64 = 64;
 
 impl CoreScan {
-    /// The marker of the start that follows this scan. A closing group holds nothing and may go missing.
+    /// The end marker for the run that follows this scan. It does not cover a closing group, which holds no data and
+    /// may go missing.
     pub fn next_marker(&self, next_segment: u64) -> EndMarker {
         let closing = u64::from(self.orderly_stop && !self.lost_end);
         EndMarker {
@@ -37,8 +38,8 @@ impl Scanner<'_> {
         self.report_stretch(file, SEGMENT_HEADER_BYTES, reason, until.max(epoch));
     }
 
-    /// Compares the end of the log with what the marker and rewritten segments say was there. `present` are the
-    /// segments that have a file.
+    /// Compares the end of the log with what the end marker and rewritten segments prove was durable. `present` are
+    /// the segments that have a file.
     pub(super) fn check_end(&mut self, present: &BTreeSet<u64>) {
         let is_reported = self.missing_at == Some(self.out.next_group);
         if is_reported {
@@ -55,7 +56,8 @@ impl Scanner<'_> {
         self.out.keeps_tail = true;
         self.out.lost_end = true;
         if !self.out.cuts.is_empty() {
-            // What is left uncut must not fill the jump at the next start.
+            // The torn tail now stays on disk. Skip its group numbers, so that it cannot fill the jump at the next
+            // start.
             self.out.next_group = self.out.next_group.saturating_add(SURVIVORS_MAX as u64 + 1);
         }
         self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);
@@ -63,7 +65,7 @@ impl Scanner<'_> {
         let last = self.segments.iter().find(|segment| segment.seq == end);
         let file = match last {
             Some(last) => {
-                // Where it ends shows later starts what is missing.
+                // Keep the last segment for good: its end shows later starts which groups are missing.
                 self.out.uses.mark_damaged(end);
                 last.file.clone()
             }
@@ -83,13 +85,14 @@ impl Scanner<'_> {
             return true;
         }
         if self.out.orderly_stop && end >= marker.first_segment {
-            // That start wrote nothing behind its closing group.
+            // The last run stopped in order, and wrote nothing after its closing group.
             return false;
         }
         (marker.first_segment.max(end + 1)..marker.next_segment).any(|seq| !present.contains(&seq))
     }
 
-    /// Any start from that of the last group up to `until` may have written in a missing stretch.
+    /// Reports a lost part of the core log. Any epoch from that of the last group found up to `until` may have written
+    /// to it.
     fn report_stretch(
         &mut self,
         file: std::path::PathBuf,

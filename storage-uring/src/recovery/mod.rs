@@ -1,8 +1,8 @@
 //! Recovery: from the segment files of a data directory to logs that can be opened.
 //!
-//! Runs once, on ordinary threads, before the cores start. Scans every core directory, whatever the number of
-//! cores now, so that a log can be opened on any core. Carries out the cuts the scan decided on, so that a
-//! second start finds nothing left to do.
+//! Runs once, on ordinary threads, before the cores start. Scans every core directory, whatever the current number of
+//! cores, so that a log can be opened on any core. Truncates the torn tails that the scan found, so that a second
+//! start finds nothing left to do.
 //!
 //! Invariants: bytes of a complete group are never removed; the verdict depends only on the bytes.
 
@@ -57,54 +57,54 @@ use scan::{CoreScan, Indexes, ScanOptions, Since};
 /// What recovery did and found; for the start-up log and the status output.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct RecoveryReport {
-    /// Epoch of this start; the epoch of the last one when only reading.
+    /// Boot epoch of this start; in a read-only scan, that of the last start.
     pub boot_epoch: u64,
     /// Counts over all core directories.
     pub counts: ScanCounts,
-    /// What becomes of each core directory: carried out by a start, only said by an offline reader.
+    /// The verdict on each core directory. A broker start carries it out; a read-only scan only reports it.
     pub cores: Vec<CoreVerdict>,
-    /// Logs found.
+    /// Number of logs found.
     pub logs: u64,
     /// Unfinished tails that were removed.
     pub cuts: Vec<Cut>,
-    /// Damage; the logs in it are refused.
+    /// Damage that was found. The logs that it affects are refused.
     pub damages: Vec<Damage>,
     /// Logs that are refused, with the reason.
     pub refused: Vec<(String, String)>,
-    /// Files that look like segments and are none of this directory's.
+    /// Files that are named like segments but do not belong to this data directory.
     pub strays: Vec<String>,
-    /// Time taken.
+    /// Duration of the recovery, in milliseconds.
     pub elapsed_ms: u64,
 }
 
-/// Where one core's log goes on.
+/// Where one core log continues after recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CoreEnd {
     /// Segment and position one past the last group; segment 0 for a new log.
     pub log_end: (u64, u64),
     /// Number of the next group.
     pub next_group: u64,
-    /// First sequence that was never used.
+    /// First segment sequence that was never used.
     pub next_segment: u64,
 }
 
-/// Scans of a directory in use before it counts as changing too fast to be read.
+/// How often a directory in use is rescanned before it counts as changing too fast to be read.
 const SCANS_MAX: usize = 5;
 
 struct RecoveredLog {
     name: Option<LogName>,
     seed: LogSeed,
-    /// Accepted generation as found; stays when the seed is taken.
+    /// The recovered accepted generation. Still valid after a core has taken `seed`.
     accepted: u64,
-    /// It has held records since it was last deleted, or is damaged; stays too.
+    /// The log has held records since it was last deleted, or is damaged. Still valid after a core has taken `seed`.
     has_data: bool,
     taken_by: Option<u16>,
 }
 
-/// A loss that may have held all there was of some log.
+/// Lost data of unknown content, which may have held the whole of a log that recovery therefore never saw.
 struct BlindSpot {
     core: u16,
-    /// Cores of the start that wrote there, if known.
+    /// Number of cores in the run that wrote the lost data, if known.
     core_count: Option<u16>,
     detail: Arc<str>,
 }
@@ -118,13 +118,13 @@ pub struct RecoveredSet {
     /// What each segment holds of the logs that no core has taken yet.
     #[cfg(feature = "runtime")]
     remnants: Mutex<moved::Remnants>,
-    /// What the cores have given up in directories other than their own.
+    /// What each core has trimmed of its logs in other cores' directories.
     #[cfg(feature = "runtime")]
     pub(crate) releases: Mutex<crate::machine::moved::Releases>,
     blind_spots: Vec<BlindSpot>,
     logs: Mutex<HashMap<LogId, RecoveredLog>>,
     segments: Mutex<HashMap<u16, CoreSegments>>,
-    /// What logs that lie in several directories hold in each.
+    /// For logs that span several core directories, the bytes in each.
     held: Held,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     maps: RewrittenMaps,
@@ -138,7 +138,7 @@ pub(crate) type RewrittenMaps = HashMap<(u16, u64), Arc<RewrittenMap>>;
 pub(crate) struct CoreSegments {
     table: SegmentTable,
     freed: FreedRuns,
-    /// Segment of the newest restatement of each log.
+    /// Segment of the newest state extent of each log.
     restated: HashMap<LogId, u64>,
     sealed: Vec<SealedSegment>,
 }
@@ -148,7 +148,7 @@ pub fn recover(dir: &Path, threads: usize) -> Result<Arc<RecoveredSet>, StorageE
     recover_with(dir, threads, &RecoveryProgress::default())
 }
 
-/// As [`recover`], saying in `progress` how far it is.
+/// Like [`recover`], and reports its progress in `progress`.
 pub fn recover_with(
     dir: &Path,
     threads: usize,
@@ -172,7 +172,8 @@ pub(crate) fn check_not_emptied(data_dir: &DataDir) -> Result<(), StorageError> 
     Ok(())
 }
 
-/// Whether a core directory that was given an end marker has neither that nor a segment.
+/// Whether a core directory has lost all its files: `meta` says that it had an end marker, and it has neither a marker
+/// nor a segment.
 fn is_emptied(layout: &Layout, meta: &Meta, core: u16) -> Result<bool, StorageError> {
     Ok(meta.cores.is_marked(core)
         && read_marker(layout, core)?.is_none()
@@ -210,7 +211,8 @@ fn recover_from(
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
-    // Once the epoch is raised, the next start could not tell it from what this one shortens.
+    // Record the segments that were found too short before the epoch is raised. After that, a later start could not
+    // distinguish them from the segments that this start truncates.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
         for segment in &scan.shortened {
@@ -221,7 +223,7 @@ fn recover_from(
     for scan in &scans {
         let end = core_end(layout, scan)?;
         ends.insert(scan.core, end);
-        // Before any segment is removed that the old marker names.
+        // Store the new end marker before removing any segment that the old one names.
         let dir = layout.core(scan.core);
         let stored = scan.next_marker(end.next_segment).store(&dir);
         stored
@@ -237,16 +239,16 @@ fn recover_from(
         settle::carry_out(layout, scan, data_dir.meta.boot_epoch)?;
     }
     let maps = maps_of(&scans);
-    let PutTogether {
+    let MergedScans {
         mut report,
         logs,
         segments,
         held,
         blind_spots,
-    } = put_together(data_dir.meta.boot_epoch, scans);
+    } = merge_scans(data_dir.meta.boot_epoch, scans);
     report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     log_report(&report);
-    give_back_free_memory();
+    release_free_memory();
     let logs = logs
         .into_iter()
         .map(|(id, (name, seed))| {
@@ -317,7 +319,7 @@ pub(crate) fn scan_read_only(
             progress,
         };
         match scan_all(layout, &meta, threads, options) {
-            // A running broker removed a segment since it was listed.
+            // A running broker removed a segment after it was listed.
             Err(StorageError::Io { source, .. })
                 if source.kind() == ErrorKind::NotFound && attempt < SCANS_MAX =>
             {
@@ -325,7 +327,7 @@ pub(crate) fn scan_read_only(
             }
             other => {
                 let scans = other?;
-                // A start shortens what the one before it made.
+                // If a broker started during the scan, it truncated the previous run's segments: scan again.
                 let now = Meta::read(layout)?.filter(|now| now.boot_epoch != meta.boot_epoch);
                 match now {
                     Some(now) if attempt < SCANS_MAX => (meta, attempt) = (now, attempt + 1),
@@ -335,9 +337,9 @@ pub(crate) fn scan_read_only(
         }
     };
     let maps = maps_of(&scans);
-    let PutTogether {
+    let MergedScans {
         mut report, logs, ..
-    } = put_together(meta.boot_epoch, scans);
+    } = merge_scans(meta.boot_epoch, scans);
     report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(ReadOnlyLogs { report, logs, maps })
 }
@@ -353,7 +355,7 @@ pub(crate) fn scan_all(
     let mut all_inputs = Vec::new();
     for core in &cores {
         layout.check_files(*core)?;
-        // Before the segments are listed: a running broker names them first.
+        // Read the marker before listing the segments: a running broker creates a segment before the marker names it.
         let marker = match is_emptied(layout, meta, *core)? {
             true => Some(EndMarker::OF_EMPTIED),
             false => read_marker(layout, *core)?.filter(|_| meta.cores.is_marked(*core)),
@@ -399,7 +401,7 @@ fn scan_one(
     let mut scans = 0;
     let mut lost_end = None;
     loop {
-        // After the list of segments: a running broker stores the record before it takes a segment away.
+        // Read `freed` after listing the segments: a running broker updates it before it removes a segment.
         let (freed, damage) = read_freed(layout, uuid, core)?;
         let shortened = layout.shortened(core)?;
         let accepted = accepted::read(layout, core)?;
@@ -421,7 +423,8 @@ fn scan_one(
             return Ok(scan);
         }
         if scan.lost_end {
-            // What is missing may have been written since the segments were listed; twice the same is lost.
+            // A running broker may have written the missing end after the segments were listed. It counts as lost only
+            // if two scans end at the same place.
             let end = (scan.next_group, scan.end);
             if lost_end.replace(end) == Some(end) {
                 return Ok(scan);
@@ -433,8 +436,8 @@ fn scan_one(
     }
 }
 
-/// The record of freed segments. A damaged one counts as none: then stretches that were freed look like lost
-/// ones, and logs that cannot be proven whole are refused.
+/// Reads the list of freed segments. A damaged list counts as empty: freed segments then look lost, and logs that
+/// cannot be proven complete are refused.
 pub(crate) fn read_freed(
     layout: &Layout,
     uuid: &DataUuid,
@@ -478,7 +481,7 @@ fn inputs(layout: &Layout, core: u16) -> Result<Vec<SegmentInput>, StorageError>
                 file,
                 source: Box::new(source),
             }),
-            // Recycled by a running broker since it was listed.
+            // A running broker recycled the segment after it was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(StorageError::io("opening", file, error)),
         }
@@ -486,8 +489,8 @@ fn inputs(layout: &Layout, core: u16) -> Result<Vec<SegmentInput>, StorageError>
     Ok(inputs)
 }
 
-/// Files that nothing in them makes a segment of this directory do not move the sequence: they are gone, or have
-/// another name, before the next one is made.
+/// Where the core log continues. Files with no evidence of belonging to this directory do not advance the segment
+/// sequence: they are removed or renamed before the next segment is created.
 fn core_end(layout: &Layout, scan: &CoreScan) -> Result<CoreEnd, StorageError> {
     let of_ours = [&scan.live, &scan.dead, &scan.skipped, &scan.unused];
     let of_ours = of_ours.into_iter().flatten().copied();
@@ -509,8 +512,8 @@ fn core_end(layout: &Layout, scan: &CoreScan) -> Result<CoreEnd, StorageError> {
 
 pub(crate) type Logs = HashMap<LogId, (Option<LogName>, LogSeed)>;
 
-/// The scans of all core directories as one.
-struct PutTogether {
+/// The merged scans of all core directories.
+struct MergedScans {
     report: RecoveryReport,
     logs: Logs,
     segments: HashMap<u16, CoreSegments>,
@@ -518,7 +521,7 @@ struct PutTogether {
     blind_spots: Vec<BlindSpot>,
 }
 
-fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
+fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     let mut report = RecoveryReport {
         boot_epoch,
         ..RecoveryReport::default()
@@ -587,7 +590,7 @@ fn put_together(boot_epoch: u64, scans: Vec<CoreScan>) -> PutTogether {
         core_count: core_counts.get(&loss.epoch).copied(),
         detail: loss.detail,
     });
-    PutTogether {
+    MergedScans {
         blind_spots: blind_spots.collect(),
         report,
         logs,
@@ -608,7 +611,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
             }
         }
     }
-    // What is given up does not count, here or when a sweep comes to it.
+    // Trimmed records must not count, here or when the sweep reaches their segment.
     for (seq, at) in given_up {
         table.set_bytes(seq, at, 0);
     }
@@ -618,7 +621,7 @@ fn log_report(report: &RecoveryReport) {
     for cut in &report.cuts {
         tracing::warn!(
             core = cut.core, file = %cut.file.display(), position = cut.position, dropped_bytes = cut.dropped_bytes,
-            logs = ?cut.logs, reason = cut.reason, "an unfinished tail was cut"
+            logs = ?cut.logs, reason = cut.reason, "an incomplete write at the end of the core log was truncated"
         );
     }
     for damage in &report.damages {
@@ -635,8 +638,8 @@ fn log_report(report: &RecoveryReport) {
     }
 }
 
-/// The scan threads have ended, and nobody else would use what they freed.
-pub(crate) fn give_back_free_memory() {
+/// Returns the scan threads' freed memory to the OS: the threads have ended, and no other would reuse their arenas.
+pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: takes no pointer; frees nothing that is in use.
     unsafe {

@@ -1,8 +1,8 @@
-//! Logs that lie in several core directories, because the number of cores changed between starts.
+//! Logs that span several core directories, because the number of cores changed between runs.
 //!
-//! Each directory's table of what its segments hold is made from that directory alone. What was cut on another
-//! core later is taken out of it here, and what a log holds is counted for each directory by itself: the core
-//! that has the log looks at the segments of its own directory, and is told of the rest as remnants.
+//! Each directory's segment table is built from that directory alone. This module removes from it the records that
+//! were later truncated on another core, and counts a log's bytes separately for each directory: the log's core sweeps
+//! only its own directory, and learns of the rest as *remnants*.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,14 +13,15 @@ use crate::machine::moved::Remnant;
 use crate::name::LogId;
 use crate::usage::SegmentTable;
 
-/// A core directory: its number, its table, and the epoch that wrote each of its segments, where that is known.
+/// A core directory: its number, its segment table, and the epoch that wrote each segment, where that is known.
 pub(crate) struct Directory<'a> {
     pub core: u16,
     pub table: &'a mut SegmentTable,
     pub epochs: &'a HashMap<u64, u64>,
 }
 
-/// Where each log that is in several directories was cut back to after it was left in one: by log, core and epoch.
+/// The logs that span several directories. `cuts` holds, by log, core and epoch, the lowest offset to which the log
+/// was truncated after that epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
     cuts: HashMap<(LogId, u16, u64), u64>,
@@ -28,7 +29,7 @@ pub(crate) struct Moved {
 }
 
 impl Moved {
-    /// Finds them.
+    /// Finds the logs that span several directories, and their later truncations.
     pub fn find(cores: &[(u16, Chapters)]) -> Self {
         let mut found = Self::default();
         if cores.len() < 2 {
@@ -50,7 +51,7 @@ impl Moved {
                 }
             }
             pieces.sort_unstable();
-            // From the newest back: the lowest tail it had since.
+            // Going back from the newest chapter, track the lowest tail that the log has had since.
             let mut cut = u64::MAX;
             for (epoch, core, lowest) in pieces.into_iter().rev() {
                 found.cuts.insert((*log, core, epoch), cut);
@@ -60,7 +61,7 @@ impl Moved {
         found
     }
 
-    /// Takes what was cut later out of a table.
+    /// Removes the records that were truncated in a later epoch from a directory's segment table.
     pub fn cut(&self, directory: &mut Directory<'_>) {
         if self.logs.is_empty() {
             return;
@@ -68,7 +69,7 @@ impl Moved {
         let mut cuts = Vec::new();
         for (seq, segment) in directory.table.iter() {
             let Some(epoch) = directory.epochs.get(&seq) else {
-                // Its header is damaged: what it holds stays needed for longer than it is.
+                // The segment's header is damaged, so its epoch is unknown. It is then kept longer than necessary.
                 continue;
             };
             for (at, entry) in segment.logs.iter().enumerate() {
@@ -84,7 +85,7 @@ impl Moved {
         }
     }
 
-    /// Adds what a directory holds of these logs, by log and core.
+    /// Adds the untrimmed bytes that `directory` holds of the moved logs to `held`.
     pub fn count(&self, directory: &Directory<'_>, logs: &Logs, held: &mut Held) {
         if self.logs.is_empty() {
             return;
@@ -101,13 +102,13 @@ impl Moved {
     }
 }
 
-/// Bytes that logs in several directories hold in each.
+/// For each log that spans several core directories, its bytes in each.
 pub(crate) type Held = HashMap<LogId, HashMap<u16, u64>>;
 
 #[cfg(feature = "runtime")]
 pub(super) type Remnants = HashMap<LogId, Vec<Remnant>>;
 
-/// What every segment holds of each log: which core a log goes to is not known yet.
+/// What every segment holds of each log. All directories are included, since a log's new core is not known yet.
 #[cfg(feature = "runtime")]
 pub(super) fn remnants(cores: &HashMap<u16, super::CoreSegments>) -> Remnants {
     let mut all = Remnants::new();

@@ -1,9 +1,9 @@
-//! How far a recovery or an offline scan is; written by its threads, read by whoever shows it.
+//! Progress of a recovery or an offline scan; written by the scan threads, readable from any thread.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counters of one scan. The bytes of unused segment ends count as done when their segment is.
+/// Counters of one scan. The unused end of a segment counts as read when the segment is done.
 #[derive(Debug, Default)]
 pub struct RecoveryProgress {
     total_bytes: AtomicU64,
@@ -14,7 +14,7 @@ pub struct RecoveryProgress {
     done_cores: AtomicU64,
 }
 
-/// A reading of the counters. Exact only at the end; a total of 0 means that nothing is known yet.
+/// A snapshot of the counters. Exact only at the end; a total of 0 means that nothing is known yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProgressView {
     /// Bytes of all segment files.
@@ -32,7 +32,7 @@ pub struct ProgressView {
 }
 
 impl RecoveryProgress {
-    /// A reading.
+    /// A snapshot of the counters.
     pub fn view(&self) -> ProgressView {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         ProgressView {

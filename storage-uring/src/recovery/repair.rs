@@ -1,6 +1,7 @@
-//! What follows from a verdict: noting cuts, saving what a damaged group still holds, naming what is lost.
+//! Acts on a verdict: records torn tails to cut, salvages the intact extents of a damaged group, and reports what is
+//! lost.
 //!
-//! Changes no file; `settle` carries cuts out.
+//! Changes no file; `settle` carries the cuts out.
 
 use std::sync::Arc;
 
@@ -53,8 +54,8 @@ impl Scanner<'_> {
         });
     }
 
-    /// Ends the log before a segment none of whose groups is left: it goes, with every one behind the last
-    /// group. What was started and not finished behind that group goes, too.
+    /// Ends the log before the segment at `at`, which has no valid group. All segments after the last valid group are
+    /// dropped, and so is any torn write after that group in its own segment.
     pub(super) fn end_before(&mut self, at: usize) {
         let (end_seq, end) = self.out.end;
         let gone: Vec<u64> = self.segments[..=at]
@@ -75,7 +76,7 @@ impl Scanner<'_> {
             return;
         };
         if self.segments[last].rewritten.is_some() {
-            // Its bytes lie elsewhere, and none of them is behind the log's end.
+            // Positions in a rewritten segment are virtual, and its file has no torn tail to cut.
             return;
         }
         let used_end = self.used_end(last, end);
@@ -115,7 +116,7 @@ impl Scanner<'_> {
         end
     }
 
-    /// Reports damage, saves what can be saved, and says where to go on.
+    /// Reports damage and salvages what it can. Returns the position at which the scan continues.
     pub(super) fn damaged(
         &mut self,
         at: usize,
@@ -128,7 +129,10 @@ impl Scanner<'_> {
             return Ok(position + header.total_len);
         }
         let bad_group = self.missing_group(at).unwrap_or(0);
-        let next = self.look_ahead(at, position, bad_group)?.first().copied();
+        let next = self
+            .find_later_groups(at, position, bad_group)?
+            .first()
+            .copied();
         let here = next
             .filter(|later| later.segment_at == at)
             .map(|later| later.header.boot_epoch);
@@ -144,7 +148,7 @@ impl Scanner<'_> {
                 Ok(later.position)
             }
             None => {
-                // The rest of this segment is lost; a later one goes on with any number.
+                // The rest of this segment is lost. The scan resumes at the next group found, whatever its number.
                 let segment = &self.segments[at];
                 let end = segment
                     .limit
@@ -161,7 +165,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Takes the good extents of a group whose body does not match, and refuses the logs of the others.
+    /// Takes the intact extents of a group whose body checksum does not match, and refuses the logs of the others.
     pub(super) fn salvage(
         &mut self,
         at: usize,
@@ -198,7 +202,8 @@ impl Scanner<'_> {
             };
             if !is_taken {
                 match !good && extent.kind == ExtentKind::Records {
-                    // Its header says whose records they are, so the segment stays while that log needs them.
+                    // The extent's header names its log, so the segment is kept only while that log needs these
+                    // offsets.
                     true => note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq),
                     false => hides_unknown = true,
                 }
@@ -215,7 +220,7 @@ impl Scanner<'_> {
             self.report_known_damage((at, position), logs, reason, hides_unknown);
         } else {
             // Only padding or unused header bytes differ; every record matches its own checksum.
-            tracing::warn!(file = %self.segments[at].file.display(), position, "a group differs outside its records");
+            tracing::warn!(file = %self.segments[at].file.display(), position, "a commit group is damaged outside its records");
         }
     }
 
@@ -236,7 +241,7 @@ impl Scanner<'_> {
         self.report_known_damage((at, position), logs, reason, true);
     }
 
-    /// Notes a damaged place, whose segment is kept as evidence. True when an operator has accepted it.
+    /// Notes a damaged place, whose segment is kept as evidence. Returns true if an operator has accepted the damage.
     pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
         self.note_damaged_place(at, position, true)
     }
@@ -280,7 +285,7 @@ impl Scanner<'_> {
     }
 }
 
-/// Extents from the start of a group as far as their headers are readable, each with whether its records are.
+/// The leading extents of a group whose headers are readable: each with its position and whether its body is intact.
 fn readable_extents(group: &[u8], count: u32) -> Vec<(usize, ExtentHeader, bool)> {
     let mut found = Vec::new();
     let mut at = GROUP_HEADER_BYTES;

@@ -1,4 +1,4 @@
-//! From a recovered core directory to the machine and the segment thread that continue it.
+//! Creates the commit machine and the segment thread that continue a recovered core directory.
 
 use std::sync::{Arc, PoisonError};
 
@@ -10,7 +10,7 @@ use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{SegmentPool, SegmentPoolConfig};
 
 impl RecoveredSet {
-    /// Once per core directory.
+    /// Starts the scrubber of a core directory. Call it once per directory.
     pub(crate) fn start_scrub(
         &self,
         config: &StorageConfig,
@@ -21,7 +21,8 @@ impl RecoveredSet {
         Scrubber::start(Arc::clone(&self.data_dir), config, sealed, gauges)
     }
 
-    /// Once per core directory. `wake` is called after each event of the segment thread.
+    /// Creates a core directory's commit machine and segment thread. Call it once per directory. `wake` is called
+    /// after each event of the segment thread.
     pub(crate) fn resume_core(
         &self,
         config: &StorageConfig,

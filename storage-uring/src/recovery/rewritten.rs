@@ -1,9 +1,9 @@
-//! Taking in a rewritten segment.
+//! Recovery of a rewritten segment.
 //!
-//! Its frames were durable before the file got its name, so nothing in it can be an unfinished write: what
-//! does not fit is damage. What a damaged frame held is saved piece by piece; where pieces cannot be told,
-//! every log that may have written in the segment is suspected, as with groups. The others prove themselves:
-//! what was dropped on purpose lies below their bases.
+//! Its frames were durable before the file got its name, so any fault in it is damage, never a torn write. A damaged
+//! frame is salvaged piece by piece. Where pieces cannot be identified, every log that may have written to the segment
+//! is suspected, as with groups. Records that the rewrite dropped are not taken for a loss, because they lie below
+//! their logs' bases.
 
 use std::sync::Arc;
 
@@ -18,28 +18,28 @@ use crate::name::{LogId, LogName};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::usage::GroupUse;
 
-/// A rewritten segment while it is taken in.
+/// The state of the scan of one rewritten segment.
 struct Pass {
     at: usize,
     seq: u64,
     epoch: u64,
     end: u64,
     order: PieceOrder,
-    /// Of the extent taken last.
+    /// Sort key of the last extent; keys must ascend.
     last: PieceKey,
 }
 
 /// What is wrong with a frame.
 #[derive(Default)]
 struct Faults {
-    /// Of some pieces it cannot be said whose they were.
+    /// Some pieces cannot be attributed to a log.
     has_unknown: bool,
-    /// Logs that lost something.
+    /// Logs with a damaged extent in the frame.
     logs: Vec<String>,
 }
 
 impl Scanner<'_> {
-    /// Takes in one segment; the log always goes on behind it.
+    /// Scans one rewritten segment. Always returns true: it has no torn tail, so the log continues after it.
     pub(super) fn scan_rewritten(&mut self, at: usize, whole: &Rewritten) -> bool {
         self.enter(at);
         let segment = &self.segments[at];
@@ -124,7 +124,7 @@ impl Scanner<'_> {
         self.report_damage(at, position, Vec::new(), reason, epoch);
     }
 
-    /// The frame at this position, if it is one of this segment.
+    /// The header of the frame at `position`, if it is valid and belongs to this segment.
     fn frame_at(&mut self, pass: &Pass, whole: &Rewritten, position: u64) -> Option<FrameHeader> {
         let window = &mut self.segments[pass.at].window;
         let bytes = window.get(position, FRAME_HEADER_BYTES).to_vec();
@@ -140,7 +140,7 @@ impl Scanner<'_> {
         is_here.then_some(header)
     }
 
-    /// The next frame from `position` on that comes after number `index`.
+    /// The next valid frame at or after `position` whose number is at least `index`.
     fn next_frame(
         &mut self,
         pass: &Pass,
@@ -177,13 +177,13 @@ impl Scanner<'_> {
         self.out.counts.records += u64::from(header.records);
         self.out.counts.bytes += header.total_len();
         let reason = match is_whole {
-            true => "a frame with a matching checksum holds what cannot be read",
+            true => "a frame with a matching checksum holds data that cannot be decoded",
             false => "a frame of a rewritten segment does not match its checksum",
         };
         if faults.has_unknown {
             self.rewritten_damage(pass.at, position, reason, pass.epoch);
         }
-        // A name may be the one that lost something: nobody's records, and yet not what was written.
+        // Report a checksum mismatch even if no log lost records: the damage may be in a log's name.
         if !faults.logs.is_empty() || (!is_whole && !faults.has_unknown) {
             self.out.keeps_tail = true;
             self.report_known_damage((pass.at, position), faults.logs, reason, true);
@@ -198,7 +198,7 @@ impl Scanner<'_> {
         faults: &mut Faults,
     ) {
         if piece.position == 0 {
-            // A damaged name has another id, and nobody asks for it.
+            // A damaged name hashes to a different id, which no extent refers to.
             if let Some(name) = LogName::decode(piece.bytes) {
                 let id = LogId::of_encoded(piece.bytes);
                 self.out.chapters.names.entry(id).or_insert(name);

@@ -1,15 +1,14 @@
-//! Walking the groups of one core directory, and the verdict on what does not fit.
+//! Scans the groups of one core directory, and decides whether a bad group is a torn tail or damage.
 //!
 //! The rules (also in `docs/storage-format.md`):
-//! - A bad group with nothing behind it and signs of an unfinished write is cut; so is anything that never
-//!   was a group. A complete group that does not match its checksum, with nothing behind it, may have been
-//!   acknowledged and is damage.
-//! - A bad group with signs of an unfinished write is cut together with the groups behind it when none of them
-//!   vouches for it and their numbers follow its own by at most `SURVIVORS_MAX`.
-//! - Everything else is damage: the logs in it are refused, the scan goes on behind it.
+//! - A bad last group with signs of an unfinished write is cut off; so are trailing bytes that never were a group. A
+//!   complete last group that does not match its checksum may have been acknowledged, and is damage.
+//! - A bad group with signs of an unfinished write is cut off together with the groups after it, if none of them
+//!   vouches for it (records it as durable) and their numbers exceed its own by at most `SURVIVORS_MAX`.
+//! - Everything else is damage: the logs in it are refused, and the scan continues after it.
 //!
-//! Pure apart from reading: cuts are reported, not carried out, and depend only on the bytes, so every start
-//! comes to the same verdict.
+//! The scan only reads. Cuts are reported, not carried out, and depend only on the bytes, so every start comes to the
+//! same verdict.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -34,34 +33,34 @@ use crate::rewrite::RewrittenMap;
 use crate::segment_index::SegmentIndex;
 use crate::usage::{GroupUse, SegmentTable, UseSlot};
 
-/// Groups that can lie behind an unfinished one: the largest number of commits in flight, less one.
+/// Most groups that can follow a torn one on disk: the largest number of commits in flight, less one.
 pub const SURVIVORS_MAX: usize = 3;
 
-/// An unfinished tail that is not part of the log.
+/// A torn tail: an unfinished write that recovery cuts off the core log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Cut {
     /// Core directory.
     pub core: u16,
-    /// The file.
+    /// The segment's file.
     pub file: PathBuf,
-    /// Its sequence.
+    /// The segment's sequence.
     pub segment: u64,
-    /// Where the log ends.
+    /// The byte position at which the log ends.
     pub position: u64,
-    /// Bytes behind that position that were given up.
+    /// Bytes after that position that were dropped.
     pub dropped_bytes: u64,
     /// Logs with extents in what was dropped, as far as readable.
     pub logs: Vec<String>,
-    /// Why.
+    /// Why the bytes were dropped.
     pub reason: &'static str,
 }
 
-/// Damage an unfinished write does not explain.
+/// Damage that an unfinished write does not explain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Damage {
     /// Core directory.
     pub core: u16,
-    /// The file.
+    /// The damaged file.
     pub file: PathBuf,
     /// Position of the damaged group.
     pub position: u64,
@@ -78,9 +77,9 @@ pub struct ScanCounts {
     pub segments: u64,
     /// Groups read.
     pub groups: u64,
-    /// Records in them.
+    /// Records in the groups read.
     pub records: u64,
-    /// Bytes of those groups.
+    /// Bytes of the groups read.
     pub bytes: u64,
 }
 
@@ -93,73 +92,74 @@ pub(crate) struct CoreScan {
     pub damages: Vec<Damage>,
     /// Where damage is, accepted or not.
     pub places: Places,
-    /// No segment below this may be created: the end marker names them.
+    /// New segments start at this sequence or above, because the end marker names the lower ones.
     pub first_unused: u64,
-    /// Segment of the cut that a later segment's link says, too.
+    /// The segment whose cut is at the position that a later segment's link names.
     pub linked_cut: Option<u64>,
-    /// The log ends before a group that was durable; or that group was not written yet when the directory of a
-    /// running broker was listed.
+    /// The log ends before a group that was durable. With a running broker, that group may instead have been written
+    /// after the directory was listed.
     pub lost_end: bool,
-    /// Something was judged to be damage by what lies behind it: that must stay.
+    /// Damage was found, so no tail may be cut: the groups after the damage are the evidence that it is no torn write.
     pub keeps_tail: bool,
     pub counts: ScanCounts,
     /// Where the log ends: segment and position.
     pub end: (u64, u64),
     pub next_group: u64,
-    /// Whether the last group is a closing mark.
+    /// Whether the last group is the closing group of an orderly stop.
     pub orderly_stop: bool,
     pub live: Vec<u64>,
-    /// Those among them that are shorter than they were made, and not by a start.
+    /// The live segments that are shorter than they were created, and that no recovery has truncated.
     pub shortened: Vec<u64>,
     pub dead: Vec<u64>,
-    /// No part of the log either: a link of a later segment leaves them out.
+    /// Segments that are not part of the log, because a later segment's link skips them.
     pub skipped: Vec<u64>,
-    /// Recorded as freed; the power went before the file did.
+    /// Segments recorded as freed whose files a crash left behind.
     pub given_back: Vec<u64>,
     pub unused: Vec<u64>,
-    /// Those among them of which nothing says that a start of this directory made them.
+    /// The `unused` segments with no readable header to show that they belong to this directory.
     pub unknown: Vec<u64>,
     pub strays: Vec<(u64, &'static str)>,
-    /// Segment and position behind which the newest live segment holds nothing but zeros.
+    /// Segment and position after which the newest live segment holds only zeros.
     pub trim: Option<(u64, u64)>,
     /// Number of cores in each epoch that created a live segment here.
     pub core_counts: Vec<(u64, u16)>,
-    /// Epoch that wrote each live segment, where its header tells.
+    /// The epoch that wrote each live segment whose header is readable.
     pub epochs: HashMap<u64, u64>,
-    /// What the segments are good for.
+    /// What each segment holds of each log.
     pub uses: SegmentTable,
-    /// Segment of the newest restatement of each log.
+    /// Segment of the newest state extent of each log.
     pub restated: HashMap<LogId, u64>,
     pub freed: FreedRuns,
-    /// Where the frames of the rewritten ones are.
+    /// The frame map of each rewritten segment.
     pub maps: HashMap<u64, Arc<RewrittenMap>>,
-    /// Segments that were taken from their indexes.
+    /// Segments that were recovered from their indexes.
     pub indexed: BTreeSet<u64>,
 }
 
 /// How a scan is done.
 #[derive(Clone, Copy)]
 pub(crate) struct ScanOptions<'a> {
-    /// A broker may be writing meanwhile: what does not fit is looked at again before it is judged.
+    /// A broker may be writing during the scan, so a bad group is reread before it is judged.
     pub in_use: bool,
-    /// Which segments nobody has shortened.
+    /// What earlier runs left beside the segments.
     pub since: Since<'a>,
-    /// Where to say how far it is.
+    /// Receives the scan's progress.
     pub progress: &'a RecoveryProgress,
 }
 
-/// What earlier starts left beside the segments. A start shortens those of the starts before it, and no other.
+/// What earlier runs left beside the segments.
 #[derive(Clone, Copy)]
 pub(crate) struct Since<'a> {
-    /// Epoch of the last start.
+    /// Boot epoch of the last run. A start truncates only segments of earlier runs, so this run's have their full
+    /// length.
     pub epoch: u64,
-    /// Segments that a start found shorter than they were made.
+    /// Segments that an earlier recovery found shorter than they were created.
     pub shortened: Option<&'a BTreeSet<u64>>,
-    /// What the last start is known to have written.
+    /// The end marker: what the last run is known to have written.
     pub marker: Option<EndMarker>,
     /// Damage that an operator has accepted.
     pub accepted: Option<&'a Places>,
-    /// Without them every segment is read.
+    /// Loads segment indexes. With `None`, every segment is read.
     pub indexes: Option<Indexes<'a>>,
 }
 
@@ -167,7 +167,7 @@ pub(crate) struct Since<'a> {
 pub(crate) type Indexes<'a> = &'a (dyn Fn(u16, u64) -> Option<SegmentIndex> + Sync);
 
 impl Since<'_> {
-    /// Since that start, and nothing found by an earlier one.
+    /// Knows only the last run's boot epoch.
     pub fn epoch(epoch: u64) -> Self {
         Self {
             epoch,
@@ -178,7 +178,7 @@ impl Since<'_> {
         }
     }
 
-    /// Whether a segment is as long as it was made, unless it is damaged.
+    /// Whether no recovery has truncated this segment, which `epoch` created, so that a short file means damage.
     pub fn is_untouched(&self, seq: u64, epoch: u64) -> bool {
         epoch >= self.epoch || self.shortened.is_some_and(|it| it.contains(&seq))
     }
@@ -189,14 +189,14 @@ pub(crate) struct Scanner<'a> {
     pub(super) uuid: DataUuid,
     pub(super) segments: Vec<Segment>,
     pub(super) out: CoreScan,
-    /// Number the next group must have; none when anything goes.
+    /// The number that the next group must have; `None` if any number is accepted.
     pub(super) expected: Option<u64>,
-    /// Behind damage: index of the segment in which that group was seen.
+    /// After damage: index of the segment in which the `expected` group was seen.
     pub(super) resumes_at: usize,
     pub(super) epoch: u64,
-    /// Highest group the end marker or a rewritten segment vouches for.
+    /// Highest group that the end marker or a rewritten segment proves was durable.
     pub(super) vouched: u64,
-    /// Number the next group would have had where segments are missing that no link names.
+    /// The number of the first lost group, if segments are missing that no link names.
     pub(super) missing_at: Option<u64>,
 }
 
@@ -275,8 +275,8 @@ pub(crate) fn scan_core(
     let mut at = 0;
     while at < scanner.segments.len() {
         if options.in_use {
-            scanner.segments[at].look_again(uuid, core);
-            // What was rewritten since may need groups that came since.
+            scanner.segments[at].reread_header(uuid, core);
+            // A segment rewritten since it was listed may vouch for newer groups.
             let mark = scanner.segments[at].rewritten.map(|it| it.durable_group);
             scanner.vouched = scanner.vouched.max(mark.unwrap_or(0));
         }
@@ -326,7 +326,7 @@ pub(super) fn group_use(position: u64, header: &GroupHeader, file_bytes: u64) ->
 }
 
 impl Scanner<'_> {
-    /// Walks one segment; false when the log ends in it for good.
+    /// Scans one segment. Returns false if the log ends in it, so that later segments are dropped.
     fn scan_segment(&mut self, at: usize) -> Result<bool, StorageError> {
         self.enter(at);
         if self.take_indexed(at).is_some() {
@@ -339,14 +339,14 @@ impl Scanner<'_> {
             let segment = &mut self.segments[at];
             let lost_end = segment.lost_end(position).filter(|_| !is_end_reported);
             if let Some(reason) = lost_end.filter(|_| position >= segment.len) {
-                // In the oldest segment no number of a group would tell.
+                // Report the short file here: in the oldest segment, no gap in the group numbers would reveal it.
                 self.out.keeps_tail = true;
                 position = self.damaged(at, position, None, reason)?;
                 is_end_reported = true;
                 continue;
             }
             if segment.limit.is_some_and(|limit| position >= limit) || position >= segment.len {
-                // The log never ends in a segment without a group: that one goes when nothing follows it.
+                // The log never ends in a segment without a group; such a segment is removed if nothing follows it.
                 if position > SEGMENT_HEADER_BYTES {
                     let end = position.min(segment.limit.unwrap_or(position));
                     self.out.end = (segment.seq, end);
@@ -368,7 +368,8 @@ impl Scanner<'_> {
             let verdict = self.judge(at, position, header.as_ref())?;
             let is_fault = matches!(verdict, Verdict::Cut(_) | Verdict::Damaged(_));
             if self.options.in_use && is_fault && looked_again_at != position {
-                // It may have been half written when it was read, and what is behind it read later.
+                // A running broker may have been writing the group when it was read, before the later groups were
+                // read.
                 looked_again_at = position;
                 for segment in &mut self.segments[at..] {
                     segment.window.release();
@@ -388,14 +389,15 @@ impl Scanner<'_> {
                 Verdict::Damaged(reason) => {
                     self.out.keeps_tail = true;
                     position = self.damaged(at, position, header.as_ref(), reason)?;
-                    // What is left of a readable group may be all of it; of anything else the rest is lost.
+                    // An unreadable group already counts as the loss of the rest of the file, so do not report that
+                    // twice.
                     is_end_reported = header.is_none() && position >= self.segments[at].len;
                 }
             }
         }
     }
 
-    /// Number of the group that is missing in the segment at `at`, at most.
+    /// An upper bound on the number of the group that is missing in the segment at `at`.
     pub(super) fn missing_group(&self, at: usize) -> Option<u64> {
         Some(
             self.expected?
@@ -403,7 +405,7 @@ impl Scanner<'_> {
         )
     }
 
-    /// No log ends, and nothing is cut, where more is missing than an unfinished write explains.
+    /// Turns an end or a cut into damage if this or a later segment shows a loss that no torn write explains.
     fn with_what_is_lost(&self, at: usize, verdict: Verdict) -> Verdict {
         let is_end = matches!(verdict, Verdict::End | Verdict::Cut(_));
         match self.segments[at].fault {
@@ -419,16 +421,16 @@ impl Scanner<'_> {
                 .any(|it| it.has_damaged_link || it.fault.is_some())
         {
             return Verdict::Damaged(
-                "a group is not readable, nor is the link that may leave it out",
+                "a group is not readable, nor is the next segment's link, which would show whether it was undone",
             );
         }
         if is_end && behind.iter().any(Segment::is_behind_hole) {
-            return Verdict::Damaged("a group is not readable, and segments behind it are missing");
+            return Verdict::Damaged("a group is not readable, and later segments are missing");
         }
         verdict
     }
 
-    /// Nothing but zeros lies behind the end of the log; the space comes back.
+    /// Notes that the segment holds only zeros from `position` on, so that recovery shortens it and frees the space.
     pub(super) fn trim(&mut self, at: usize, position: u64) {
         let segment = &self.segments[at];
         if segment.len > position && segment.rewritten.is_none() {
@@ -436,16 +438,16 @@ impl Scanner<'_> {
         }
     }
 
-    /// Notes what the headers of the live segments say. Those a cut leaves out are removed now or left out by a
-    /// later link: what only they know would be missing at the next start.
+    /// Notes the epoch and core count in the header of each live segment. Segments that a cut drops are ignored: the
+    /// next start will not see them, and must reach the same verdict.
     fn note_births(&mut self) {
         let out = &mut self.out;
         out.counts.segments = out.live.len() as u64;
         for segment in &self.segments {
-            // They ascend.
+            // `live` is sorted.
             let is_live = out.live.binary_search(&segment.seq).is_ok();
             if let Some((epoch, cores)) = segment.born.filter(|_| is_live) {
-                // 0: written by an offline command, or into a directory that no core served.
+                // A count of 0 means an offline command, or a directory that no core served.
                 out.core_counts
                     .extend((cores > 0).then_some((epoch, cores)));
                 out.epochs.insert(segment.seq, epoch);
@@ -453,7 +455,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Sets the group number a segment has to begin with.
+    /// Sets the group number that the segment at `at` must begin with, and reports any gap before it.
     pub(super) fn enter(&mut self, at: usize) {
         let (first, link) = (self.segments[at].first_group(), self.segments[at].link());
         if link == Some((0, 0)) && first > Some(1) {
@@ -463,10 +465,10 @@ impl Scanner<'_> {
         let lost = self.expected.filter(|it| is_linked || *it <= self.vouched);
         if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost)) {
             if !self.segments[at].after_gap && self.segments[at].freed_before.is_none() {
-                // An earlier start found the end lost, and went on with numbers behind it.
-                let reason = "groups before this segment are missing that were durable";
+                // An earlier recovery found the end of the log lost, and skipped the lost group numbers.
+                let reason = "durable groups before this segment are missing";
                 self.report_gap(at, reason, self.epoch);
-                // It has to stay: where it ends is what tells that nothing but these groups is missing.
+                // Keep the previous segment for good: its end proves that only these groups are missing.
                 if let Some(before) = at.checked_sub(1) {
                     self.out.uses.mark_damaged(self.segments[before].seq);
                 }
@@ -536,21 +538,21 @@ impl Scanner<'_> {
             self.report_damage(at, position, Vec::new(), reason, header.boot_epoch);
         }
         if !unread_events.is_empty() {
-            // Whoever wrote it meant something this build does not understand.
+            // The event was written in a form that this build does not understand.
             let reason = "a group with a matching checksum holds an event that cannot be read";
             self.report_known_damage((at, position), unread_events, reason, true);
         }
     }
 
-    /// The link of this segment names one that is not there. Logs that fell silent before this segment may
-    /// have gone on in it; the others show a gap.
+    /// Reports missing segments before the one at `at`. A log with later records shows a gap if it lost any. A log
+    /// without may have lost its end.
     fn report_missing_segments(&mut self, at: usize) {
         let segment = &self.segments[at];
         let epoch = segment.born.map_or(self.epoch, |(epoch, _)| epoch);
         let reason = "the segments before this one are missing";
         if segment.is_behind_hole() {
             self.missing_at = Some(self.out.next_group);
-            // It has to stay: where it ends is what tells that nothing but what was behind it is missing.
+            // Keep the previous segment for good: its end proves that only later groups are missing.
             if let Some(before) = at.checked_sub(1) {
                 self.out.uses.mark_damaged(self.segments[before].seq);
             }

@@ -15,7 +15,7 @@ impl RecoveredSet {
         &self.report
     }
 
-    /// Where the log of `core` goes on.
+    /// Where the core log of `core` continues.
     pub fn core_end(&self, core: u16) -> CoreEnd {
         let fresh = CoreEnd {
             log_end: (0, 0),
@@ -42,8 +42,7 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// The logs found that have accepted a generation, with the highest; logs whose name was lost are left
-    /// out.
+    /// Each recovered log that has accepted a generation, with the highest one. Logs whose name was lost are left out.
     pub fn accepted(&self) -> Vec<(LogName, u64)> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         let of_log = |log: &RecoveredLog| Some((log.name.clone()?, log.accepted));
@@ -51,8 +50,8 @@ impl RecoveredSet {
         found.filter(|(_, accepted)| *accepted > 0).collect()
     }
 
-    /// Logs that last wrote on this core while there were this many of them. Where a log lives depends on
-    /// nothing else, so they still live there.
+    /// The untaken logs that last wrote on `core` in a run with `core_count` cores. A log's core depends only on the
+    /// number of cores, so they still belong there.
     pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         let at_home = logs
@@ -63,7 +62,7 @@ impl RecoveredSet {
         names
     }
 
-    /// Hands a log to `core`; an empty one when it was never written, a damaged one when that is not known.
+    /// Hands a log to `core`. A log of which nothing was found is empty, or damaged if it may have been lost entirely.
     pub fn take(&self, name: &LogName, core: u16) -> Result<LogSeed, LogError> {
         self.take_of(name, core, None)
     }
@@ -88,7 +87,7 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// As [`Self::take`]. With the number of cores known, a loss on another core may be ruled out.
+    /// Like [`Self::take`]. Knowing `core_count` can rule out that a loss on another core affects the log.
     pub(crate) fn take_of(
         &self,
         name: &LogName,
@@ -117,7 +116,7 @@ impl RecoveredSet {
         }
         log.taken_by = Some(core);
         let mut seed = std::mem::take(&mut log.seed);
-        // What lies in other directories is counted with its remnants.
+        // Count only the bytes in this core's directory; the log's remnants account for the rest.
         seed.held_bytes = match self.held.get(&name.id()) {
             Some(by_core) => by_core.get(&core).copied().unwrap_or(0),
             None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,
@@ -131,7 +130,7 @@ impl RecoveredSet {
         Ok(seed)
     }
 
-    /// What directories other than that of `core` hold of a log that it has taken.
+    /// Takes a log's remnants: what directories other than that of `core` hold of it.
     #[cfg(feature = "runtime")]
     pub(crate) fn take_elsewhere(
         &self,

@@ -1,13 +1,13 @@
-//! Carrying out what a scan decided, in an order that may be interrupted anywhere.
+//! Carries out what a scan decided, in an order that is safe against a crash at any step.
 //!
-//! A cut drops an unfinished group and up to a few groups behind it, which may lie in later segments. Those go
-//! first, newest first and each durably: whatever is left then looks like an earlier power cut, and the next
-//! start comes to the same end. Were the cut file shortened first, groups behind the gap would be left without
-//! the unfinished one that explains them, and the next start would have to call that damage.
+//! A cut drops a torn group and up to a few groups after it, which may lie in later segments. Those segments are
+//! removed first, newest first and each durably. What is left at any point looks like an earlier power cut, so the
+//! next start finds the same end. If the file with the torn group were shortened first, the later groups would follow
+//! an unexplained gap, and the next start would have to report damage.
 //!
-//! What a later segment's link leaves out, whole segments and bytes behind the place it names, goes before that
-//! segment: it may be a whole group that was undone for want of space, and without the link the next start would
-//! take it for the log's.
+//! Whatever a later segment's link skips (whole segments, and bytes after the position it names) is removed before
+//! that segment. It may be a complete group that was undone on a full disk, which without the link would pass as part
+//! of the log.
 
 use std::path::Path;
 
@@ -23,39 +23,39 @@ use crate::error::StorageError;
 pub enum SettleStep {
     /// Rename a file that is not of this directory.
     SetAside {
-        /// Sequence in its name.
+        /// The sequence in the file's name.
         segment: u64,
     },
     /// Remove a segment that is no part of the log.
     Remove {
-        /// Its sequence.
+        /// The segment's sequence.
         segment: u64,
     },
     /// Shorten a segment, durably.
     Shorten {
-        /// Its sequence.
+        /// The segment's sequence.
         segment: u64,
-        /// The new length.
+        /// The new length, in bytes.
         bytes: u64,
     },
     /// Make the directory's entries durable.
     SyncDirectory,
 }
 
-/// What a start makes of a core directory.
+/// What recovery concludes about a core directory, and how it changes its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CoreVerdict {
     /// Core directory.
     pub core: u16,
-    /// Segments that hold the log.
+    /// Number of segments that hold the log.
     pub live_segments: u64,
     /// Segment the log ends in; 0 for a new log.
     pub end_segment: u64,
-    /// Position in it where the log ends.
+    /// Byte position in that segment at which the log ends.
     pub end_position: u64,
     /// Number of the next group.
     pub next_group: u64,
-    /// Whether the last group is the closing mark of an orderly stop.
+    /// Whether the last group is the closing group of an orderly stop.
     pub orderly_stop: bool,
     /// Changes to files; empty when there is nothing to do.
     pub steps: Vec<SettleStep>,
@@ -75,18 +75,18 @@ pub(super) fn verdict(scan: &CoreScan) -> CoreVerdict {
     }
 }
 
-/// What a start does to the files of a core directory.
+/// The changes that a start makes to the files of a core directory, in order.
 pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     let mut steps = Vec::new();
     for (segment, _) in &scan.strays {
         steps.push(SettleStep::SetAside { segment: *segment });
     }
-    // Nothing of these was looked at: they go whatever the rest of the directory holds.
+    // Freed segments were never scanned, so removing them cannot change the verdict.
     for segment in &scan.given_back {
         steps.push(SettleStep::Remove { segment: *segment });
     }
-    // Beside damage nothing is cut: groups behind it are what tells it from an unfinished tail on every later
-    // start. The link of the next group leaves out what would have been cut.
+    // Nothing is cut if there is damage: every later start needs the groups after it to distinguish it from a torn
+    // tail. The next group's link skips what would have been cut.
     let cuts_are_due = !scan.keeps_tail;
     let is_due = |segment: &&u64| cuts_are_due || **segment < scan.end.0;
     let newest_first = |mut segments: Vec<u64>| {

@@ -22,13 +22,13 @@ pub trait SegmentSource: Send {
     }
     /// Reads at a 4096-aligned position into an aligned buffer; short only at the end.
     fn read_at(&self, position: u64, out: &mut [u8]) -> io::Result<usize>;
-    /// Takes what reading needs. A failure says nothing about the bytes.
+    /// Opens the source for reading. A failure does not mean that the data is damaged.
     fn open(&self) -> io::Result<()> {
         Ok(())
     }
-    /// Gives back what `open` took; the next read takes it again.
+    /// Closes the source; the next read reopens it.
     fn close(&self) {}
-    /// Notes what is under the file's name now: another file may have taken its place.
+    /// Looks the file up again by name, since another file may have replaced it.
     fn refresh(&mut self) {}
 }
 
@@ -37,7 +37,7 @@ pub struct FileSource {
     path: PathBuf,
     file: RefCell<Option<File>>,
     len: u64,
-    /// Tells the file from one that took its name.
+    /// Detects that another file has replaced this one under the same name.
     inode: u64,
 }
 
@@ -75,7 +75,7 @@ impl FileSource {
     }
 }
 
-/// Opens a file for reading past the page cache where that is possible.
+/// Opens a file for reading, with O_DIRECT if the file system supports it.
 pub(crate) fn open_for_reading(path: &Path) -> io::Result<File> {
     use std::os::unix::fs::OpenOptionsExt;
     let direct = std::fs::OpenOptions::new()
@@ -106,7 +106,7 @@ impl SegmentSource for FileSource {
         if file.is_none() {
             let found = open_for_reading(&self.path)?;
             if found.metadata()?.ino() != self.inode {
-                let replaced = "another file has its name now";
+                let replaced = "the segment's file has been replaced";
                 return Err(io::Error::new(io::ErrorKind::NotFound, replaced));
             }
             *file = Some(found);
@@ -119,7 +119,7 @@ impl SegmentSource for FileSource {
     }
 
     fn refresh(&mut self) {
-        // One that is gone is noticed when it is read.
+        // If the file is gone, the next read reports that.
         if let Ok(found) = std::fs::metadata(&self.path) {
             (self.len, self.inode) = (found.len(), found.ino());
         }
@@ -132,7 +132,7 @@ fn read_full(file: &File, position: u64, out: &mut [u8]) -> io::Result<usize> {
     while done < out.len() {
         match file.read_at(&mut out[done..], position + done as u64) {
             Ok(0) => break,
-            // A direct read that ends off a block has met the end of the file.
+            // A direct read that ends inside a block has reached the end of the file.
             Ok(n) if n % ALIGN != 0 => return Ok(done + n),
             Ok(n) => done += n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -142,7 +142,7 @@ fn read_full(file: &File, position: u64, out: &mut [u8]) -> io::Result<usize> {
     Ok(done)
 }
 
-/// A frozen image of a segment, for tests and for reading copies.
+/// A segment's bytes in memory, for tests and fuzzing.
 pub struct ImageSource(pub Vec<u8>);
 
 impl SegmentSource for ImageSource {
@@ -164,13 +164,13 @@ impl SegmentSource for ImageSource {
 const READ_AHEAD: usize = 1 << 20;
 const BUFFER_BYTES: usize = 2 << 20;
 
-/// A moving view of one segment.
+/// A buffered reader of one segment, at arbitrary positions.
 pub(crate) struct Window {
     source: Box<dyn SegmentSource>,
     pub read_ahead: usize,
     start: u64,
     bytes: Option<Region>,
-    /// One huge page for long reads: fresh small pages cost more than the read.
+    /// One huge page for long reads: faulting in fresh small pages costs more than the read.
     buffers: SlabPool,
     /// The file could not be opened: no descriptors left, or removed since it was listed.
     fault: Option<io::Error>,
@@ -204,20 +204,21 @@ impl Window {
         &bytes.as_ref()[from..bytes.len().min(from + len)]
     }
 
-    /// Gives the buffer and the file back; the next `get` reads anew.
+    /// Frees the buffer and closes the file; the next `get` reads from the file again.
     pub fn release(&mut self) {
         self.bytes = None;
         self.buffers = SlabPool::new(BUFFER_BYTES, 1);
         self.source.close();
     }
 
-    /// Gives everything back, and notes what is under the file's name now.
+    /// Like `release`, and looks the file up again by name.
     pub fn refresh(&mut self) {
         self.release();
         self.source.refresh();
     }
 
-    /// Fails if the file could not be opened at some time: what was seen of it then is not to be trusted.
+    /// Fails if any attempt to open the file failed. `get` then returned no bytes, which must not be taken for the
+    /// file's content.
     pub fn check(&mut self, file: &Path) -> Result<(), StorageError> {
         match self.fault.take() {
             Some(error) => Err(StorageError::io("opening", file, error)),
@@ -227,7 +228,7 @@ impl Window {
 
     fn fill(&mut self, position: u64, len: usize) {
         let start = position / ALIGN as u64 * ALIGN as u64;
-        // Of most segments a start needs only the headers in the first two blocks.
+        // For most segments, recovery needs only the headers in the first two blocks.
         let ahead = if start == 0 {
             2 * ALIGN
         } else {
@@ -237,7 +238,7 @@ impl Window {
             .max(ahead)
             .min(usize::try_from(self.source.len().saturating_sub(start)).unwrap_or(usize::MAX))
             .next_multiple_of(ALIGN);
-        // Give the former buffer back before taking another.
+        // Drop the old buffer first, so that the pool can reuse it.
         self.bytes = None;
         if let Err(error) = self.source.open() {
             self.fault = Some(error);
@@ -262,8 +263,8 @@ impl Window {
         self.buffers.retire(writer);
     }
 
-    /// Saves what can be read. Blocks that cannot are filled with what never looks like an unfinished write
-    /// and starts like a group: one may have been there, so it must not pass for garbage behind the end.
+    /// Reads what is readable. An unreadable block is filled with a group magic and 0xff, so that it counts as a
+    /// damaged group and never as a torn write or as garbage after the end of the log.
     fn read_block_by_block(&self, start: u64, out: &mut [u8]) -> usize {
         out.fill(0);
         for (i, block) in out.chunks_mut(ALIGN).enumerate() {

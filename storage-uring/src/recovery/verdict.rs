@@ -8,27 +8,27 @@ use crate::format::rewritten::Rewritten;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{is_zero, zero_sectors, ALIGN, SECTOR};
 
-/// A group header with a place, found while looking ahead.
+/// A valid group header found after the bad group, with its location.
 #[derive(Clone, Copy)]
-pub(super) struct Later {
+pub(super) struct LaterGroup {
     pub segment_at: usize,
     pub position: u64,
     pub header: GroupHeader,
 }
 
 pub(super) enum Verdict {
-    /// The log goes on in the next segment.
+    /// The log continues in the next segment.
     SegmentEnd,
     /// The log ends here; nothing to report.
     End,
     /// The log ends here; what follows is dropped.
     Cut(&'static str),
-    /// Something that was log is not readable.
+    /// Data that was part of the log is unreadable.
     Damaged(&'static str),
 }
 
-/// The number of a bad group when nothing says which it was, by the next one that is found: the lowest possible
-/// errs on the side of damage.
+/// Estimates the number of a bad group from `found`, that of the next valid group. Choosing the lowest possible number
+/// errs on the side of reporting damage.
 fn lowest_before(found: u64, next_group: u64) -> u64 {
     let lowest = found.saturating_sub(SURVIVORS_MAX as u64);
     lowest.max(next_group)
@@ -45,7 +45,7 @@ fn vouching(whole: &Rewritten, born: Option<(u64, u16)>) -> GroupHeader {
 }
 
 impl Scanner<'_> {
-    /// What to make of a position where the expected group is not.
+    /// Judges a position at which the expected group is missing or invalid. `header` is its header, if that is valid.
     pub(super) fn judge(
         &mut self,
         at: usize,
@@ -62,8 +62,8 @@ impl Scanner<'_> {
         let resembles = resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
         if may_end && self.rest_is_zero(at, position) {
-            // Without a link the zeros behind the last group are the segment's end; what is missing shows
-            // at the start of the next segment.
+            // No link names this segment's end, so trailing zeros mark it. Any loss shows as a gap in the group
+            // numbers at the start of the next segment.
             return Ok(Verdict::SegmentEnd);
         }
         let unfinished = match header {
@@ -76,7 +76,7 @@ impl Scanner<'_> {
             None => block_evidence,
         };
         let later =
-            self.look_ahead(at, position, header.map_or(expected, |header| header.group))?;
+            self.find_later_groups(at, position, header.map_or(expected, |header| header.group))?;
         let bad_group = match (header, self.missing_group(at), later.first()) {
             (Some(header), _, _) => header.group,
             (None, Some(expected), _) => expected,
@@ -96,12 +96,12 @@ impl Scanner<'_> {
                 }
                 None if unfinished => Verdict::Cut("the last group was not completely written"),
                 None if resembles => Verdict::Damaged("the header of the last group is damaged"),
-                None => Verdict::Cut("the bytes behind the last group are no group"),
+                None => Verdict::Cut("the bytes after the last group are not a valid group"),
             });
         }
-        let by_group = |later: &Later| later.header.durable_group >= bad_group;
+        let by_group = |later: &LaterGroup| later.header.durable_group >= bad_group;
         let vouched = by_rewritten || later.iter().any(by_group);
-        // Undone groups leave their numbers to the next ones, so more of them than numbers may lie behind.
+        // Compare group numbers instead of counting groups: the numbers of undone groups are reused.
         let last_survivor = bad_group.saturating_add(SURVIVORS_MAX as u64);
         let all_survive = later
             .iter()
@@ -114,29 +114,28 @@ impl Scanner<'_> {
         Ok(Verdict::Damaged(match (header.is_some(), vouched) {
             (true, true) => "a durable group does not match its checksum",
             (false, true) => "the header of a durable group is damaged",
-            (_, false) => "a group is damaged and groups behind it are not",
+            (_, false) => "a group is damaged although later groups are intact",
         }))
     }
 
-    /// The live groups behind a bad one (0 when nothing says which it is), in this and later segments, as far as
-    /// its verdict may depend on them: `SURVIVORS_MAX + 1` of them, and on to one that vouches for it or was not
-    /// written together with it.
-    pub(super) fn look_ahead(
+    /// The valid groups after `bad_group` (0 if its number is unknown), in this and later segments. Stops once it has
+    /// `SURVIVORS_MAX + 1` of them and one either vouches for the bad group or cannot have been in flight with it.
+    pub(super) fn find_later_groups(
         &mut self,
         at: usize,
         position: u64,
         bad_group: u64,
-    ) -> Result<Vec<Later>, StorageError> {
+    ) -> Result<Vec<LaterGroup>, StorageError> {
         let core = self.out.core;
-        let mut found: Vec<Later> = Vec::new();
+        let mut found: Vec<LaterGroup> = Vec::new();
         let mut is_decided = false;
         let mut from = position + ALIGN as u64;
         for segment_at in at..self.segments.len() {
             let segment = &mut self.segments[segment_at];
             if let Some(whole) = segment.rewritten {
-                // Only what was durable is rewritten: it vouches for itself and all before it.
+                // Only durable segments are rewritten, so this one vouches for its own groups and all earlier ones.
                 if segment_at > at && whole.last_group > bad_group {
-                    found.push(Later {
+                    found.push(LaterGroup {
                         segment_at,
                         position: SEGMENT_HEADER_BYTES,
                         header: vouching(&whole, segment.born),
@@ -149,7 +148,7 @@ impl Scanner<'_> {
             {
                 from = position + header.total_len.max(ALIGN as u64);
                 if header.group > bad_group && header.boot_epoch >= self.epoch {
-                    found.push(Later {
+                    found.push(LaterGroup {
                         segment_at,
                         position,
                         header,

@@ -1,4 +1,4 @@
-//! Packs the extents that a rewriting keeps into the frames of the new file.
+//! Packs the extents that a rewrite keeps into the frames of the new file.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,12 +10,13 @@ use crate::format::rewritten::{
 use crate::format::{DataUuid, ALIGN};
 use crate::name::LogId;
 
-/// Length from which a frame of a file that is grouped by log may end. A reader of one log reads whole frames.
+/// In a regrouped file, a frame may end once it is this long. Frames are kept short because a reader reads whole
+/// frames.
 pub(crate) const SHORT_FRAME_BYTES: usize = 16 << 10;
-/// Such a frame ends only where padding is at most this part of it.
+/// A short frame ends only where its padding is at most its length divided by this.
 const PADDING_PARTS: usize = 16;
 
-/// An extent that waits for its turn. Its bytes, and before them those of its log's name, are in the buffer.
+/// An extent that is not packed yet. `bytes` is its range in the buffer: the log's name, then the extent.
 struct Waiting {
     key: PieceKey,
     log: LogId,
@@ -30,9 +31,9 @@ pub(super) struct FrameWriter {
     order: PieceOrder,
     buffer: Vec<u8>,
     waiting: VecDeque<Waiting>,
-    /// So many at the front of `waiting` are sorted, and no later extent can come before them.
+    /// This many extents at the front of `waiting` are in their final order.
     sorted: usize,
-    /// Of the frame that is being filled.
+    /// Header of the frame that is being filled.
     header: FrameHeader,
     first_log: LogId,
     frame: Vec<u8>,
@@ -40,7 +41,7 @@ pub(super) struct FrameWriter {
 }
 
 impl FrameWriter {
-    /// `first` is the header of the first frame while it is empty.
+    /// `first` is the header of the first frame, with its counts at zero.
     pub fn new(uuid: DataUuid, order: PieceOrder, first: FrameHeader) -> Self {
         Self {
             uuid,
@@ -77,13 +78,13 @@ impl FrameWriter {
         }
     }
 
-    /// Releases all extents for [`Self::write_sorted`]: no further one of their window will come.
+    /// Sorts the waiting extents and releases them to [`Self::write_sorted`]. Call it when their window is complete.
     pub fn sort(&mut self) {
         self.waiting.make_contiguous()[self.sorted..].sort_unstable_by_key(|it| it.key);
         self.sorted = self.waiting.len();
     }
 
-    /// Packs released extents until it has packed `max_bytes` or none is left. Returns their bytes.
+    /// Packs sorted extents until it has packed `max_bytes` or none is left. Returns the bytes packed.
     pub fn write_sorted(&mut self, max_bytes: usize) -> usize {
         let mut written = 0;
         while self.sorted > 0 && written < max_bytes {

@@ -1,4 +1,4 @@
-//! From positions in a segment as it was written to bytes of the rewritten file.
+//! Maps positions in the original segment to bytes of the rewritten file.
 //!
 //! Sparse: one entry for each frame. An extent is found by scanning the pieces of the frames that were read.
 
@@ -30,8 +30,8 @@ pub(crate) struct FrameTable {
 }
 
 impl FrameTable {
-    /// Notes the frame that `bytes` begin with; frames come in the order of the file. One that does not ascend is
-    /// left out, so its extents cannot be found.
+    /// Adds the frame that `bytes` begin with; call it in file order. A frame whose key does not ascend is left out,
+    /// so its extents cannot be found.
     pub fn add(&mut self, header: &FrameHeader, bytes: &[u8], file_position: u64) {
         if self.frames.is_empty() {
             self.order = PieceOrder::of_header(bytes);
@@ -50,7 +50,7 @@ impl FrameTable {
         }
     }
 
-    /// Whether there are none.
+    /// Whether the table has no frames.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
     }
@@ -60,19 +60,19 @@ impl FrameTable {
     }
 }
 
-/// Leads readers through one rewritten segment.
+/// Translates positions in the original segment to the file that rewrote it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RewrittenMap {
     uuid: DataUuid,
     seq: u64,
-    /// Position one past the last group the segment had.
+    /// Position one past the last group of the original segment.
     end: u64,
     table: FrameTable,
     file_bytes: u64,
 }
 
 impl RewrittenMap {
-    /// The map of segment `seq` that had groups up to `end`, now a file of `file_bytes`.
+    /// The map of segment `seq`, whose groups originally ended at `end` and whose file now has `file_bytes`.
     pub(crate) fn new(
         uuid: DataUuid,
         seq: u64,
@@ -95,9 +95,9 @@ impl RewrittenMap {
         self.file_bytes
     }
 
-    /// Bytes of the file that hold what was at `position` and the `len` bytes from there, of all logs;
-    /// 4096-aligned. Longer than `len` by two frames at most, beside the headers of frames and pieces; in a file
-    /// that is grouped by log, by up to 32 MiB.
+    /// The 4096-aligned range of the file that holds all logs' extents from the `len` original bytes at `position`. It
+    /// exceeds `len` by at most two frames, plus the headers of frames and pieces; in a regrouped file, by up to 32
+    /// MiB.
     pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
         let (order, last) = (self.table.order, self.last_position(position, len));
         self.frames_between(
@@ -106,7 +106,7 @@ impl RewrittenMap {
         )
     }
 
-    /// The parts of the file that hold one log's extents from those positions, in the order of the file.
+    /// The ranges of the file that hold one log's extents from the `len` original bytes at `position`, in file order.
     pub(crate) fn file_ranges(
         &self,
         log: LogId,
@@ -139,8 +139,8 @@ impl RewrittenMap {
         start.min(end)..end
     }
 
-    /// What was at `position` and the `len` bytes from there, as far as the segment went: `bytes` are those of
-    /// `file_range`. What was not kept reads as zeros.
+    /// Reconstructs the `len` original bytes at `position`, up to the original end, from `bytes`, the content of
+    /// [`Self::file_range`]. Dropped data reads as zeros.
     pub fn gather(&self, bytes: &[u8], position: u64, len: u64) -> Vec<u8> {
         let mut out = self.zeros(position, len);
         self.gather_into(bytes, position, &mut out);
@@ -198,7 +198,7 @@ impl RewrittenMap {
             if piece.position == 0 || stop <= position || start >= end {
                 continue;
             }
-            // Only wanted pieces are verified: a reader passes dozens of others for each.
+            // Verify only the wanted pieces: a reader skips dozens of others for each.
             if piece_at(&self.uuid, self.seq, used, at).is_none() {
                 return;
             }

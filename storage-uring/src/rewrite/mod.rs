@@ -1,8 +1,9 @@
-//! Rewriting a segment without what nobody needs, or with its extents grouped by log. Positions stay what they were.
+//! Rewrites a segment without its obsolete data, or with its extents grouped by log. Extents keep their original
+//! positions, which become virtual.
 //!
-//! The machine decides which segment and which extents ([`RewritePlan`]); `Rewriter` turns the bytes of the
-//! old file into those of the new one; [`RewrittenMap`] leads readers from positions to the new file. None of
-//! them opens a file.
+//! The machine decides which segment and which extents ([`RewritePlan`]); `Rewriter` turns the bytes of the old file
+//! into those of the new one; [`RewrittenMap`] translates positions to the new file for readers. None of them opens a
+//! file.
 
 mod frames;
 mod map;

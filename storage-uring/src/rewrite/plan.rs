@@ -1,62 +1,62 @@
-//! What is needed of a segment that is to be rewritten.
+//! What to keep of a segment that is rewritten.
 
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::rewritten::Rewritten;
 use crate::name::LogId;
 
-/// What is needed of one log.
+/// What to keep of one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogNeed {
     /// The log.
     pub log: LogId,
-    /// Record extents that end at or below this offset go: the log's durable base, or the end of all offsets
-    /// when nothing of the segment is needed.
+    /// Record extents that end at or below this offset are dropped. It is the log's durable base, or `u64::MAX` if
+    /// none of its records in the segment are needed.
     pub records_above: u64,
-    /// Events go, too, but for those that lower the tail: a later segment holds a durable restatement of the
-    /// log's state.
+    /// Whether events other than *truncate* and *place* are dropped, because a later segment holds a durable state
+    /// extent of the log.
     pub drops_events: bool,
 }
 
-/// Which segment is to be rewritten, and what stays of it.
+/// Which segment to rewrite, and what to keep of it.
 ///
-/// What it lets go stays unneeded whatever happens to the logs meanwhile: bases rise, a log that is placed
-/// anew needs nothing older, and a restatement is only given up for a newer one.
+/// What the plan drops stays obsolete whatever happens to the logs meanwhile: bases only rise, a log emptied by
+/// *place* needs nothing older, and a state extent is dropped only for a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RewritePlan {
     /// Sequence of the segment.
     pub segment: u64,
-    /// What the new file says about the segment; the bytes have to agree.
+    /// The segment's metadata for the new file. The old file must agree with it.
     pub whole: Rewritten,
-    /// Its logs, ascending by id.
+    /// The logs in the segment, ascending by id.
     pub logs: Vec<LogNeed>,
     /// Length of the file now.
     pub file_bytes: u64,
-    /// Length of the new file, about.
+    /// Estimated length of the new file.
     pub expected_bytes: u64,
-    /// A new file longer than this is not worth its writing. More than half of `file_bytes` means that the rewriting
-    /// is not for space alone, and groups the extents by log.
+    /// The rewrite is abandoned if the new file grows beyond this. A value above `file_bytes` also makes it group the
+    /// extents by log.
     pub max_bytes: u64,
 }
 
 impl RewritePlan {
     pub(crate) fn regroups(&self) -> bool {
-        self.max_bytes > self.file_bytes / 2
+        self.max_bytes > self.file_bytes
     }
 
-    /// Whether the rewriting is expected to give back at least as much as it writes.
+    /// Whether the rewrite is expected to free space, rather than only to regroup.
     pub(crate) fn frees_space(&self) -> bool {
-        self.max_bytes < self.file_bytes || self.expected_bytes <= self.file_bytes / 2
+        !self.regroups() || self.expected_bytes <= self.file_bytes / 2
     }
 
-    /// Whether an extent stays; none when its log is not one the segment is known to hold.
+    /// Whether to keep an extent; `None` if the plan does not list its log.
     pub fn keeps(&self, extent: &ExtentHeader) -> Option<bool> {
         let at = self.logs.binary_search_by_key(&extent.log, |need| need.log);
         let need = at.ok().map(|at| self.logs[at])?;
         Some(match extent.kind {
             ExtentKind::Records => extent.end_offset() > need.records_above,
-            // They say which records of older segments no longer count.
+            // These events invalidate records in older segments, which may still exist.
             ExtentKind::Truncate | ExtentKind::Place => true,
-            // Version 1 numbered no events: that one is missing could not be told from damage.
+            // Version 1 did not number events, so recovery could not distinguish a dropped one from a lost one.
             ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => {
                 !need.drops_events || extent.changes == 0
             }

@@ -1,4 +1,4 @@
-//! Reading a new file back before it takes the place of the old one.
+//! Verifies a rewritten file before it replaces the old one.
 
 use super::map::{FrameTable, RewrittenMap};
 use super::plan::RewritePlan;
@@ -10,8 +10,8 @@ use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
 use crate::recovery::Window;
 
-/// Reads a rewritten file whole, with the checks of a recovery; gives back its map and what it holds. None
-/// when anything in it is not what it should be.
+/// Reads a whole rewritten file with the checks that recovery makes. Returns its map and totals, or `None` if any
+/// check fails.
 pub(crate) fn read_back(
     uuid: DataUuid,
     plan: &RewritePlan,

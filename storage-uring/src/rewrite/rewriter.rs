@@ -1,4 +1,4 @@
-//! From the bytes of a segment to those of the rewritten one.
+//! Turns the bytes of a segment into those of its rewritten file.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,15 +13,15 @@ use crate::format::{DataUuid, ALIGN};
 use crate::name::LogId;
 use crate::recovery::{records_are_good, Window};
 
-/// Bytes that one step reads or writes, about.
+/// Approximate bytes that one step reads or writes.
 const STEP_BYTES: usize = 256 << 10;
 
-/// Why a segment stays as it is.
+/// Why a segment was not rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RewriteFault {
-    /// Its bytes are not what they should be: it stays for a human.
+    /// The segment is damaged. It is left as it is for an operator.
     Source(&'static str),
-    /// Too much of it is needed, or its first block does not tell what it is.
+    /// Too much of the segment is still needed, or its header is unreadable.
     NotWorth,
     /// There is no room for the new file.
     NoRoom,
@@ -43,7 +43,7 @@ pub struct Kept {
 pub struct RewriteTotals {
     /// Length of the file.
     pub file_bytes: u64,
-    /// Of each log that is left.
+    /// What was kept of each log that still has extents.
     pub kept: HashMap<LogId, Kept>,
 }
 
@@ -60,13 +60,13 @@ impl RewriteTotals {
     }
 }
 
-/// Rewrites one segment in steps. Memory: one group, the kept extents of one window of positions when they are
-/// grouped by log, and the names of logs whose first extent went.
+/// Rewrites one segment in steps. Holds in memory one group, the names of logs whose first extent was dropped and,
+/// when regrouping, the kept extents of one window.
 pub(crate) struct Rewriter {
     uuid: DataUuid,
     plan: RewritePlan,
     header: SegmentHeader,
-    /// Where the next group or frame of the source is; none when all were seen.
+    /// Position of the next group or frame in the old file; `None` once all were read.
     position: Option<u64>,
     /// Number of the next group, or of the next frame.
     expected: u64,
@@ -79,7 +79,7 @@ pub(crate) struct Rewriter {
 }
 
 impl Rewriter {
-    /// Begins with the file's first block.
+    /// Starts a rewrite by reading the old file's header.
     ///
     /// # Errors
     /// When that is not the header of the planned segment.
@@ -95,7 +95,7 @@ impl Rewriter {
             false => PieceOrder::of_header(block),
         };
         let header = SegmentHeader::decode(block);
-        // That alone is no damage: it may still be given back.
+        // An unreadable header loses no records, so the segment is not marked damaged and can still be freed.
         let header = header.map_err(|_| RewriteFault::NotWorth)?;
         let is_planned = header.uuid == uuid && header.core == core && header.seq == plan.segment;
         let is_other = |found: Rewritten| !found.is_same_segment(&plan.whole);
@@ -147,11 +147,11 @@ impl Rewriter {
         header.encode_in_order(self.order)
     }
 
-    /// Does a bounded amount of work and returns the next bytes of the new file, whole blocks or none. `None` at
-    /// the end.
+    /// Does a bounded amount of work and returns the next bytes of the new file, whole blocks or none. `None` at the
+    /// end.
     ///
     /// # Errors
-    /// When the source is not what it should be, or too much of it is kept.
+    /// When the old file is damaged, or too much of it is kept.
     pub fn step(&mut self, source: &mut Window) -> Result<Option<Vec<u8>>, RewriteFault> {
         if self.is_done {
             return Ok(None);
@@ -161,7 +161,8 @@ impl Rewriter {
             work += match (self.frames.write_sorted(STEP_BYTES), self.position) {
                 (0, Some(position)) => self.read(position, source)? as usize,
                 (0, None) => {
-                    // Readers tell a file from the one it replaces by its length.
+                    // Readers detect a replaced file by its length, so add an empty frame if the lengths would be
+                    // equal.
                     if self.totals.file_bytes + self.frames.pending_bytes() == self.plan.file_bytes
                     {
                         self.frames.end_frame(false);
@@ -226,7 +227,9 @@ impl Rewriter {
         self.expected += 1;
         self.position = (header.group < whole.last_group).then_some(end);
         if self.position.is_none() && end != whole.end {
-            return Err(RewriteFault::Source("the log ended elsewhere"));
+            return Err(RewriteFault::Source(
+                "the segment's groups do not end at the expected position",
+            ));
         }
         Ok(header.total_len)
     }
@@ -274,7 +277,7 @@ impl Rewriter {
         bytes: &[u8],
     ) -> Result<(), RewriteFault> {
         let keeps = self.plan.keeps(extent);
-        let keeps = keeps.ok_or(RewriteFault::Source("it holds a log it should not"))?;
+        let keeps = keeps.ok_or(RewriteFault::Source("the segment holds an unexpected log"))?;
         let is_named = extent.name_len > 0;
         if !keeps {
             if is_named && !self.named.contains(&extent.log) {
@@ -283,7 +286,7 @@ impl Rewriter {
             }
             return Ok(());
         }
-        // The first extent of a log carries its name: a segment can be read alone.
+        // A log's first kept extent must come with its name, so that the segment can be read on its own.
         let first = self.named.insert(extent.log);
         let name = self
             .names

@@ -1,4 +1,4 @@
-//! Index files: their bytes, and what ties one to a segment file.
+//! Index files: their encoding, and the stamp that ties one to its segment file.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -85,7 +85,7 @@ impl SegmentIndex {
         out
     }
 
-    /// None unless it is whole, consistent in itself, and of the file with this stamp.
+    /// Decodes an index. `None` unless it is intact, consistent, and made for the segment file with this stamp.
     pub fn decode(bytes: &[u8], stamp: Stamp) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk()?;
         let mut rest = body.strip_prefix(MAGIC)?;
@@ -179,29 +179,29 @@ pub(super) fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
     layout.core(core).join(format!("index-{seq:016x}.fxi"))
 }
 
-/// The stored index of a segment file as it is now.
+/// Loads a segment's index, if there is a valid one for the current segment file.
 pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex> {
     let (path, stamp) = (path(layout, core, seq), Stamp::of(layout, core, seq).ok()?);
     let found = std::fs::metadata(&path).ok()?;
-    // Reading a pipe would block, and no index is that long.
+    // Reading a pipe would block, and no index is twice as long as its segment.
     if !found.is_file() || found.len() / 2 > stamp.file_bytes() {
         return None;
     }
     SegmentIndex::decode(&std::fs::read(path).ok()?, stamp)
 }
 
-/// Written under its final name: what a crash leaves of it fails its checksum.
+/// Writes an index file directly under its final name. A torn file fails its checksum and is ignored.
 pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::Result<()> {
     remove(layout, core, seq)?;
     let mut file = File::create_new(path(layout, core, seq))?;
     file.write_all(bytes)?;
-    // Only starts the write: a flush would delay commits, and the next segment brings one.
+    // Only start the write-back: a flush would delay commits, and creating the next segment causes one anyway.
     // SAFETY: a call on a descriptor of ours.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     Ok(())
 }
 
-/// Says whether there was one.
+/// Removes a segment's index file, and returns whether there was one.
 pub(super) fn remove(layout: &Layout, core: u16, seq: u64) -> io::Result<bool> {
     match std::fs::remove_file(path(layout, core, seq)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -209,7 +209,7 @@ pub(super) fn remove(layout: &Layout, core: u16, seq: u64) -> io::Result<bool> {
     }
 }
 
-/// Makes every later start read the segment.
+/// Durably removes a segment's index, so that the next start reads the segment itself.
 pub(super) fn revoke(layout: &Layout, core: u16, seq: u64) {
     let revoked = remove(layout, core, seq).and_then(|was_there| match was_there {
         true => sync_dir(&layout.core(core)),
@@ -221,7 +221,7 @@ pub(super) fn revoke(layout: &Layout, core: u16, seq: u64) {
     }
 }
 
-/// Removes the indexes of all other segments. Durable with the next sync of the directory.
+/// Removes the indexes of the segments for which `keeps` is false. Durable with the next sync of the directory.
 pub(crate) fn retain(layout: &Layout, core: u16, keeps: impl Fn(u64) -> bool) -> io::Result<()> {
     let parse = |name: &str| {
         u64::from_str_radix(name.strip_prefix("index-")?.strip_suffix(".fxi")?, 16).ok()

@@ -1,7 +1,7 @@
 //! The index of a sealed segment: what recovery would learn by reading it.
 //!
-//! An index is a cache. It exists only for groups that are durable, and a start that has any doubt about it reads
-//! the segment. The commit machine builds one as it goes, and [`verify`] builds the same from the bytes.
+//! An index is a cache. It exists only for durable groups, and recovery reads the segment if it has any doubt about
+//! the index. The commit machine builds one as it commits, and [`verify`] builds the same from the segment's bytes.
 
 pub(crate) mod file;
 pub(crate) mod scrub;
@@ -21,7 +21,7 @@ use crate::rewrite::FrameTable;
 pub(crate) struct Span {
     pub log: LogId,
     pub first_offset: u64,
-    /// The highest among its extents.
+    /// The highest generation among the span's extents.
     pub generation: u64,
     /// Back pointer of the first extent.
     pub prev: Place,
@@ -63,12 +63,12 @@ pub(crate) struct OpenSpan(Option<u32>);
 pub(crate) struct SegmentIndex {
     /// The header of the first group or frame. It names directory, core, segment and epoch.
     pub first_header: Vec<u8>,
-    /// Position one past the last group, as the segment was written.
+    /// Position one past the last group of the original segment.
     pub end: u64,
     pub newest_time_us: u64,
     /// Flags of the last group.
     pub flags: u16,
-    /// Groups or frames, with their records and bytes.
+    /// Number of groups or frames, and the totals of their records and bytes.
     pub groups: u64,
     pub records: u64,
     pub bytes: u64,
@@ -80,7 +80,7 @@ pub(crate) struct SegmentIndex {
 }
 
 impl SegmentIndex {
-    /// Takes this index and leaves an empty one with as much room.
+    /// Takes this index and leaves an empty one with slightly more capacity.
     pub fn take(&mut self) -> Self {
         let next = Self {
             spans: Vec::with_capacity(self.spans.len() * 9 / 8),
@@ -108,7 +108,7 @@ impl SegmentIndex {
         self.bytes += bytes;
     }
 
-    /// Adds an extent, which `bytes` start with.
+    /// Adds the extent at the start of `bytes`.
     #[inline(always)] // For every append: the header stays in registers.
     pub fn add_extent(
         &mut self,
@@ -153,7 +153,7 @@ impl SegmentIndex {
         self.pieces.put_slice(bytes);
     }
 
-    /// Puts what was added in the order of a regrouped file into the order in which it was written.
+    /// Restores the original order of spans and pieces that were added from a regrouped file.
     fn sort_by_position(&mut self) {
         self.spans.sort_unstable_by_key(|it| it.first_position);
         let mut pieces: Vec<_> = self.pieces().collect();

@@ -1,6 +1,6 @@
-//! The thread that keeps the index files of a core directory, and reads its sealed segments for damage.
+//! The scrub thread: maintains the index files of a core directory, and reads its sealed segments to find damage.
 //!
-//! It takes the index away from a damaged segment, so that the next start reads it and refuses the logs concerned.
+//! It removes the index of a damaged segment, so that the next start reads the segment and refuses the logs concerned.
 //! Nothing waits for this thread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,15 +28,15 @@ use crate::stats::ScrubStatus;
 /// Pace of the scrub over all cores, and the least that one core gets.
 const BYTES_PER_S: u64 = 8 << 20;
 const CORE_BYTES_PER_S_MIN: u64 = 1 << 20;
-/// What a commit may have to wait for.
+/// Size of one scrub read. A commit may have to wait for one such read.
 const READ_BYTES: usize = 256 << 10;
-/// Time until a segment is read that was just sealed, or could not be opened.
+/// Delay before the scrub reads a segment that was just sealed, or could not be opened.
 const SOON: Duration = Duration::from_secs(60);
-/// Time until a segment is read again.
+/// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// Segments without an index are read a quarter of the time.
+/// While an urgent segment is read, each read is followed by a pause this many times as long.
 const PAUSES_PER_READ: u32 = 3;
-/// Indexes leave this much of a full file system to what frees space.
+/// Free space that writing an index must leave, for the writes that free space on a full disk.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
 const QUEUE: usize = 256;
 
@@ -49,7 +49,7 @@ pub(crate) enum Notice {
     Stop,
 }
 
-/// A sealed segment in which the start found no damage.
+/// A sealed segment in which recovery found no damage.
 pub(crate) struct SealedSegment {
     pub seq: u64,
     pub end: u64,
@@ -111,12 +111,12 @@ impl Scrubber {
     #[inline]
     pub fn take_sealed(&self, machine: &mut CommitMachine) {
         while let Some((seq, index)) = machine.poll_sealed() {
-            self.tell(Notice::Sealed(seq, Box::new(index)));
+            self.notify(Notice::Sealed(seq, Box::new(index)));
         }
     }
 
     pub fn on_pool_event(&self, event: &PoolEvent) {
-        self.tell(match event {
+        self.notify(match event {
             PoolEvent::Freed { seq } => Notice::Freed(*seq),
             PoolEvent::Rewritten(it) => Notice::Rewritten(it.seq),
             PoolEvent::NotRewritten {
@@ -127,8 +127,9 @@ impl Scrubber {
         });
     }
 
-    /// A notice that finds the queue full is dropped: the next start, or the scrub, reads that segment.
-    pub fn tell(&self, notice: Notice) {
+    /// Sends a notice to the thread. If the queue is full it is dropped; the next start or scrub then reads that
+    /// segment.
+    pub fn notify(&self, notice: Notice) {
         drop(self.notices.try_send(notice));
     }
 }
@@ -157,7 +158,7 @@ struct Worker {
     gauges: Arc<ScrubGauges>,
     /// Sealed segments that are not known to be damaged.
     segments: BTreeMap<u64, Entry>,
-    /// Those among them that are read first, and faster.
+    /// Segments that are read first and faster: those without an index, or suspected of damage.
     urgent: BTreeSet<u64>,
     unsealed_suspect: Option<u64>,
     stopped: bool,
@@ -167,7 +168,8 @@ impl Worker {
     fn run(mut self, mut sealed: Vec<SealedSegment>) {
         #[cfg(feature = "runtime")]
         shard_executor::topology::leave_data_cpus();
-        // The time of an index file is when its segment was last verified, so restarts starve no segment.
+        // An index file's mtime is when its segment was last verified. Oldest first, so that restarts starve no
+        // segment.
         sealed.sort_by_cached_key(|it| {
             let index = file::path(&self.data_dir.layout, self.core, it.seq);
             index.metadata().and_then(|it| it.modified()).ok()
@@ -223,7 +225,7 @@ impl Worker {
         );
     }
 
-    /// False when none came in time, or the thread has to end.
+    /// Waits until `until` for a notice and handles it. Returns false on a timeout, or if the thread must stop.
     fn take_notice(&mut self, until: Instant) -> bool {
         match self.inbox.recv_deadline(until) {
             Ok(Notice::Sealed(seq, index)) if self.unsealed_suspect == Some(seq) => {
@@ -242,7 +244,8 @@ impl Worker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // It may be being read; a reader that retries must not restart that.
+                    // Leave the entry unchanged: the scrub may be reading the segment, and a retrying reader must not
+                    // restart it.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }
@@ -263,7 +266,7 @@ impl Worker {
     fn forget(&mut self, seq: u64) {
         self.set(seq, None);
         self.gauges.damaged().remove(&(self.core, seq));
-        // Else the next start removes it.
+        // If this fails, the next start removes the index.
         drop(file::remove(&self.data_dir.layout, self.core, seq));
     }
 
@@ -286,7 +289,8 @@ impl Worker {
         }
     }
 
-    /// An error says nothing about the segment.
+    /// Verifies a segment and stores its index. An error means that the check must be repeated, not that there is
+    /// damage.
     fn try_check(&mut self, seq: u64, entry: Entry, is_urgent: bool) -> io::Result<()> {
         let data_dir = Arc::clone(&self.data_dir);
         let (layout, core) = (&data_dir.layout, self.core);
@@ -297,7 +301,7 @@ impl Worker {
         let found = self.read(seq, entry, is_urgent)?;
         let stored = file::load(layout, core, seq);
         if Stamp::of(layout, core, seq)? != stamp {
-            // Rewritten meanwhile, or freed and zeroed.
+            // The segment was rewritten during the read, or freed and zeroed.
             return Err(io::ErrorKind::Interrupted.into());
         }
         match (found, stored) {
@@ -315,7 +319,7 @@ impl Worker {
                 self.report(seq, "contradicts its index");
             }
             (Ok(index), _) => {
-                // What a killed broker wrote last can be readable and not durable yet.
+                // Sync first: the last writes of a killed broker can be readable and not yet durable.
                 File::open(layout.segment(core, seq))?.sync_all()?;
                 let is_stored = self.store(seq, &index, stamp);
                 self.schedule(seq, entry.end, PERIOD, is_stored);
@@ -324,7 +328,8 @@ impl Worker {
         Ok(())
     }
 
-    /// A segment is recorded as freed before its file goes.
+    /// Handles a segment without a file. A segment is recorded as freed before its file is removed, so any other is
+    /// lost.
     fn on_missing(&mut self, seq: u64) -> io::Result<()> {
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let (freed, _) = read_freed(layout, &meta.uuid, self.core).map_err(io::Error::other)?;
@@ -335,7 +340,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Reads a segment at its pace, and takes notices in the pauses.
+    /// Verifies a segment at the scrub's pace, and handles notices in the pauses.
     fn read(
         &mut self,
         seq: u64,

@@ -1,5 +1,5 @@
-//! Reads a sealed segment, a group or frame at a time, and builds its index. All of it was durable, so anything
-//! that does not fit is damage; what that means for the logs is for recovery to say.
+//! Reads a sealed segment, a group or frame at a time, and builds its index. All of it was durable, so any fault is
+//! damage. Recovery decides what that means for the logs.
 
 use std::collections::HashMap;
 
@@ -19,7 +19,8 @@ pub(crate) enum Unverified {
     Interrupted,
 }
 
-/// Verifies a segment whose groups end at `end`. `goes_on` hears of the bytes read so far.
+/// Verifies a segment whose groups end at `end`. The callback gets the bytes read so far, and returns false to
+/// interrupt.
 pub(crate) fn verify(
     uuid: &DataUuid,
     (core, seq): (u16, u64),
@@ -63,7 +64,7 @@ pub(crate) fn verify(
 
 struct Pass<'a> {
     uuid: &'a DataUuid,
-    /// Place of the extent taken last.
+    /// Location of the last extent.
     last: Place,
     last_key: PieceKey,
     index: SegmentIndex,
@@ -127,7 +128,7 @@ impl Pass<'_> {
         Some(())
     }
 
-    /// Returns its length.
+    /// Checks and indexes the extent at the start of `bytes`, and returns its length.
     fn take_extent(&mut self, position: u32, bytes: &[u8]) -> Option<usize> {
         let extent = ExtentHeader::decode(bytes).ok()?;
         let bytes = bytes.get(..extent.total_len())?;

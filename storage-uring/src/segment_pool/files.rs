@@ -1,9 +1,9 @@
-//! What the standard library does not say about files.
+//! File operations that the standard library lacks.
 
 use std::io;
 use std::path::Path;
 
-/// Gives a file a name that nothing has: whatever has it may be the only copy of records.
+/// Renames a file, and fails if `to` exists: that file may be the only copy of some records.
 pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
     let c_path = |path: &Path| {
         std::ffi::CString::new(path.as_os_str().as_encoded_bytes())
@@ -25,7 +25,7 @@ pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
     }
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
-        // Not every file system can refuse to replace. A second name does, and the first one goes then.
+        // Not every file system supports `RENAME_NOREPLACE`. A hard link also fails if the name exists.
         Some(libc::EINVAL | libc::ENOSYS | libc::EOPNOTSUPP) => {
             std::fs::hard_link(from, to)?;
             std::fs::remove_file(from)

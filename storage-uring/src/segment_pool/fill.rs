@@ -1,10 +1,9 @@
-//! How a new segment file comes to read as zeros: zeros are written, or the file system is told to give zeros
-//! for what is allocated.
+//! Zeroes a new segment file, either by writing zeros or by allocating a zeroed range with `fallocate`.
 //!
-//! A commit into zeros that were written costs one write. Into what is merely allocated it costs a commit of
-//! the file system's journal, too; but zeros that are written take the device from the commits of now. So
-//! zeros are written as far as the device has time for them, and not at all while the device is the limit or
-//! commits are so large that the journal's is little beside them.
+//! A commit over written zeros costs one write. A commit into a range that is only allocated also costs a commit of
+//! the file system's journal. But writing zeros takes device time from current commits. So zeros are written while the
+//! device has spare time, and not at all while it is the bottleneck or while commits are so large that the journal's
+//! cost is small beside them.
 
 use std::fs::File;
 use std::io;
@@ -21,51 +20,52 @@ use crate::config::SegmentZeros;
 use crate::faults::FaultOp;
 use crate::slab::{Region, SlabWriter};
 
-/// Zeros written at once while segments are wanted.
+/// Bytes of zeros per write while the core is short of segments.
 const LONG_STEP_BYTES: usize = 1 << 20;
-/// And while there are enough: what a commit may have to wait for.
+/// Bytes of zeros per write otherwise. A commit may have to wait for one such write.
 const SHORT_STEP_BYTES: usize = 128 << 10;
-/// From this size on commits lose less by an allocated file than by zeros written beside them.
+/// From this commit size on, journal commits cost less than writing zeros does.
 const LARGE_COMMIT_BYTES: u64 = 512 << 10;
-/// Below this size the journal writes about as much as the zeros would.
+/// Below this commit size, the journal would write about as many bytes as the zeros do.
 const SMALL_COMMIT_BYTES: u64 = 32 << 10;
-/// The device is the limit when zeros would take this share of its time: the commits take as much again.
+/// The device counts as the bottleneck when zeros would take this share of its time; the commits take as much again.
 const BUSY_SHARE: f64 = 0.3;
-/// Zeros over which their cost is averaged.
+/// The cost of writing zeros is averaged over about this many bytes.
 const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
-/// What is left of that cost after an allocated segment, so that zeros are tried again now and then.
+/// Factor applied to that cost after each allocated segment, so that writing zeros is eventually tried again.
 const COST_DECAY: f64 = 0.99;
-/// A sync that takes longer has waited for other writes.
+/// Cap on the measured time of a journal commit: a slower sync has waited for other writes.
 const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);
-/// What is zeroed for each byte that is committed: more than is used up.
+/// Bytes zeroed for each byte committed. Above 1, so that zeroing stays ahead.
 const ZEROS_PER_BYTE: f64 = 1.5;
-/// How long commits are counted before their rate is believed.
+/// The time over which the commit rate is measured.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Pauses for each step while nothing is committed, as long as the step.
+/// While the core commits nothing, each write of zeros is followed by a pause this many times as long.
 const IDLE_PAUSES: u32 = 3;
-/// Segments made ahead that are enough for now: as many as a core keeps beside the one it writes.
-const AT_HAND: u64 = 2;
-/// No pause is longer.
+/// The number of ready segments that a core keeps beside the one it writes.
+const READY_SEGMENTS: u64 = 2;
+/// Upper bound on a pause between two writes of zeros.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
-/// One huge page for the threads of all cores, which may share a single CPU: a write pins one page, not 256.
+/// The zeros that all segment threads write. On one huge page, a write pins one page instead of 256, which matters
+/// because the threads may share a single CPU.
 static ZEROS: LazyLock<Region> =
     LazyLock::new(|| SlabWriter::new(2 << 20).split(LONG_STEP_BYTES).freeze());
 
-/// What the core commits, lately.
+/// The core's recent commit load.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Load {
     pub bytes_per_s: f64,
-    /// Mean of a commit.
+    /// Mean size of a commit.
     pub commit_bytes: u64,
 }
 
-/// What the device has shown. Whatever else writes to it shows as slower zeros.
+/// The device's measured speed. Other writers to the device show up as slower zeroing.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Device {
     zero_bytes: f64,
     zero_s: f64,
-    /// The quickest sync of the directory.
+    /// The fastest directory sync so far, as an estimate of one journal commit.
     journal_commit: Option<Duration>,
 }
 
@@ -88,7 +88,8 @@ impl Device {
         self.journal_commit.unwrap_or(LONGEST_JOURNAL_COMMIT)
     }
 
-    /// Whether it has no time to spare, and a commit's zeros take longer than the journal commit that they save.
+    /// Whether the device is the bottleneck, and zeroing a commit's bytes takes longer than the journal commit that it
+    /// saves.
     fn is_better_without_zeros(&self, load: Load) -> bool {
         let s_per_byte = self.zero_s / self.zero_bytes.max(1.0);
         load.commit_bytes >= SMALL_COMMIT_BYTES
@@ -97,34 +98,34 @@ impl Device {
     }
 }
 
-/// What decides how a file is made.
+/// The inputs that decide how a file is zeroed.
 #[derive(Debug, Clone, Copy)]
-struct Situation {
+struct FillInputs {
     pub load: Load,
     pub device: Device,
     /// A commit waits for a segment.
     pub is_waited_for: bool,
-    /// Segments the core asks for and has not; it keeps two beside the one it writes.
+    /// Segments that the core has requested and not received; it keeps two beside the one it writes.
     pub asked_for: usize,
     /// Segments made since the start.
     pub made: u64,
     pub zeros: SegmentZeros,
-    /// The file system gives zeros for what is allocated.
+    /// The file system supports `FALLOC_FL_ZERO_RANGE`.
     pub can_allocate: bool,
 }
 
-/// What is done to a file next.
+/// The next step in zeroing a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// All that is left of it is allocated.
+    /// Allocate the rest of the file.
     Allocate,
-    /// So many bytes of zeros are written.
+    /// Write this many bytes of zeros.
     Zeros(usize),
 }
 
-impl Situation {
+impl FillInputs {
     fn step(&self) -> Step {
-        // Before the first segment nobody's records wait yet.
+        // No client's records can be waiting for the first segment of a run.
         let is_late = self.is_waited_for && self.made > 0;
         let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
             || self.device.is_better_without_zeros(self.load);
@@ -139,7 +140,7 @@ impl Situation {
         }
     }
 
-    /// How long to leave the device alone after `bytes` zeros that took `taken`.
+    /// How long to pause after writing `bytes` zeros, which took `taken`.
     fn pause(&self, bytes: usize, taken: Duration) -> Duration {
         if !self.is_paced() {
             return Duration::ZERO;
@@ -153,13 +154,13 @@ impl Situation {
         due.saturating_sub(taken).min(LONGEST_PAUSE)
     }
 
-    /// Enough segments are at hand.
+    /// Whether the core has enough segments that zeroing can take its time.
     fn is_paced(&self) -> bool {
-        self.made >= AT_HAND && self.asked_for < AT_HAND as usize
+        self.made >= READY_SEGMENTS && self.asked_for < READY_SEGMENTS as usize
     }
 }
 
-/// Works the load out from running totals.
+/// Computes the commit load from running totals.
 #[derive(Debug)]
 pub(super) struct Meter {
     since: Instant,
@@ -178,7 +179,7 @@ impl Meter {
         }
     }
 
-    /// The load of the last window, with the totals as they are now.
+    /// Takes the current totals, and returns the load of the last complete window.
     pub fn look(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= WINDOW {
@@ -194,8 +195,8 @@ impl Meter {
     }
 }
 
-/// Lets `len` bytes of a file read as zeros without writing them, whatever was there, and have their place.
-/// False where the file system cannot do that.
+/// Allocates a range of a file so that it reads as zeros, without writing them. Returns false if the file system
+/// cannot do that.
 fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool> {
     let (Ok(at), Ok(len)) = (i64::try_from(at), i64::try_from(len)) else {
         return Ok(false);
@@ -213,7 +214,7 @@ fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool> {
 }
 
 impl Worker {
-    /// Makes a file read as zeros, all of its space taken, and syncs it. Ends early when the thread has to end.
+    /// Zeroes and allocates a whole file, and syncs it. Fails with `Interrupted` if the thread is stopped.
     pub(super) fn fill(&mut self, file: &File) -> io::Result<()> {
         let mut at = 0;
         while at < self.config.segment_bytes {
@@ -249,7 +250,7 @@ impl Worker {
         let started = Instant::now();
         file.sync_all()?;
         if at == self.config.segment_bytes {
-            // A device with a cache shows only now what the zeros cost.
+            // On a device with a write cache, only the sync reveals what the zeros cost.
             self.device.on_zeros(
                 0,
                 started
@@ -260,14 +261,14 @@ impl Worker {
         Ok(())
     }
 
-    fn situation(&mut self, now: Instant) -> Situation {
+    fn situation(&mut self, now: Instant) -> FillInputs {
         let commits = self.gauges.commits.load(Ordering::Relaxed);
         let bytes = self.gauges.committed_bytes.load(Ordering::Relaxed);
-        Situation {
+        FillInputs {
             load: self.meter.look(now, commits, bytes),
             is_waited_for: self.gauges.is_waited_for.load(Ordering::Relaxed),
             asked_for: if self.is_hurried {
-                AT_HAND as usize
+                READY_SEGMENTS as usize
             } else {
                 self.pending
             },
@@ -278,7 +279,7 @@ impl Worker {
         }
     }
 
-    /// Leaves the device alone, but not whoever asks for something.
+    /// Sleeps for `pause`, or until a request arrives, which is then served.
     pub(super) fn pause(&mut self, pause: Duration) {
         if pause.is_zero() {
             return;
@@ -298,8 +299,8 @@ impl Worker {
 mod tests {
     use super::*;
 
-    fn situation(bytes_per_s: f64, commit_bytes: u64) -> Situation {
-        Situation {
+    fn situation(bytes_per_s: f64, commit_bytes: u64) -> FillInputs {
+        FillInputs {
             load: Load {
                 bytes_per_s,
                 commit_bytes,
@@ -321,13 +322,13 @@ mod tests {
         assert_eq!(small.step(), Step::Zeros(SHORT_STEP_BYTES));
         let large = situation(50e6, LARGE_COMMIT_BYTES);
         assert_eq!(large.step(), Step::Allocate);
-        let cannot = Situation {
+        let cannot = FillInputs {
             can_allocate: false,
             is_waited_for: true,
             ..large
         };
         assert_eq!(cannot.step(), Step::Zeros(SHORT_STEP_BYTES));
-        let never = Situation {
+        let never = FillInputs {
             zeros: SegmentZeros::Never,
             made: 0,
             ..calm
@@ -365,7 +366,7 @@ mod tests {
 
     #[test]
     fn no_commit_waits_for_zeros_but_the_first() {
-        let waited_for = |made| Situation {
+        let waited_for = |made| FillInputs {
             is_waited_for: true,
             asked_for: 2,
             made,
@@ -390,7 +391,7 @@ mod tests {
         let idle = situation(0.0, 0);
         assert_eq!(idle.pause(SHORT_STEP_BYTES, taken), taken * IDLE_PAUSES);
         for (made, asked_for) in [(0, 2), (1, 1), (9, 2)] {
-            let short = Situation {
+            let short = FillInputs {
                 made,
                 asked_for,
                 ..busy

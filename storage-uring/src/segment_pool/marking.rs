@@ -9,7 +9,7 @@ use crate::datadir::sync_dir;
 use crate::end_marker::EndMarker;
 use crate::machine::CommitMachine;
 
-/// The marker that recovery left in `dir`; a new directory gets its first.
+/// The marker that recovery left in `dir`. In a new directory, creates the first one.
 pub(super) fn first_marker(dir: &Path, first_segment: u64) -> io::Result<EndMarker> {
     if let Some(marker) = EndMarker::read(dir)? {
         return Ok(marker);
@@ -30,7 +30,7 @@ impl PoolGauges {
 }
 
 impl Worker {
-    /// Moves the marker up to what is durable now. A marker that lags is still true, so a failure stops nothing.
+    /// Advances the end marker to what is durable now. A lagging marker is still true, so a failure is only logged.
     pub(super) fn advance_marker(&mut self, sync: bool) {
         let Some(old) = self.marker else { return };
         let durable = self.gauges.durable_group.load(Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! Rewriting a segment: the new file is written beside the old one, synced, read back, and takes its name.
+//! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
-//! It goes in steps, and requests are served between them. Commits have half of the device or more, and a
-//! segment that somebody waits for comes first. What is left of an attempt that failed is removed, by the next
-//! start at the latest.
+//! The work is done in steps, and requests are served between them. Commits get at least half of the device's time,
+//! and a segment that the core is waiting for comes first. The file of a failed attempt is removed, by the next start
+//! at the latest.
 
 use std::fs::File;
 use std::io;
@@ -19,22 +19,22 @@ use crate::recovery::{FileSource, Window};
 use crate::rewrite::{read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap};
 use crate::slab::SlabWriter;
 
-/// Free space a rewriting leaves: it may use what is kept from segments, because it gives back more than it
-/// takes, but not the last of the file system.
+/// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
+/// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
 
-/// Pauses for each step of a rewriting that frees no space, each as long as the step.
+/// A rewrite that frees no space follows each step with a pause this many times as long.
 const REGROUPING_PAUSES: u32 = 7;
 
-/// Why an attempt came to nothing.
+/// Why a rewrite failed.
 enum Fault {
-    /// The segment, or what is needed of it.
+    /// The segment is damaged, too full to be worth it, or too large for the free space.
     Segment(RewriteFault),
-    /// Something else has to be done first, or the thread ends.
+    /// A new segment must be created first, or the thread is stopping.
     Interrupted,
     Io(io::Error),
-    /// It is not known which of the two files survives a power cut. Both are good, but what comes later may
-    /// build on the new one.
+    /// The directory sync failed, so either file may survive a power cut. Both are valid now, but later changes might
+    /// rely on the new one.
     Directory(io::Error),
 }
 
@@ -51,8 +51,8 @@ impl From<io::Error> for Fault {
 }
 
 impl Worker {
-    /// The segment to rewrite now. While spares are short they come first, one before each rewriting, unless
-    /// there is no space for them.
+    /// The rewrite to run now, if any. While spares are short and there is space for them, one spare is created before
+    /// each rewrite.
     pub(super) fn next_rewrite(&mut self) -> Option<Box<RewritePlan>> {
         let is_short = self.has_to_make_spares() && self.can_make_spares();
         let is_its_turn = self.has_made_spare && self.pending == 0 && !self.spares.is_empty();
@@ -62,7 +62,7 @@ impl Worker {
         Some(plan)
     }
 
-    /// A file that was given back meanwhile is space, too.
+    /// Whether there is space for a spare. A freed segment's file can be recycled even on a full disk.
     fn can_make_spares(&self) -> bool {
         !self.gauges.no_space.load(Ordering::Relaxed) || !self.used.is_empty()
     }
@@ -73,19 +73,19 @@ impl Worker {
 
     /// Repeats `NoSpace` every tick for a core that waits for a segment, but only if none can be made: the core answers
     /// that event by refusing the writes that have waited long.
-    fn tell_no_space(&mut self, told: &mut Option<Instant>) {
+    fn notify_no_space(&mut self, told: &mut Option<Instant>) {
         if told.is_some_and(|told| told.elapsed() < TICK) {
             return;
         }
         *told = Some(Instant::now());
-        self.look_at_space();
+        self.check_free_space();
         if self.pending > 0 && self.spares.is_empty() && !self.can_make_spares() {
-            self.tell(PoolEvent::NoSpace);
+            self.notify(PoolEvent::NoSpace);
         }
     }
 
-    /// The core has turned to the new file: the old one is closed here, a moment later, because closing it for
-    /// the last time gives its space back, which takes time.
+    /// Closes the replaced file a moment after the core has switched to the new one. The last close frees the file's
+    /// blocks, which is slow, so it should happen on this thread.
     pub(super) fn close_replaced(&mut self) {
         let is_due = |due: &Instant| *due <= Instant::now();
         let (_, due) = &self.replaced;
@@ -100,11 +100,11 @@ impl Worker {
         let (old, new) = (layout.segment(core, seq), layout.rewriting(core, seq));
         let rewritten = self.write_and_replace(plan, &old, &new);
         let fault = match rewritten {
-            Ok(rewritten) => return self.tell(PoolEvent::Rewritten(Box::new(rewritten))),
+            Ok(rewritten) => return self.notify(PoolEvent::Rewritten(Box::new(rewritten))),
             Err(fault) => fault,
         };
         if !matches!(fault, Fault::Directory(_)) {
-            // The next start removes it, too.
+            // If this fails, the next start removes the file.
             drop(std::fs::remove_file(&new));
         }
         if !matches!(
@@ -133,10 +133,10 @@ impl Worker {
             Fault::Directory(error) => {
                 let reason = format!("the segment directory cannot be synced: {error}");
                 self.stopped = true;
-                return self.tell(PoolEvent::Failed(reason));
+                return self.notify(PoolEvent::Failed(reason));
             }
         };
-        self.tell(PoolEvent::NotRewritten { seq, fault });
+        self.notify(PoolEvent::NotRewritten { seq, fault });
     }
 
     fn write_and_replace(
@@ -145,7 +145,7 @@ impl Worker {
         old: &Path,
         new: &Path,
     ) -> Result<RewrittenSegment, Fault> {
-        // What an earlier attempt left.
+        // Remove what an earlier attempt may have left.
         drop(std::fs::remove_file(new));
         self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
@@ -185,7 +185,7 @@ impl Worker {
         let mut rewriter = rewriter?;
         write_aligned(file, 0, &rewriter.first_block())?;
         let mut position = SEGMENT_HEADER_BYTES;
-        // Whoever waited before hears of it with the first group.
+        // `None`, so that a core that is already waiting gets `NoSpace` after the first step.
         let mut told = None;
         loop {
             let started = Instant::now();
@@ -202,12 +202,12 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // Starting over after every segment that is waited for would repeat the writes without bound.
+            // Create a needed segment in passing: aborting for each one could restart the regrouping without end.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();
                 self.serve();
             }
-            self.tell_no_space(&mut told);
+            self.notify_no_space(&mut told);
             let is_urgent = self.gauges.no_space.load(Ordering::Relaxed);
             if self.stopped || self.is_waited_for() || is_urgent && !plan.frees_space() {
                 return Err(Fault::Interrupted);
@@ -257,7 +257,7 @@ fn not_the_same() -> Fault {
     ))
 }
 
-/// What could not be opened says nothing about its bytes.
+/// Turns a failure to open the file into an I/O fault, so that it is not taken for damage.
 fn opened(window: &mut Window, file: &Path) -> Result<(), Fault> {
     match window.check(file) {
         Ok(()) => Ok(()),
@@ -266,7 +266,7 @@ fn opened(window: &mut Window, file: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Writes whole blocks from memory that O_DIRECT takes.
+/// Writes whole blocks through a buffer that is aligned for O_DIRECT.
 fn write_aligned(file: &File, position: u64, bytes: &[u8]) -> io::Result<()> {
     let mut writer = SlabWriter::new(bytes.len());
     let out = &mut writer.tail()[..bytes.len()];
@@ -286,7 +286,7 @@ mod tests {
     use crate::format::rewritten::Rewritten;
     use crate::format::segment::SegmentHeader;
 
-    /// A thread's worker without the thread, a segment with one group, and a plan to rewrite it.
+    /// A `Worker` without its thread, a segment with one group, and a plan to rewrite it.
     struct Bench {
         worker: Worker,
         events: crossbeam_channel::Receiver<PoolEvent>,
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_for_space_hears_of_it_during_a_rewriting() {
+    fn a_core_that_waits_for_space_is_notified_during_a_rewrite() {
         let mut bench = bench();
         bench.worker.pending = 1;
         bench.worker.gauges.no_space.store(true, Ordering::Relaxed);
@@ -372,7 +372,7 @@ mod tests {
             panic!("{events:?}");
         };
         assert_eq!((done.seq, done.totals.file_bytes), (1, 8192));
-        // A file that was given back meanwhile is space: the segment that is waited for comes first.
+        // A freed file can be recycled, so the rewrite yields to the segment that the core waits for.
         let bench = &mut self::bench();
         bench.worker.pending = 1;
         bench.worker.gauges.no_space.store(true, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Says in the log what keeps segments from being created, at most once a second.
+//! Logs why segments cannot be created, at most once a second.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -13,14 +13,14 @@ const DEVICE: &str = "a new segment file was thrown away";
 
 #[derive(Debug, Default)]
 pub(super) struct Shortage {
-    /// The cause that the log names, until it is over.
+    /// The cause that was last logged, until the shortage ends.
     logged: Option<&'static str>,
     logged_at: Option<Instant>,
     failed_at: Option<Instant>,
 }
 
 impl Shortage {
-    /// Whether this failure gets a line.
+    /// Notes a failure, and returns whether to log it.
     fn on_failure(&mut self, cause: &'static str, now: Instant) -> bool {
         self.failed_at = Some(now);
         let is_due =
@@ -31,7 +31,7 @@ impl Shortage {
         is_due
     }
 
-    /// The cause that is over, once nothing has failed for a while.
+    /// Returns the logged cause, once, when nothing has failed for `QUIET`.
     fn poll_over(&mut self, now: Instant) -> Option<&'static str> {
         self.failed_at.filter(|at| now >= *at + QUIET)?;
         self.logged.take().inspect(|_| self.logged_at = Some(now))
@@ -59,7 +59,7 @@ impl Worker {
         }
         let core = self.config.core;
         match self.shortage.poll_over(Instant::now()) {
-            Some(NO_SPACE) => tracing::info!(core, "space for segments again"),
+            Some(NO_SPACE) => tracing::info!(core, "there is space for segments again"),
             Some(_) => tracing::info!(core, "segments can be created again"),
             None => {}
         }

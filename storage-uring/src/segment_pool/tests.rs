@@ -1,9 +1,11 @@
-//! Refilling, and names that are taken.
+//! Tests of refilling spares, and of segment names that are already taken.
 
 use super::*;
+use crate::config::SegmentZeros;
+use crate::datadir::{DataDir, SEQUENCE_MAX};
 
 #[test]
-fn spares_are_made_from_few_left_until_all_are_there() {
+fn refilling_starts_below_the_threshold_and_stops_when_full() {
     let mut refill = Refill::new(2, 4);
     let seen: Vec<bool> = [0, 3, 4, 3, 2, 1, 2, 3, 4, 3]
         .into_iter()
@@ -18,7 +20,7 @@ fn spares_are_made_from_few_left_until_all_are_there() {
 }
 
 #[test]
-fn a_name_that_is_taken_ends_the_core_log_and_keeps_what_has_it() {
+fn an_existing_file_with_a_segments_name_fails_the_core_log_and_is_kept() {
     for first_seq in [1, SEQUENCE_MAX + 1] {
         let dir = tempfile::tempdir().expect("tempdir");
         let data_dir = Arc::new(DataDir::open(dir.path()).expect("opens"));

@@ -1,5 +1,5 @@
-//! What must hold of the machine, the device and the plain logs together. Numbers are those of
-//! `docs/simulation.md`.
+//! The invariants between the machine, the device and the reference logs. Their numbers are those of
+//! `docs/invariants.md`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,9 +19,10 @@ use crate::machine::LogRef;
 /// What can be read of a log: its base, and the records from there on.
 pub(super) type Contents = BTreeMap<u32, (u64, Vec<Bytes>)>;
 
-/// The log with the durable first part of what is on its way, and the lowest offset a cut among that leaves.
+/// The records that a read may return: the acknowledged ones, and pending ones up to the first pending event. Also the
+/// lowest offset that a pending event truncates to.
 fn readable(tracked: &Tracked, has_failed: bool) -> (PlainLog, Option<u64>) {
-    // A part of a batch may be durable before the batch is acknowledged, and when the rest of it fails for good.
+    // Part of a batch may be durable before the batch is acknowledged, or although the rest of it fails.
     let refused = tracked
         .refused
         .last()
@@ -46,7 +47,7 @@ fn readable(tracked: &Tracked, has_failed: bool) -> (PlainLog, Option<u64>) {
 }
 
 impl Rig {
-    /// I1, I4, I8: every log begins and ends where what was asked of it says, after any step.
+    /// I1, I4, I8: after any step, each log's base, tail and accepted generation match the reference model.
     pub fn check_bounds(&self) {
         if self.sim.machine.failure().is_some() {
             return;
@@ -84,7 +85,7 @@ impl Rig {
         }
     }
 
-    /// Checks one read against the plain model.
+    /// Checks one read against the reference model.
     pub fn check_read(&mut self, shard: u32, from: u64, max_bytes: usize) {
         let batch = self.read(shard, from, max_bytes);
         let tracked = &self.logs[&shard];
@@ -195,8 +196,8 @@ impl Rig {
         }
     }
 
-    /// Checks one state a power cut left behind, that a second start changes nothing, and that a recovery
-    /// which is itself cut short comes to the same end.
+    /// Checks the images that a power cut left: recovery keeps what was acknowledged, a second start changes nothing,
+    /// and an interrupted recovery comes to the same end.
     pub fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
         let indexes = &self.sim.indexes;
         let first = recover_indexed(
@@ -225,7 +226,7 @@ impl Rig {
                 );
             }
         }
-        // What a later start finds was touched by the one before. It reads every segment.
+        // The second start has no indexes, so it reads every segment that the first one left.
         let second = recover_since(first.images.clone(), since(self.epoch + 1, first.marker));
         let detail = || format!("{}, then {}", first.notes, second.notes);
         let nothing = (second.cuts, second.damages) == (0, 0);
@@ -248,7 +249,7 @@ impl Rig {
             detail()
         );
         self.check_same_recovery(&first, &after, &detail);
-        // A start from index files may pick other extents for its entries.
+        // Compare the two starts that read the segments: one that uses index files may choose other index entries.
         for shard in self.logs.keys() {
             let ((a, _), (b, _)) = (found(&second, *shard), found(&after, *shard));
             holds!(
@@ -277,11 +278,11 @@ impl Rig {
         }
     }
 
-    /// After an orderly end: a recovery had nothing to cut, each log is all it was (I4), and what the machine
-    /// had in memory is what a fresh replay gives (I5).
+    /// After an orderly stop: recovery cuts nothing, each log is complete (I4), and the machine's state in memory
+    /// equals the recovered state (I5).
     pub(super) fn check_whole(&self, recovered: &Recovered) {
         self.check_indexes();
-        // What was undone for want of space may lie behind the end, or even count, until another group follows.
+        // Until another group follows, a group undone on a full disk may still be cut or even recovered.
         if self.logs.values().any(|log| !log.refused.is_empty()) {
             return;
         }
@@ -338,13 +339,13 @@ impl Rig {
         if body == 0 {
             return false;
         }
-        // Half of the time among the headers.
+        // Half of the time, flip a bit in or near the headers.
         let within = [body, body.min(100)][rng.below(2) as usize];
         let at = group.position + rng.below(GROUP_HEADER_BYTES as u64 + within);
         let mut images = self.sim.durable.clone();
         let image = images.get_mut(&group.segment).expect("was looked at");
         let byte = &mut image[at as usize];
-        // A sector that becomes zero may never have been written.
+        // Never turn the byte into zero: an all-zero sector would look like a torn write.
         *byte = match *byte ^ (1 << rng.below(8)) {
             0 => *byte | byte.rotate_left(1),
             flipped => flipped,

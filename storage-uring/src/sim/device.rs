@@ -1,9 +1,9 @@
 //! The model device under the real commit machine.
 //!
-//! Synchronous and in memory. A write that was started and not finished survives a power cut in any subset of
-//! its 512-byte sectors; without O_DSYNC that also holds for finished writes no flush covers.
+//! Synchronous and in memory. A write that was started and not finished survives a power cut in any subset of its
+//! 512-byte sectors; without O_DSYNC that also holds for finished writes no flush covers.
 //!
-//! It knows no directory and no file names, and makes segments as fast as they are asked for.
+//! It has no directory and no file names, and creates segments as soon as they are needed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,16 +22,16 @@ use crate::recovery::images::rewrite_image;
 use crate::rewrite::{RewriteFault, RewritePlan};
 use crate::segment_index::file::Stamp;
 
-/// A write or flush the device has.
+/// A write or flush in flight.
 #[derive(Debug)]
 pub struct Pending {
-    /// What it was asked to do.
+    /// The machine's action.
     pub action: Action,
     /// Stored, but no flush has covered it yet.
     pub written: bool,
 }
 
-/// What is known of one log.
+/// The expected content of one log.
 #[derive(Debug, Clone, Default)]
 pub struct Shadow {
     /// Payloads by offset, as appended.
@@ -44,23 +44,23 @@ pub struct Shadow {
 pub struct Sim {
     /// The machine of the core.
     pub machine: CommitMachine,
-    /// What the device holds for good.
+    /// The durable content of the device.
     pub durable: Images,
-    /// What it was asked to do and has not done, oldest first.
+    /// Operations that are not durable yet, oldest first.
     pub pending: Vec<Pending>,
-    /// What is known of each log.
+    /// The expected content of each log, by shard.
     pub shadows: BTreeMap<u32, Shadow>,
     /// Logs that are open, by shard.
     pub logs: BTreeMap<u32, LogRef>,
-    /// Outcomes nobody has looked at.
+    /// Completions that the caller has not taken yet.
     pub completions: Vec<Completion>,
     /// Whether the machine gets segments when it has too few.
     pub give_segments: bool,
-    /// Whether outcomes go into the shadows here; otherwise the caller takes them from `completions`.
+    /// Whether `collect` also records acknowledgements in `shadows`.
     pub keeps_shadows: bool,
     /// Sequence of the next segment.
     pub next_segment: u64,
-    /// Segments on their way out, each with the record that names it.
+    /// Segments that are being freed, each with the `freed` list that names it.
     pub leaving: VecDeque<(u64, Vec<u8>)>,
     /// Segments to be rewritten.
     pub rewriting: VecDeque<Box<RewritePlan>>,
@@ -70,7 +70,7 @@ pub struct Sim {
     pub(crate) indexes: Images,
     epoch: u64,
     options: SimOptions,
-    /// Time; it goes on by a little with each operation that finishes.
+    /// The simulated clock, which advances by 10 µs with each finished operation.
     pub now_us: u64,
 }
 
@@ -79,7 +79,7 @@ pub struct Sim {
 pub struct SimOptions {
     /// Whether a write needs a flush to be durable.
     pub flush: bool,
-    /// Groups on their way at once.
+    /// Most groups in flight.
     pub commits_in_flight: usize,
     /// Largest single write.
     pub max_transfer_bytes: usize,
@@ -96,12 +96,12 @@ impl Default for SimOptions {
 }
 
 impl Sim {
-    /// Starts over an empty directory.
+    /// Starts on an empty directory.
     pub fn new(options: SimOptions) -> Self {
         Self::start(options, Recovered::empty(), 1)
     }
 
-    /// Starts over what a recovery left.
+    /// Starts on the result of a recovery.
     pub fn start(options: SimOptions, recovered: Recovered, epoch: u64) -> Self {
         let machine = CommitMachine::new(MachineConfig {
             uuid: UUID,
@@ -137,7 +137,7 @@ impl Sim {
             options,
             now_us: 0,
         };
-        // Few, so that what happens between two steps is met.
+        // Small sweep steps, so that other operations can fall between two steps within a segment.
         sim.machine.step_entries = 2;
         sim.machine
             .adopt_segments(recovered.segments, recovered.freed);
@@ -196,7 +196,7 @@ impl Sim {
         )
     }
 
-    /// Starts what can be started.
+    /// Supplies segments and takes all of the machine's actions.
     pub fn pump(&mut self) {
         loop {
             while self.give_segments && self.machine.ready_segments() < 2 {
@@ -211,7 +211,9 @@ impl Sim {
                 Some(Action::Free { segment, record }) => self.leaving.push_back((segment, record)),
                 Some(Action::Rewrite { mut plan }) => {
                     // Segments here are too small to gain by regrouping, so every other one is regrouped anyway.
-                    plan.max_bytes += plan.segment % 2;
+                    if plan.segment % 2 == 1 {
+                        plan.max_bytes = plan.max_bytes.max(plan.file_bytes + 1);
+                    }
                     self.rewriting.push_back(plan);
                 }
                 Some(action) => self.pending.push(Pending {
@@ -263,7 +265,7 @@ impl Sim {
         self.collect();
     }
 
-    /// Carries out the rewriting that waits, and those that follow without another sweep.
+    /// Carries out the pending rewrite and those that follow without another sweep. Returns how many succeeded.
     pub fn rewrite_waiting(&mut self) -> u64 {
         let mut done = 0;
         while let Some(is_done) = self.rewrite_next() {
@@ -272,15 +274,15 @@ impl Sim {
         done
     }
 
-    /// Carries out the rewriting that waits longest, if any; whether the new file was worth it. The old one has
-    /// been replaced, durably, before the machine hears of it.
+    /// Carries out the oldest pending rewrite, if any, and returns whether it succeeded. The old file is durably
+    /// replaced before the machine is notified.
     pub fn rewrite_next(&mut self) -> Option<bool> {
         let plan = self.rewriting.pop_front()?;
         let rewritten = rewrite_image(&UUID, 0, &self.durable[&plan.segment], &plan);
         let is_done = rewritten.is_ok();
         match rewritten {
             Ok((file, totals)) => {
-                self.leave_behind(plan.segment);
+                self.forget_undone_writes(plan.segment);
                 self.durable.insert(plan.segment, file);
                 self.machine.on_segment_rewritten(plan.segment, &totals);
             }
@@ -294,10 +296,10 @@ impl Sim {
         Some(is_done)
     }
 
-    /// Gives back the segment on its way out, if there is one: its record is durable before its file goes.
+    /// Frees the next pending segment, if any: stores the `freed` list, then removes the file.
     pub fn free_next(&mut self) -> Option<u64> {
         let (segment, record) = self.leaving.pop_front()?;
-        self.leave_behind(segment);
+        self.forget_undone_writes(segment);
         self.durable.insert(FREED, record);
         self.durable.remove(&segment);
         self.machine.on_segment_freed(segment);
@@ -305,16 +307,16 @@ impl Sim {
         Some(segment)
     }
 
-    /// The file of a segment goes, and with it what no flush will cover any more: writes of groups undone.
-    fn leave_behind(&mut self, segment: u64) {
+    /// Forgets the unflushed writes of undone groups to a segment whose file is removed or replaced.
+    fn forget_undone_writes(&mut self, segment: u64) {
         let is_of = |pending: &Pending| segment_of(&pending.action) == segment;
         let in_use = (self.pending.iter()).any(|pending| is_of(pending) && !pending.written);
         holds!(4, !in_use, "segment {segment} goes while it is written to");
         self.pending.retain(|pending| !is_of(pending));
     }
 
-    /// What is left when the power goes while a segment is given back: it is named in the record, its bytes are
-    /// gone, or its file is, by `steps` of that.
+    /// The images after a power cut while `segment` is freed. With `steps` 0 only the `freed` list is stored; with 1
+    /// the file is also zeroed; with more it is removed.
     pub fn freeing(&self, segment: u64, record: &[u8], steps: u64) -> Images {
         let mut images = self.durable.clone();
         images.insert(FREED, record.to_vec());
@@ -350,7 +352,7 @@ impl Sim {
         }
     }
 
-    /// Takes the outcomes there are.
+    /// Takes the machine's sealed indexes and completions.
     pub fn collect(&mut self) {
         while let Some((seq, index)) = self.machine.poll_sealed() {
             self.indexes.insert(seq, index.encode(Stamp::default()));
@@ -368,7 +370,7 @@ impl Sim {
         }
     }
 
-    /// The bytes of a write are on the medium.
+    /// Makes the bytes of a write durable.
     pub fn store(&mut self, action: &Action) {
         let Action::Write {
             segment,

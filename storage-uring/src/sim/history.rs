@@ -1,4 +1,4 @@
-//! A history: what happens to the logs of one core, drawn from a seed, with a check after each step.
+//! A history: random operations on the logs of one core, generated from a seed, with a check after each step.
 
 use std::ops::AddAssign;
 
@@ -16,25 +16,25 @@ const SHARDS: u64 = 4;
 /// What happened in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct HistoryCounts {
-    /// Power cuts a start followed.
+    /// Power cuts, each followed by a restart.
     pub power_cuts: u64,
-    /// Orderly starts.
+    /// Orderly restarts.
     pub restarts: u64,
-    /// Truncations, placings, raised bases, accepted generations, beginnings.
+    /// Control events of all kinds.
     pub events: u64,
     /// Writes that found no space.
     pub full_disks: u64,
-    /// Writes and flushes that failed for good.
+    /// Writes and flushes that failed with an I/O error.
     pub failed_syncs: u64,
-    /// Segments written anew without what nobody needs.
+    /// Segments rewritten.
     pub rewritten_segments: u64,
-    /// Segments given back.
+    /// Segments freed.
     pub freed_segments: u64,
-    /// Synced groups in which a bit was flipped, to see what a start says.
+    /// Synced groups in which a bit was flipped, to check that recovery reports it.
     pub flipped_bits: u64,
-    /// Times segments were removed, shortened or zeroed, to see what a start says.
+    /// Times that segments were removed, shortened or zeroed, to check that recovery reports it.
     pub lost_segments: u64,
-    /// Checksum over the device in the end: equal for two runs of one seed.
+    /// Checksum of the device's final content: equal for two runs of one seed.
     #[serde(skip)]
     pub fingerprint: u32,
 }
@@ -141,7 +141,7 @@ fn append(rig: &mut Rig, rng: &mut Rng) {
     rig.append(shard, &batch);
 }
 
-/// Any event that is allowed on the log as submitted, also while earlier appends are on their way.
+/// Submits a random valid event, even while earlier appends are pending.
 fn control(rig: &mut Rig, rng: &mut Rng) {
     let shard = rng.below(SHARDS) as u32;
     let log = &rig.logs.entry(shard).or_default().submitted;
@@ -175,18 +175,17 @@ fn read_some(rig: &mut Rig, rng: &mut Rng) {
     rig.check_read(shard, from, max_bytes);
 }
 
-/// Logs give up most of what they hold; segments of which little is needed are rewritten, those of which
-/// nothing is are given back. The power may go after each step of it.
+/// Trims the logs, then rewrites and frees segments. Checks a power cut after some of the steps.
 fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
     for shard in 0..SHARDS as u32 {
         let log = &rig.logs.entry(shard).or_default().submitted;
         let (base, tail) = (log.base, log.tail());
-        // Of one log more is kept than of the others.
+        // Each log keeps a different share of its records.
         let kept = (tail - base) / (8 >> shard);
         rig.control(shard, Op::Base(tail - kept));
     }
     rig.settle();
-    // The state of a log is restated before the segment with it can go.
+    // Several sweeps, because a segment can be freed only after state extents have covered its events.
     for _ in 0..3 {
         rig.sim.machine.reclaim(0, rig.sim.now_us, usize::MAX);
         rig.settle();
@@ -210,7 +209,7 @@ fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
     }
 }
 
-/// Looks at what would be left if the power went now, now and then.
+/// Half of the time, checks what a power cut now would leave.
 fn may_lose_power(rig: &Rig, rng: &mut Rng) {
     if rng.below(2) == 0 {
         let images = rig.sim.cut_power(|_, _| rng.below(2) == 0);
@@ -218,8 +217,8 @@ fn may_lose_power(rig: &Rig, rng: &mut Rng) {
     }
 }
 
-/// The device has no space for one write: the group and all behind it are undone. Its bytes may or may not
-/// have reached the medium.
+/// Fails one write with ENOSPC, which undoes its group and all later ones. Its bytes may or may not have reached the
+/// medium.
 fn no_space(rig: &mut Rig, rng: &mut Rng) -> bool {
     let is_write =
         |pending: &Pending| !pending.written && matches!(pending.action, Action::Write { .. });
@@ -239,14 +238,14 @@ fn no_space(rig: &mut Rig, rng: &mut Rng) -> bool {
     rig.sim
         .machine
         .on_write_done(write_id(&action), &action, Err(libc::ENOSPC), now_us);
-    // Earlier groups may still be on their way, and outcomes leave in order. The power may go right now.
+    // Check a power cut now, while earlier groups may still be in flight and the errors are not delivered yet.
     let images = rig.sim.cut_power(|_, _| rng.below(2) == 0);
     rig.check_cut(images, rng);
     rig.settle();
     true
 }
 
-/// One write or flush fails for good; nothing is acknowledged any more until a restart.
+/// Fails one write or flush with EIO, and checks that nothing is acknowledged afterwards.
 fn fail_for_good(rig: &mut Rig, rng: &mut Rng) -> bool {
     let finishable = rig.sim.finishable();
     if finishable.is_empty() {

@@ -1,5 +1,5 @@
-//! Synced data is lost: no log is served short of what was acknowledged, at this start or a later one, until
-//! the loss is accepted. Works on copies of the device.
+//! Checks the loss of synced data: no log that lacks acknowledged records is served, at this start or a later one,
+//! until the loss is accepted. Works on copies of the device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::format::ALIGN;
 use crate::offline::Keep;
 use crate::recovery::scan::Since;
 
-/// What the start of `epoch` left beside the segments.
+/// The boot epoch and end marker that the run of `epoch` left.
 pub(super) fn since<'a>(epoch: u64, marker: EndMarker) -> Since<'a> {
     Since {
         marker: Some(marker),
@@ -37,7 +37,8 @@ impl Rig {
             2 => image.truncate(at),
             _ => {
                 image[at..].fill(0);
-                // After a crash, zeros at the very end cannot be told from space that was never written.
+                // Use the marker of an orderly stop: after a crash, zeros at the very end look like space that was
+                // never written.
                 marker = self.sim.newest_marker();
             }
         }

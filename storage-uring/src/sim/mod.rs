@@ -1,18 +1,16 @@
-//! Deterministic histories of one core's storage: the real machines over a model device.
+//! Deterministic simulation of one core's storage: the real commit machine and recovery over a model device.
 //!
-//! A seed draws what happens to a few logs of one core: appends, events, reads, writes that finish in any
-//! order, torn sectors, full disks, failed syncs, power cuts, restarts, segments rewritten and given back. The
-//! commit machine, its index and reads, rewriting and recovery are those of the crate; [`run_history`] checks
+//! A seed generates a *history* for a few logs of one core: appends, events, reads, writes that finish in any order,
+//! torn sectors, full disks, failed syncs, power cuts, restarts, segments rewritten and freed. [`run_history`] checks
 //! the contract of the logs at each step, and names the invariant that is broken.
 //!
 //! * [`device`]: the machine over a device in memory.
-//! * [`recovered`]: recovery over images of segments, whole or interrupted.
-//! * [`plain`]: what the contract says a log holds.
-//! * [`rig`], `checks`, `synced`: the three together, and what must hold.
-//! * [`history`]: what happens. [`violation`]: what a broken check says.
+//! * [`recovered`]: recovery over images of segments, complete or interrupted.
+//! * [`plain`]: the reference model of what a log must hold.
+//! * [`rig`], `checks`, `synced`: the three together, and the invariants.
+//! * [`history`]: the random operations. [`violation`]: the report of a failed check.
 //!
-//! What it does not do: open files, run the driver or its threads, or serve anybody:
-//! nothing of a running broker uses it.
+//! It opens no files and runs neither the driver nor its threads. A running broker uses none of it.
 
 mod checks;
 pub mod device;
@@ -30,9 +28,9 @@ pub use violation::Violation;
 use crate::format::DataUuid;
 use crate::name::{LogKind, LogName};
 
-/// Data directory of all these logs.
+/// The uuid of the simulated data directory.
 pub const UUID: DataUuid = [0x17; 16];
-/// Length of a segment, as it is made.
+/// Length of a new segment.
 pub const SEGMENT_BYTES: u64 = 64 * 1024;
 
 /// A small deterministic generator (splitmix64).
@@ -48,7 +46,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`; 0 when there is none.
+    /// A number below `n`; 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next_u64() % n.max(1)
     }
@@ -65,7 +63,7 @@ pub fn name(shard: u32) -> LogName {
     }
 }
 
-/// A payload nothing else produces.
+/// A random payload, unique in practice.
 pub fn payload(rng: &mut Rng, len: usize) -> Vec<u8> {
     let mut bytes = vec![0u8; len];
     for chunk in bytes.chunks_mut(8) {

@@ -1,4 +1,4 @@
-//! The log contract, plainly: what a log holds after a sequence of operations.
+//! The reference model of a log: what it must hold after a sequence of operations.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -8,13 +8,13 @@ use crate::machine::LogSeed;
 /// One operation on a log. A batch is as many operations as it has records: a power cut may keep a part.
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// A record at the tail.
+    /// Appends a record.
     Record(Rc<[u8]>),
-    /// The log is cut back to this tail.
+    /// Truncates the log to this tail.
     Truncate(u64),
-    /// It begins anew, empty, at this offset.
+    /// Empties the log and restarts it at this offset.
     Place(u64),
-    /// Everything below this offset is given up.
+    /// Trims everything below this offset.
     Base(u64),
     /// A generation is accepted.
     Accept(u64),
@@ -23,7 +23,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// Whether this is that very operation; only records are told apart.
+    /// Whether both are the same record operation, by identity. Always false for events.
     fn is_same(&self, other: &Self) -> bool {
         matches!((self, other), (Self::Record(a), Self::Record(b)) if Rc::ptr_eq(a, b))
     }
@@ -34,11 +34,11 @@ impl Op {
 pub struct PlainLog {
     /// First offset held.
     pub base: u64,
-    /// From `base` on.
+    /// The records from `base` on.
     pub records: VecDeque<Rc<[u8]>>,
     /// Highest generation accepted.
     pub accepted: u64,
-    /// Generation, start and leader of every leadership that still has a say.
+    /// The leader history: generation, start offset and leader of each term.
     pub history: Vec<(u64, u64, &'static str)>,
 }
 
@@ -48,7 +48,7 @@ impl PlainLog {
         self.base + self.records.len() as u64
     }
 
-    /// Does it.
+    /// Applies one operation.
     pub fn apply(&mut self, op: &Op) {
         match op {
             Op::Record(payload) => self.records.push_back(Rc::clone(payload)),
@@ -90,7 +90,7 @@ impl PlainLog {
         self.records.get(at as usize).map(|record| &record[..])
     }
 
-    /// Whether a recovered log is this one.
+    /// Whether a recovered log equals this one.
     pub fn is(&self, seed: &LogSeed, records: &[Vec<u8>]) -> bool {
         let found = seed.control.history.iter();
         let history = self.history.iter();
@@ -107,35 +107,36 @@ impl PlainLog {
     }
 }
 
-/// What is known of one log: what was acknowledged, and what was asked for beyond that.
+/// The expected state of one log: what was acknowledged, and what was submitted beyond that.
 #[derive(Debug, Clone, Default)]
 pub struct Tracked {
     /// The log as acknowledged.
     pub acked: PlainLog,
-    /// What was asked for since, oldest first.
+    /// The operations submitted since, oldest first.
     pub pending: VecDeque<Op>,
     /// `acked` with all of `pending` applied.
     pub submitted: PlainLog,
-    /// What came after `acked` when it was answered with a failure, once for each time that happened. One of
-    /// them may be there after a power cut as long as no later group is durable.
+    /// For each failure, the operations after `acked` that failed with it. One such list may still survive a power
+    /// cut, as long as no later group is durable.
     pub refused: Vec<Vec<Op>>,
-    /// Oldest pending operations nobody waits for: the stored first part of a batch that failed.
+    /// How many of the oldest pending operations will get no completion: the stored first part of a batch that failed.
     pub unclaimed: usize,
 }
 
 impl Tracked {
-    /// Something was asked for.
+    /// Adds a submitted operation.
     pub fn submit(&mut self, op: Op) {
         self.submitted.apply(&op);
         self.pending.push_back(op);
     }
 
-    /// The oldest `ops` of what was asked for are done.
+    /// Acknowledges the oldest `ops` pending operations.
     pub fn acknowledge(&mut self, ops: usize) {
         for _ in 0..ops + std::mem::take(&mut self.unclaimed) {
             let op = self.pending.pop_front().expect("was submitted");
             self.acked.apply(&op);
-            // What was refused together with it comes after it; what was refused before it cannot be there.
+            // Operations that failed after this one, in the same batch, may still survive. Earlier failures no longer
+            // can.
             self.refused.retain_mut(|refused| {
                 let is_next = refused.first().is_some_and(|first| first.is_same(&op));
                 if is_next {
@@ -146,18 +147,18 @@ impl Tracked {
         }
     }
 
-    /// Failures will be answered, all for one reason.
+    /// Begins a new list in `refused`, for the operations that one fault is about to fail.
     pub fn begin_refusal(&mut self) {
         self.refused.push(Vec::new());
     }
 
-    /// The next `ops` pending operations were answered with a failure; the first `stored` of them stay. What is
-    /// still pending may build on them and be refused in turn: `end_refusal` once all of it is answered.
+    /// The next `ops` pending operations failed, except that the first `stored` of them stay. Later pending operations
+    /// may fail in turn; call `end_refusal` after the last.
     pub fn refuse(&mut self, ops: usize, stored: usize) {
         let kept = self.unclaimed + stored;
         let end = self.unclaimed + ops;
         if self.refused.is_empty() {
-            // It began before an earlier group was acknowledged.
+            // The list for this fault was dropped when an earlier group was acknowledged.
             self.begin_refusal();
         }
         let refused = self.refused.last_mut().expect("it has begun");
@@ -169,7 +170,7 @@ impl Tracked {
         self.unclaimed = kept;
     }
 
-    /// All that was refused for one reason is answered: what is left follows on what was acknowledged.
+    /// All failures of one fault are delivered: recomputes `submitted` from `acked` and what is still pending.
     pub fn end_refusal(&mut self) {
         self.submitted = self.acked.clone();
         for op in &self.pending {
@@ -177,17 +178,18 @@ impl Tracked {
         }
     }
 
-    /// Whether nobody waits for anything.
+    /// Whether every submitted operation has its completion.
     pub fn is_answered(&self) -> bool {
         self.pending.len() == self.unclaimed
     }
 
-    /// Whether a recovered log is what was acknowledged and any first part of what was asked for.
+    /// Whether a recovered log equals the acknowledged state plus some prefix of the later operations.
     pub fn allows(&self, seed: &LogSeed, records: &[Vec<u8>]) -> bool {
         self.any_state(|state| state.is(seed, records))
     }
 
-    /// Which invariant a recovered log breaks that is not allowed; `cuts`: bytes were removed for it.
+    /// The number of the invariant that a recovered log breaks, given that `allows` rejects it. `cuts` is whether
+    /// recovery cut a tail.
     pub fn broken_by(&self, seed: &LogSeed, records: &[Vec<u8>], cuts: bool) -> u8 {
         let held = |state: &PlainLog| {
             (state.base, state.tail()) == (seed.base, seed.tail)
@@ -201,7 +203,7 @@ impl Tracked {
         } else if seed.control.accepted < self.acked.accepted {
             8
         } else if self.any_state(held) {
-            // The records are right, so it is the leaders.
+            // The records are right, so the leader history must be wrong.
             12
         } else if cuts && !self.any_state(|state| state.tail() <= seed.tail) {
             6
@@ -210,7 +212,7 @@ impl Tracked {
         }
     }
 
-    /// Whether this is so of what was acknowledged, or of it and a first part of what was asked for.
+    /// Whether `is_so` holds for the acknowledged state, or after some prefix of the pending or failed operations.
     fn any_state(&self, is_so: impl Fn(&PlainLog) -> bool) -> bool {
         let is_so_after = |mut ops: &mut dyn Iterator<Item = &Op>| {
             let mut state = self.acked.clone();

@@ -32,7 +32,7 @@ pub type Images = BTreeMap<u64, Vec<u8>>;
 pub struct Recovered {
     /// The images as recovery left them.
     pub images: Images,
-    /// By shard: what is known of the log, and its records from the base on.
+    /// By shard: the log's recovered state, and its records from the base on.
     pub logs: BTreeMap<u32, (LogSeed, Vec<Vec<u8>>)>,
     /// Segment and position where the core log ends.
     pub end: (u64, u64),
@@ -40,19 +40,19 @@ pub struct Recovered {
     pub next_group: u64,
     /// Sequence of the next segment.
     pub next_segment: u64,
-    /// How many times something was cut off as not written.
+    /// Number of torn tails that were cut.
     pub cuts: usize,
-    /// What recovery had to say.
+    /// A description of recovery's findings, for failure messages.
     pub notes: String,
     /// How many places were damaged.
     pub damages: usize,
     /// What recovery did to the files.
     pub steps: Vec<SettleStep>,
-    /// What the segments are good for.
+    /// What each segment holds of each log.
     pub segments: SegmentTable,
-    /// Segments given back.
+    /// The freed segments.
     pub freed: FreedRuns,
-    /// What a start notes beside the segments.
+    /// Segments that were shorter than they were created.
     pub shortened: Vec<u64>,
     /// The end marker this start leaves.
     pub(crate) marker: EndMarker,
@@ -63,7 +63,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Nothing: an empty directory.
+    /// The recovery of an empty directory.
     pub fn empty() -> Self {
         Self {
             images: Images::new(),
@@ -85,16 +85,16 @@ impl Recovered {
     }
 }
 
-/// Key of the record of freed segments among the images.
+/// The key under which the `freed` file is stored among the images.
 pub const FREED: u64 = 0;
 
-/// No start is known to have been the last: any segment may have been shortened by one that died.
+/// Stands for an unknown last boot epoch: an interrupted recovery may have shortened any segment.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
-/// Runs the real scan over images that nobody has touched since the start `last_epoch` or after it.
+/// Runs the real scan over images, with what `since` says about earlier runs.
 pub(crate) fn scan_since(images: &Images, since: Since<'_>) -> CoreScan {
     let freed = images.get(&FREED).map_or_else(FreedRuns::default, |bytes| {
-        // A damaged record counts as none.
+        // A damaged `freed` list counts as empty.
         FreedRuns::decode(&UUID, 0, bytes).unwrap_or_default()
     });
     let segments = images.iter().filter(|(seq, _)| **seq != FREED);
@@ -124,8 +124,8 @@ pub(crate) fn settle_step(images: &mut Images, step: SettleStep) {
     }
 }
 
-/// What a recovery leaves of these images whose power is cut after some of its steps: removals since the last
-/// sync of the directory survive or not, each for itself.
+/// The images after a power cut at a random step of a recovery. Each removal since the last directory sync survives or
+/// not, independently.
 pub(crate) fn interrupted(mut images: Images, steps: &[SettleStep], rng: &mut Rng) -> Images {
     let done = rng.below(steps.len() as u64 + 1) as usize;
     let synced = steps[..done]
@@ -162,7 +162,7 @@ pub(crate) fn loader(indexes: &Images) -> impl Fn(u16, u64) -> Option<SegmentInd
     |_, seq| SegmentIndex::decode(indexes.get(&seq)?, Stamp::default())
 }
 
-/// As [`recover_since`], with these index files.
+/// Like [`recover_since`], with these index files.
 pub(crate) fn recover_indexed(images: Images, since: Since<'_>, indexes: &Images) -> Recovered {
     recover_since(
         images,
@@ -173,7 +173,7 @@ pub(crate) fn recover_indexed(images: Images, since: Since<'_>, indexes: &Images
     )
 }
 
-/// As [`recover`], of images of which it is known who shortened them.
+/// Like [`recover`], with the last boot epoch, end marker and other state that earlier runs left.
 pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     let scan = scan_since(&images, since);
     let steps = settle::steps(&scan);
@@ -214,7 +214,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     count_held(&mut segments, &mut assembled);
     for (id, (found, mut seed)) in assembled {
         seed.restated_in = restated.get(&id).copied().unwrap_or(0);
-        // Damage may take every extent that carried the name; it is opened by its id then.
+        // Damage may have destroyed every extent that carried the name; then find the log by its id.
         let by_id = || (0..100).map(name).find(|name| name.id() == id);
         let found = found.or_else(by_id).expect("a log of these tests");
         let records = read_all(&images, &found, &seed);

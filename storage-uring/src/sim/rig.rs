@@ -1,5 +1,5 @@
-//! The machine over the model device together with the plain model of every log: what is asked for and what
-//! is answered goes to both. The checks of what comes of it are in `super::checks`.
+//! The machine over the model device, together with the reference model of every log. Each operation and each
+//! completion goes to both. The checks are in `super::checks`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -17,14 +17,14 @@ use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};
 pub struct Rig {
     /// The machine over the device.
     pub sim: Sim,
-    /// What is known of each log, by shard.
+    /// The expected state of each log, by shard.
     pub logs: BTreeMap<u32, Tracked>,
     /// How the machine writes.
     pub options: SimOptions,
     pub(super) epoch: u64,
-    /// Segments in which groups were undone for want of space, since the start.
+    /// Segments in which groups were undone on a full disk during this run.
     pub(super) undone: BTreeSet<u64>,
-    /// Log and number of operations behind each token not answered yet.
+    /// For each token without a completion yet: its shard and number of operations.
     waiting: HashMap<u64, (u32, usize)>,
     next_token: u64,
     last_answered: u64,
@@ -47,12 +47,12 @@ pub(super) fn found(recovered: &Recovered, shard: u32) -> (LogSeed, &[Vec<u8>]) 
 }
 
 impl Rig {
-    /// Over an empty directory.
+    /// Starts on an empty directory.
     pub fn new(options: SimOptions) -> Self {
         Self::start(options, Recovered::empty(), 1)
     }
 
-    /// Over what a recovery left: that is what its logs should hold.
+    /// Starts on the result of a recovery, which also becomes the expected state of the logs.
     pub fn start(options: SimOptions, recovered: Recovered, epoch: u64) -> Self {
         let mut logs = BTreeMap::new();
         for (shard, (seed, records)) in &recovered.logs {
@@ -122,7 +122,7 @@ impl Rig {
         self.wait(shard, batch.len());
     }
 
-    /// Asks for an event that is allowed on the log as submitted.
+    /// Submits an event, which must be valid after the operations submitted so far.
     pub fn control(&mut self, shard: u32, op: Op) {
         let log = self.sim.log(shard);
         let event = match op {
@@ -142,7 +142,7 @@ impl Rig {
         taken.expect("is taken");
         let tracked = self.logs.entry(shard).or_default();
         if matches!(op, Op::Accept(generation) if generation == tracked.submitted.accepted) {
-            // Nothing new, so nothing is written; it only waits for what is on its way.
+            // The generation is already accepted, so nothing is written. The completion only waits for pending groups.
             return self.wait(shard, 0);
         }
         tracked.submit(op);
@@ -155,12 +155,12 @@ impl Rig {
         self.collect();
     }
 
-    /// A write or flush is about to fail for good.
+    /// Call this before a write or flush fails with an I/O error.
     pub fn begin_failure(&mut self) {
         self.logs.values_mut().for_each(Tracked::begin_refusal);
     }
 
-    /// A write is about to find no space: it is undone, and all that follows on it.
+    /// Call this before the write `failing` fails with ENOSPC, which undoes its group and all later ones.
     pub fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
         let is_begun = |image: &Vec<u8>| !is_zero(&image[ALIGN..]);
@@ -187,7 +187,7 @@ impl Rig {
         self.collect();
     }
 
-    /// Takes outcomes into the plain model: in order, and each once.
+    /// Applies completions to the reference model, and checks that they come in order and once each.
     pub fn collect(&mut self) {
         self.sim.collect();
         let mut refused = BTreeSet::new();
@@ -216,7 +216,7 @@ impl Rig {
                 }
             }
             if is_durable && ops > 0 {
-                // Its link leaves out whatever was refused before.
+                // This durable group's link skips all groups undone before it, so they can no longer be recovered.
                 self.logs.values_mut().for_each(|log| log.refused.clear());
             }
         }
@@ -232,7 +232,7 @@ impl Rig {
         recent.or_else(|| self.sim.read_device(shard, from, max_bytes))
     }
 
-    /// The power is cut; a new start goes on with what is left.
+    /// Cuts the power, keeping each unfinished sector with a chance of `keep_of_16` in 16, and restarts.
     pub fn crash(self, rng: &mut Rng, keep_of_16: u64) -> Self {
         self.check_indexes();
         let images = self.sim.cut_power(|_, _| rng.below(16) < keep_of_16);
@@ -240,7 +240,7 @@ impl Rig {
         Self::start(self.options, recovered, self.epoch + 1)
     }
 
-    /// A start over what was left in order; nothing may have to be cut.
+    /// Restarts after all writes have finished, and checks that recovery cuts nothing.
     pub fn restart(mut self, rng: &mut Rng) -> Self {
         self.settle();
         let recovered = self.check_cut(self.sim.durable.clone(), rng);

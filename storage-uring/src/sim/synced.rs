@@ -1,8 +1,8 @@
-//! What lies on the device at or below the synced mark, and that a recovery removes none of it.
+//! Finds the durable groups on the device, and checks that a recovery removes none of them.
 //!
-//! It reads the groups' headers where they lie and asks the machine only up to which number they are durable.
-//! Of a group that was undone for want of space the number is used again, always further on: of two groups
-//! with one number the later one counts.
+//! It reads the group headers from the images, and takes only the highest durable group number from the machine. The
+//! number of a group undone on a full disk is reused later in the log, so of two groups with one number the later one
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,17 +26,17 @@ pub(super) struct SyncedGroup {
 /// What was synced of a core log.
 #[derive(Debug, Default)]
 pub(super) struct Synced {
-    /// By number.
+    /// The durable groups, by number.
     pub groups: BTreeMap<u64, SyncedGroup>,
-    /// Segments of which only what was needed and durable is left.
+    /// Rewritten segments, whose whole content is durable.
     rewritten: BTreeSet<u64>,
 }
 
 impl Synced {
-    /// Looks at what the device holds, with groups up to this one durable.
+    /// Collects the groups up to `durable_group` from the images.
     pub fn of(images: &Images, durable_group: u64) -> Self {
         let mut synced = Self::default();
-        // First groups of segments that are not as they were written.
+        // The sequence and first group number of each freed run and rewritten segment.
         let mut begun = Vec::new();
         let freed = freed_of(images);
         for segment in 1..=freed.newest() {
@@ -74,8 +74,8 @@ impl Synced {
         synced
     }
 
-    /// I6: the steps of a recovery of these images remove nothing that was synced, and nothing before something
-    /// that was; of a segment in which groups were `undone` a later group may have left out what was not.
+    /// I6: the steps of a recovery remove no synced group, and no bytes that precede one. The exception is a segment
+    /// with `undone` groups, which a later group's link may skip.
     pub fn check_steps(&self, images: &Images, steps: &[SettleStep], undone: &BTreeSet<u64>) {
         let freed = freed_of(images);
         for step in steps {

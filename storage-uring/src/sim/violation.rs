@@ -1,7 +1,7 @@
-//! What a broken check says, and how a run of checks that panic is made into a result.
+//! Reports of failed checks, and the conversion of their panics into a result.
 //!
-//! A check panics with a text that begins with the number of its invariant: in a test it fails as any
-//! assertion does. It knows nothing of what the numbers stand for; `docs/simulation.md` has the list.
+//! A check panics with a text that begins with the number of its invariant, so in a test it fails like any assertion.
+//! `docs/invariants.md` lists the numbers.
 
 use std::any::Any;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::panic::{catch_unwind, UnwindSafe};
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Its number; none for a panic that no check is behind.
+    /// The invariant's number; `None` for a panic that did not come from a check.
     pub invariant: Option<u8>,
     /// What was seen.
     pub seen: String,
@@ -44,10 +44,10 @@ pub fn broken(invariant: u8, seen: fmt::Arguments<'_>) -> ! {
     panic!("I{invariant}: {seen}")
 }
 
-/// Runs to the end or to the first broken check.
+/// Runs `run` until it ends or a check fails.
 ///
 /// # Errors
-/// With what was broken.
+/// With the first violation.
 pub fn caught<T>(run: impl FnOnce() -> T + UnwindSafe) -> Result<T, Violation> {
     catch_unwind(run).map_err(|panic| of_panic(panic.as_ref()))
 }

@@ -40,8 +40,8 @@ pub fn config(dir: &Path) -> StorageConfig {
     }
 }
 
-/// A start over a directory that nobody has open any more. A process that another test is just starting holds what
-/// this one has open, its locks included, until it runs a program of its own: that is waited for.
+/// Recovers a directory that this test has closed, waiting for its lock. A process that another test has just forked
+/// holds this process's descriptors, locks included, until it calls exec.
 pub fn recovered(dir: &Path, threads: usize) -> Arc<RecoveredSet> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
@@ -73,7 +73,7 @@ where
     core.expect("starts").join().expect("runs")
 }
 
-/// Waits until `count` outcomes are there.
+/// Waits for at least `count` completions.
 pub async fn outcomes(storage: &Storage, count: usize) -> Vec<Completion> {
     let signal = storage.signal();
     let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! Starts with another number of cores than before, and back: what each log holds stays one log.
+//! Restarts with a changing number of cores: each log keeps its records and state as it moves between cores.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,10 +12,10 @@ use storage_uring::{ControlEvent, LogRef, ReadError, Retention, Storage, Storage
 use crate::common::{config, disk_dir, name, outcomes, payload, read_all, recovered};
 
 const LOGS: u32 = 12;
-/// Of one visit to each log; several segments on each core.
+/// Records appended to each log in one run; enough for several segments on each core.
 const RECORDS: u64 = 300;
 
-/// What a log held when it was left.
+/// A log's state at the end of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Left {
     base: u64,
@@ -36,13 +36,12 @@ impl Left {
     }
 }
 
-/// Where a log lives: a function of its name and the number of cores, in which every log of the second half of
-/// three moves between one core and two.
+/// The core of a log. Every second log moves when the number of cores changes between one and two.
 fn home(shard: u32, cores: u16) -> u16 {
     u16::try_from(shard).expect("few") % cores
 }
 
-/// A start with this many cores: `visit` is called for every log on its core, then `after` for the core.
+/// One run with this many cores: `visit` is called for every log on its core, then `after` for each core.
 fn start<F, G>(dir: &Path, cores: u16, visit: F, after: G) -> BTreeMap<u32, Left>
 where
     F: AsyncFn(&Storage, LogRef, u32) + Clone + Send + 'static,
@@ -128,7 +127,7 @@ fn logs_keep_their_records_and_state_over_changes_of_the_number_of_cores() {
             control(storage, log, begin).await;
             append(storage, log, shard, RECORDS).await;
             match shard % 4 {
-                // What is cut lies on another core than what is written in its place.
+                // Truncate records that an earlier run may have written on another core.
                 1 => {
                     let to = storage.tail(log).saturating_sub(RECORDS + RECORDS / 3);
                     control(storage, log, ControlEvent::Truncate(to)).await;
@@ -193,7 +192,7 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
             let here = (0..LOGS).filter(|shard| home(*shard, cores) == core);
             for shard in here {
                 let log = storage.open_log(&name(shard)).expect("opens");
-                // From here on nothing goes any more.
+                // Turn retention off, so that the base stays put during the checks.
                 storage.set_retention(log, Retention::default());
                 while !storage.is_settled(log) {
                     shard_executor::rt::sleep(Duration::from_millis(10)).await;
@@ -212,9 +211,9 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
 }
 
 #[test]
-fn records_behind_a_cut_on_another_core_are_not_given_up_with_what_was_cut() {
+fn records_after_a_truncation_on_another_core_are_not_trimmed_with_the_truncated_ones() {
     let dir = disk_dir();
-    // Log 1 is written on core 0, cut back and written anew on core 1, and goes on on core 0.
+    // Log 1 is written on core 0, truncated and refilled on core 1, and continued on core 0.
     let rounds = [(1u16, None), (2, Some(100)), (1, None)];
     for (round, (cores, cut)) in rounds.into_iter().enumerate() {
         let visit = async move |storage: &Storage, log, shard| {

@@ -1,4 +1,4 @@
-//! Damage in what was cut off: the log is whole, and so is every read of it.
+//! Damage in truncated records affects neither the log nor any read of it.
 
 use std::path::Path;
 

@@ -181,7 +181,7 @@ fn much_at_once_is_being_written_before_its_caller_is_done() {
                 .append(log, 1, 1, [record.as_slice()].into_iter(), token)
                 .expect("appends");
         }
-        // Nobody kicked the storage and nobody asks it for outcomes: it has started by itself.
+        // Neither `kick` nor `poll_completions` was called, so the storage must have started this commit by itself.
         let started = Instant::now();
         while storage.stats().machine.commits == 0 {
             assert!(started.elapsed() < Duration::from_secs(20), "not started");

@@ -148,7 +148,7 @@ fn a_slow_device_keeps_order() {
     });
 }
 
-/// The first reads of two records in a commit each fail.
+/// A configuration without recent records in memory, in which the first `count` disk reads fail.
 fn first_reads_fail(dir: &Path, count: u64) -> StorageConfig {
     StorageConfig {
         recent_bytes: 0,
@@ -172,7 +172,7 @@ async fn append_two(storage: &Storage) -> LogRef {
 #[test]
 fn failed_reads_are_errors() {
     let dir = disk_dir();
-    // With many records, then with few.
+    // Both the read of a whole stretch and its retry with a single interval fail.
     on_core(first_reads_fail(dir.path(), 2), |storage| async move {
         let log = append_two(&storage).await;
         let failed = storage.read(log, 0, 100).await;
@@ -184,7 +184,7 @@ fn failed_reads_are_errors() {
 }
 
 #[test]
-fn a_failed_read_of_many_records_is_made_with_few_and_counted() {
+fn a_failed_large_read_is_counted_and_retried_with_fewer_records() {
     let dir = disk_dir();
     on_core(first_reads_fail(dir.path(), 1), |storage| async move {
         let log = append_two(&storage).await;
@@ -230,7 +230,7 @@ fn without_space_a_start_works_and_appends_are_refused_within_a_second() {
     });
 }
 
-/// Appends a record of 100,000 bytes that tells its offset and waits for its outcome.
+/// Appends a record of 100,000 bytes that starts with its offset, and waits for its completion.
 async fn append_large(storage: &Storage, log: LogRef) -> Result<(), CommitError> {
     let offset = storage.tail(log);
     let mut record = vec![3u8; 100_000];
@@ -258,7 +258,7 @@ fn a_file_whose_sync_failed_is_thrown_away_and_another_made() {
         while storage.tail(log) < 60 {
             match append_large(&storage, log).await {
                 Ok(()) => {}
-                // For as long as the file is missing.
+                // Appends are refused until a replacement file has been created.
                 Err(CommitError::DiskFull) => {
                     assert!(
                         asked.elapsed() < Duration::from_secs(60),
@@ -281,8 +281,8 @@ fn a_file_whose_sync_failed_is_thrown_away_and_another_made() {
     );
 }
 
-/// Runs until the core log has failed because its directory could not be synced; how many records were
-/// acknowledged before.
+/// Appends until the core log fails because its directory cannot be synced. Returns how many records were
+/// acknowledged.
 fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
     on_core(settings, move |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
@@ -292,7 +292,7 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
             assert!(acknowledged < 2000, "the directory is never synced");
             if !keep_all && acknowledged % 10 == 0 {
                 let base = ControlEvent::Base(acknowledged - 1);
-                // The sync fails on another thread, so between any two calls.
+                // The sync fails on another thread, so any call may be the first to see the failure.
                 if storage.control(log, base, 1, 0).is_err() {
                     break;
                 }
@@ -300,7 +300,7 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
                 if outcomes(&storage, 1).await[0].result.is_err() {
                     break;
                 }
-                // Room for the sweep.
+                // Give the sweep time to free segments.
                 shard_executor::rt::sleep(Duration::from_millis(30)).await;
             }
         }
@@ -315,8 +315,8 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
 
 #[test]
 fn a_directory_that_cannot_be_synced_ends_the_log_until_a_restart() {
-    // Two segments are named ahead of the one that is written to: the fourth sync comes when the second is
-    // begun. Later ones are of segments that are named or given back.
+    // Two segments are created ahead of the one being written, so the fourth sync comes when the second is begun.
+    // Later syncs belong to segments that are created or freed.
     for (nth, keep_all) in [(4, true), (7, false)] {
         let dir = disk_dir();
         let mut settings = config(dir.path());
@@ -340,8 +340,8 @@ fn a_directory_that_cannot_be_synced_ends_the_log_until_a_restart() {
     }
 }
 
-/// Commits that start while their caller is still appending: an outcome comes only when its records, and all
-/// before them, can be read from the disk by somebody else.
+/// Even for commits that start while the caller is still appending, a completion comes only when its records, and all
+/// before them, can be read from the disk by an offline reader.
 #[test]
 fn no_early_commit_is_acknowledged_before_it_is_stored() {
     for (sync, nth) in [
@@ -355,7 +355,7 @@ fn no_early_commit_is_acknowledged_before_it_is_stored() {
         settings.sync = sync;
         settings.early_commit_bytes = 16 << 10;
         settings.commits_in_flight = 4;
-        // The one behind it is done long before it.
+        // Delay one write, so that the next one finishes long before it.
         settings.faults = plan(FaultOp::Write, nth, 1, FaultEffect::DelayMs(80));
         on_core(settings, move |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");

@@ -53,7 +53,7 @@ fn written() -> tempfile::TempDir {
     dir
 }
 
-/// Damages the first record of a segment as a failing device does: the file's time stays.
+/// Damages the first record of a segment as a failing device does: the file's mtime stays.
 fn rot(dir: &Path, seq: u64) -> File {
     let file = File::options()
         .write(true)
@@ -117,7 +117,7 @@ fn a_segment_that_was_written_to_or_copied_is_read() {
 
 #[test]
 fn damage_that_a_reader_met_is_known_to_the_next_start() {
-    // Met before the segment is sealed, and after.
+    // The reader finds the damage before the segment is sealed, and in the second round after.
     for records in [15, RECORDS] {
         let dir = disk_dir();
         run(dir.path(), async move |storage, dir| {
@@ -170,7 +170,7 @@ fn missing_torn_and_misplaced_indexes_are_built_in_the_background() {
 fn the_scrub_reports_an_index_that_contradicts_its_segment() {
     let dir = written();
     let mut bytes = std::fs::read(index(dir.path(), 1)).expect("reads");
-    // The time of the newest group, under a matching checksum.
+    // Change the index's `newest_time_us`, and fix the checksum.
     bytes[48] ^= 2;
     bytes.truncate(bytes.len() - 4);
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

@@ -1,8 +1,8 @@
-//! A writer process is killed at any moment, also while it recovers; everything it had seen acknowledged is
-//! there afterwards. Once on the file system of the build, and once on small file systems whose power is cut
-//! at that moment: what they had not sent to the device is gone, directory entries and lengths included.
+//! A writer process is killed at any moment, also while it recovers; everything it had seen acknowledged must be there
+//! afterwards. Runs on the file system of the build, and on small file systems whose power is cut at that moment: what
+//! they had not sent to the device is gone, directory entries and lengths included.
 //!
-//! `FELIX_STORAGE_KILLS=200` and `FELIX_STORAGE_POWER_CUTS=50` run that many instead of the suite's share.
+//! `FELIX_STORAGE_KILLS=200` and `FELIX_STORAGE_POWER_CUTS=50` set the number of rounds.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
@@ -66,7 +66,7 @@ fn mixed(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The payload of a record; nothing else has it.
+/// The payload of a record, derived from its shard, offset and salt.
 fn payload(shard: u32, offset: u64, salt: u64) -> Vec<u8> {
     let mut state = mixed(salt ^ (offset << 20) ^ (u64::from(shard) << 56));
     let len = match state % 16 {
@@ -84,7 +84,7 @@ fn payload(shard: u32, offset: u64, salt: u64) -> Vec<u8> {
 
 // -- the writer --
 
-/// Run by the tests below in a process of its own; says what it does on standard output, before it does it.
+/// The writer, which the tests below run in a process of its own. It prints each operation before it submits it.
 #[test]
 fn writer_process() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -93,7 +93,7 @@ fn writer_process() {
     settings.commits_in_flight = 4;
     // Many segments are finished, and rewritten, before the kill.
     settings.segment_bytes = 256 << 10;
-    // Recovery must tell the end of a log in both kinds of segment.
+    // Recovery must find the end of a log both in written and in merely allocated zeros.
     if seed.is_multiple_of(2) {
         settings.segment_zeros = SegmentZeros::Never;
     }
@@ -102,7 +102,7 @@ fn writer_process() {
 
 fn say(line: &str) {
     let mut out = std::io::stdout().lock();
-    // A reader that is gone has killed us.
+    // The parent test has gone, so stop writing.
     if out
         .write_all(line.as_bytes())
         .and_then(|()| out.flush())
@@ -140,7 +140,8 @@ async fn write_until_killed(storage: Storage, seed: u64) {
         let shard = random(u64::from(SHARDS)) as u32;
         let log = logs[shard as usize];
         let (base, tail) = (storage.base(log), storage.tail(log));
-        // The base moves when it is durable; what was asked for meanwhile must stay above what was asked first.
+        // Submit events only for a log with nothing pending: `base` is the durable one, and a pending trim may be
+        // above it.
         let quiet = waiting.iter().all(|(waiting, _)| *waiting != shard);
         let ops = match random(40) {
             0 if quiet => control(
@@ -160,7 +161,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
             2 if quiet && random(4) == 0 => {
                 control(&storage, shard, log, Op::Place(tail + random(9)), token)
             }
-            // All but one keep little, so that segments are rewritten for that one.
+            // All logs but one keep little, so that segments are rewritten for the one that keeps more.
             3 | 4 if quiet && shard + 1 < SHARDS => {
                 let kept = random((tail - base).min(20) + 1);
                 control(&storage, shard, log, Op::Base(tail - kept), token)
@@ -205,9 +206,9 @@ fn control(storage: &Storage, shard: u32, log: LogRef, op: Op, token: u64) -> us
     1
 }
 
-// -- the judge --
+// -- the checker --
 
-/// What is known of one log.
+/// The expected state of one log.
 #[derive(Debug, Default)]
 struct Known {
     acked: Log,
@@ -261,7 +262,8 @@ impl Book {
         }
     }
 
-    /// Checks what is left, and takes it as the new truth. Says which logs it went beyond.
+    /// Checks that each log on disk is its acknowledged state plus a prefix of its pending operations. Returns those
+    /// states, for the next round.
     fn check(&self, dir: &Path) -> [Known; SHARDS as usize] {
         let mut reader = Reader::open(dir, 2).expect("opens");
         assert!(reader.report().damages.is_empty(), "{:?}", reader.report());
@@ -324,8 +326,7 @@ fn start_writer(dir: &Path, seed: u64) -> (Child, BufReader<std::process::ChildS
     (child, said)
 }
 
-/// Lets a writer run and kills it: at some moment of its start every fourth time, else after some
-/// acknowledgements.
+/// Runs a writer and kills it: every fourth time during its start, otherwise after some of its output.
 fn run_and_kill(book: &mut Book, dir: &Path, round: u64) {
     let (mut child, mut said) = start_writer(dir, round);
     let lines = mixed(round) % 3000;
@@ -349,7 +350,7 @@ fn run_and_kill(book: &mut Book, dir: &Path, round: u64) {
         if said.read_line(&mut line).expect("reads") == 0 {
             break;
         }
-        // A line cut short by the kill was not said: what it announces was not done.
+        // Ignore a line that the kill cut short: the operation it announces was not submitted.
         if line.ends_with('\n') {
             book.on_line(&line);
         }
@@ -399,7 +400,7 @@ fn power_cuts(kind: Kind, bytes: u64, sector: u32, rounds: u64) {
         run_and_kill(&mut book, &data, round + 1000);
         let left = disk.power_cut(kind, sector);
         book.check(&left.at.join("data"));
-        // A start over what is left decides the same, and a second one finds nothing to do.
+        // A real recovery agrees with the offline reader, and a second one finds nothing to do.
         let first = recovered(&left.at.join("data"), 1);
         assert!(first.report().damages.is_empty(), "{:?}", first.report());
         let read = Reader::open(&left.at.join("data"), 1).expect("opens");

@@ -1,9 +1,9 @@
-//! A small file system in a file: of a kind and sector size of our choice, and open to having its power cut.
+//! A small file system on a loop device, with a chosen kind and sector size, on which power cuts can be simulated.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What to make.
+/// The kind of file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Ext4,
@@ -36,8 +36,8 @@ fn text(path: &Path) -> String {
 }
 
 impl LoopFs {
-    /// Makes one of `bytes` with sectors of `sector` bytes. Where that cannot be done the caller is to skip,
-    /// loudly; in CI only a missing program is a reason.
+    /// Creates and mounts a file system of `bytes` with sectors of `sector` bytes. If that fails, prints SKIPPED and
+    /// returns `None`; in CI it panics instead, unless a program is missing.
     pub fn make(kind: Kind, bytes: u64, sector: u32) -> Option<Self> {
         match Self::try_make(kind, bytes, sector) {
             Ok(made) => Some(made),
@@ -61,7 +61,7 @@ impl LoopFs {
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(bytes).map_err(|error| error.to_string())?;
         let device = attach(&image, sector)?;
-        // From here on dropping takes it all down again.
+        // From here on, `Drop` detaches the device if a later step fails.
         let made = Self {
             image,
             device,
@@ -77,7 +77,7 @@ impl LoopFs {
     }
 
     fn mount(&self, kind: Kind) -> Result<(), String> {
-        // What the file system may still hold back is to be held back for long, not for 5 seconds.
+        // Commit the journal every 600 s instead of 5, so that unsynced changes really are lost in a power cut.
         let options = match kind {
             Kind::Ext4 => "commit=600",
             Kind::Xfs => "rw",
@@ -135,7 +135,7 @@ fn attach(image: &Path, sector: u32) -> Result<String, String> {
 
 impl Drop for LoopFs {
     fn drop(&mut self) {
-        // What stays is the system's to report; the test has said what it had to say.
+        // Ignore errors: a failed clean-up must not hide the test's result.
         drop(did("umount", &["-l", &text(&self.at)]));
         drop(did("losetup", &["--detach", &self.device]));
     }

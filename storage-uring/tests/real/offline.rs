@@ -13,7 +13,7 @@ fn record(i: usize) -> Vec<u8> {
     (0..SIZES[i]).map(|n| (n * 7 + i + 1) as u8).collect()
 }
 
-/// Ten records of awkward sizes, each its own group; without the closing mark when `orderly` is false.
+/// Writes ten records of awkward sizes, each in its own group; without the closing group if `orderly` is false.
 fn written(dir: &Path, orderly: bool) {
     let mut settings = config(dir);
     settings.segment_bytes = 8 << 20;
@@ -45,7 +45,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// First segment file and the position of its last group with a record, with its used length.
+/// The segment file, position and used length of the last group that holds records.
 fn last_group(dir: &Path) -> (std::path::PathBuf, u64, u64) {
     let mut found = None;
     let reader = Reader::open(dir, 1).expect("opens");
@@ -108,7 +108,7 @@ fn damaged_copies_keep_every_whole_record() {
     let damage = |change: &dyn Fn(&Path), expected: usize| {
         let dir = disk_dir();
         copy(original.path(), dir.path());
-        // A start that died before it settled anything: what the one before made may be shorter since.
+        // Simulate a start that raised the epoch and crashed, so that a shorter file is a torn tail and not damage.
         drop(DataDir::open(dir.path()).expect("opens"));
         change(&dir.path().join(&relative));
         start_twice(dir.path(), expected);
@@ -177,7 +177,7 @@ fn segments_with_records(dir: &Path) -> Vec<std::path::PathBuf> {
     found
 }
 
-/// The log is refused by this and every later start, by one that writes nothing and one that writes.
+/// Checks that the log is refused at five successive starts, with and without writes in between.
 fn is_refused_for_good(dir: &Path, what: &str) {
     for writes in [false, false, true, true, false] {
         let mut reader = Reader::open(dir, 1).expect("opens");
@@ -253,7 +253,7 @@ fn a_lost_or_shortened_newest_segment_is_refused_at_every_start() {
     }
 }
 
-/// What a start said of the short file is not true of the one that was put in its place, which later starts shorten.
+/// The `.short` note about a segment must not apply to its restored file, which later starts shorten normally.
 #[test]
 fn a_shortened_segment_that_is_put_back_whole_is_good_at_every_start() {
     let original = disk_dir();
@@ -432,7 +432,7 @@ fn a_segment_with_the_last_number_stops_the_start_and_stays() {
     let newest = *layout.segments(0).expect("lists").last().expect("some");
     let mut bytes = std::fs::read(layout.segment(0, newest)).expect("reads");
     bytes[32..40].copy_from_slice(&SEQUENCE_MAX.to_le_bytes());
-    // Of a start before, as if it was not the last that came so far.
+    // Give the segment an earlier boot epoch, so that it does not count as one of the last run.
     bytes[40..48].copy_from_slice(&0u64.to_le_bytes());
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..4096].copy_from_slice(&crc.to_le_bytes());
@@ -487,7 +487,7 @@ fn what_is_no_file_is_named_by_a_start_and_by_a_reader_and_neither_waits() {
 }
 
 #[test]
-fn an_oldest_segment_that_is_gone_is_not_said_to_be_given_back() {
+fn a_missing_oldest_segment_is_not_reported_as_freed() {
     let dir = disk_dir();
     on_core(config(dir.path()), move |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");

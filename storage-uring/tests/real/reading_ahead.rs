@@ -1,4 +1,4 @@
-//! Reads made before they are asked for: used by who goes on, right after every change to the log.
+//! Read-ahead: sequential readers use it, and it stays correct after every change to the log.
 
 use std::future::Future;
 use std::path::Path;
@@ -64,7 +64,7 @@ async fn read_on(
 }
 
 #[test]
-fn who_goes_on_gets_what_was_read_ahead_and_a_single_read_starts_nothing() {
+fn sequential_reads_use_read_ahead_and_a_single_read_starts_none() {
     let dir = disk_dir();
     on_core(cold(dir.path()), |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
@@ -78,7 +78,7 @@ fn who_goes_on_gets_what_was_read_ahead_and_a_single_read_starts_nothing() {
         assert_eq!(end, 6000);
         let after = storage.stats();
         assert!(after.reads_ahead > 5, "{} were used", after.reads_ahead);
-        // Nothing is read twice: the log is 6 MB in reads of about 200 KiB, and a few at segment ends.
+        // Nothing is read twice: 6 MB take reads of about 200 KiB, and a few more at segment ends.
         assert!(after.reads - before < 60, "{} reads", after.reads - before);
         storage.close().await.expect("closes");
     });
@@ -90,7 +90,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
     on_core(cold(dir.path()), |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         append(&storage, log, 1, 3000).await;
-        // The first read starts nothing, the second has the third made ahead; that one is cut and written anew.
+        // The second read starts a read-ahead for the third. Those records are then truncated and replaced.
         let at = read_on(&storage, log, 0, 2, |_| 1).await;
         storage
             .control(log, ControlEvent::Truncate(at + 10), 1, 0)
@@ -121,7 +121,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
                 .await;
             }
         }
-        // One made ahead is under way or unfetched: closing does not wait for anybody to ask for it.
+        // Leave a read-ahead in flight or untaken: closing must not wait for a reader to take it.
         read_on(&storage, log, 0, 2, |_| 1).await;
         storage.close().await.expect("closes");
     });
@@ -139,20 +139,20 @@ fn a_read_over_a_cut_gives_nothing_that_was_cut() {
     on_core(cold(dir.path()), |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         append(&storage, log, 1, 200).await;
-        for is_written_anew in [true, false] {
-            // It is at the disk, and its answer waits for whoever asked.
+        for is_refilled in [true, false] {
+            // Start a read and leave it pending across the truncation.
             let mut read = pin!(storage.read(log, 150, READ_BYTES));
             let mut context = Context::from_waker(Waker::noop());
             assert!(read.as_mut().poll(&mut context).is_pending());
             storage
                 .control(log, ControlEvent::Truncate(100), 1, 0)
                 .expect("is taken");
-            if is_written_anew {
+            if is_refilled {
                 outcomes(&storage, 1).await;
                 append(&storage, log, 2, 100).await;
             }
             let batch = read.await.expect("reads");
-            assert_eq!(batch.records.is_empty(), !is_written_anew);
+            assert_eq!(batch.records.is_empty(), !is_refilled);
             for (offset, bytes) in (150..).zip(&batch.records) {
                 assert_eq!(bytes[..], record(2, offset), "{offset}");
             }
@@ -185,7 +185,7 @@ fn readers_that_share_blocks_see_what_is_written_behind_them() {
     let dir = disk_dir();
     on_core(cold(dir.path()), |storage| async move {
         let logs = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
-        // Each read takes in blocks beyond the end of the log, which the next append fills.
+        // Each read covers blocks beyond the end of the log, which the next append fills.
         for offset in 0..20 {
             for (version, log) in (1..).zip(logs) {
                 append(&storage, log, version, 1).await;

@@ -17,7 +17,7 @@ fn segment_files(dir: &Path) -> usize {
         .count()
 }
 
-/// Appends `count` records of about 8 KiB, a group each some.
+/// Appends `count` records of about 8 KiB, waiting for completions after every eighth.
 async fn fill(storage: &Storage, shard: u32, count: u64) {
     let log = storage.open_log(&name(shard)).expect("opens");
     let mut record = vec![7u8; 8000];
@@ -75,9 +75,9 @@ fn old_segments_go_and_what_is_kept_stays() {
         assert!(stats.machine.segments_freed > 20, "{stats:?}");
         assert!(stats.machine.retention_raises > 0, "{stats:?}");
         assert!(stats.machine.restatements > 0, "{stats:?}");
-        // What is read below must not be given up meanwhile.
+        // Turn retention off, so that nothing is trimmed during the reads below.
         storage.set_retention(log, Retention::default());
-        until("nothing is on its way", || storage.is_settled(log)).await;
+        until("nothing is in flight", || storage.is_settled(log)).await;
         let base = storage.base(log);
         assert!((4000 - base) * 8000 >= KEPT_BYTES, "{base}");
         let trimmed = storage.read(log, 0, 100).await;
@@ -123,7 +123,7 @@ fn files_of_old_segments_are_used_again() {
 
 fn use_old_segments_again(zeros: SegmentZeros) {
     let dir = disk_dir();
-    // Spares run low before new ones are made: what goes meanwhile is kept for them.
+    // Refill spares late, so that the files of freed segments are wanted as spares.
     let settings = StorageConfig {
         prewritten_segments: 8,
         refill_below_segments: 1,
@@ -146,9 +146,9 @@ fn use_old_segments_again(zeros: SegmentZeros) {
             shard_executor::rt::sleep(Duration::from_millis(100)).await;
         }
         assert!(recycled() > 3, "{:?}", storage.stats());
-        // What is read below must not be given up meanwhile.
+        // Turn retention off, so that nothing is trimmed during the reads below.
         storage.set_retention(log, Retention::default());
-        until("nothing is on its way", || storage.is_settled(log)).await;
+        until("nothing is in flight", || storage.is_settled(log)).await;
         let base = storage.base(log);
         let all = read_all(&storage, log).await;
         for (record, offset) in all.iter().zip(base..) {
@@ -161,7 +161,7 @@ fn use_old_segments_again(zeros: SegmentZeros) {
 }
 
 #[test]
-fn a_reader_of_what_is_given_up_ends_with_records_or_trimmed() {
+fn a_read_during_a_trim_gives_records_or_trimmed() {
     let dir = disk_dir();
     on_core(config(dir.path()), |storage| async move {
         fill(&storage, 0, 1200).await;
@@ -171,7 +171,7 @@ fn a_reader_of_what_is_given_up_ends_with_records_or_trimmed() {
             ..Retention::default()
         };
         storage.set_retention(log, retention);
-        // One reader begins at the base each time, one goes on where it was, with the next read made ahead.
+        // One reader starts at the base each time; the other is sequential, and so uses read-ahead.
         let mut on = storage.base(log);
         for _ in 0..400 {
             for (from, bytes) in [(storage.base(log), 20_000), (on, 300_000)] {
@@ -214,7 +214,7 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         };
         storage.set_retention(log, retention);
         fill(&storage, 0, 1000).await;
-        // The first segment stays for the kept log: those that go are in the middle.
+        // The first segment stays for the kept log, so the freed ones are in the middle.
         let freed = || storage.stats().machine.segments_freed;
         until("segments are freed", || freed() >= 3).await;
         storage.close().await.expect("closes");
@@ -238,7 +238,7 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         for (offset, record) in records {
             assert_eq!(record[..8], offset.to_le_bytes());
         }
-        // Nobody can tell whether this one had more records in what is missing.
+        // Recovery cannot know whether this log had more records in the missing segments.
         assert!(reader.log(&name(1)).expect("is known").damage.is_some());
     }
     std::fs::write(&freed, good).expect("writes");

@@ -13,7 +13,7 @@ use storage_uring::{
 };
 
 const SHARDS: u32 = 16;
-/// Its large records move the others' positions on.
+/// A log whose large records spread the other logs' extents over a long segment.
 const FILLER: u32 = SHARDS;
 
 /// Commits of one record for each shard, and `filler_bytes` of the filler.
@@ -54,7 +54,7 @@ fn first_segment(dir: &Path) -> std::fs::Metadata {
     file.metadata().expect("exists")
 }
 
-/// The segment is longer than the stretch of positions that is sorted at once.
+/// The segment is longer than the 16 MiB window that is sorted at once.
 #[test]
 fn a_long_segment_is_read_whole_after_regrouping_a_start_and_shrinking() {
     const ROUNDS: u64 = 1800;
@@ -105,7 +105,7 @@ fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
         rounds(&storage, ROUNDS, 0).await;
         storage.close().await.expect("closes");
     });
-    // The segment thread stands still before it syncs the new file, and before it syncs the new name.
+    // Pause the segment thread before it syncs the new file, and before it syncs the directory.
     let pause = |op| FaultRule {
         op,
         nth: 1,

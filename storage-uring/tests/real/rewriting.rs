@@ -79,7 +79,7 @@ async fn slow_is_whole(storage: &Storage, count: u64) {
     }
 }
 
-/// A reader that begins anew whenever it is at the end, until it is told to stop.
+/// Reads the slow log over and over until `stop` is set. Returns the number of records read.
 async fn read_on(storage: Storage, stop: Rc<Cell<bool>>) -> u64 {
     let slow = storage.open_log(&name(SLOW)).expect("opens");
     let (mut from, mut read) = (0, 0);
@@ -98,7 +98,7 @@ async fn read_on(storage: Storage, stop: Rc<Cell<bool>>) -> u64 {
     read
 }
 
-/// A reader of the busy shard, always at what goes next: it gets records, or is told that they went.
+/// Keeps reading the busy shard at its base, which is about to be trimmed. Each read must give records or `Trimmed`.
 async fn read_what_goes(storage: Storage, stop: Rc<Cell<bool>>) {
     let busy = storage.open_log(&name(BUSY)).expect("opens");
     while !stop.get() {
@@ -134,7 +134,8 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         let slow_bytes: u64 = (0..ROUNDS)
             .map(|it| payload(SLOW, it).len() as u64 + 100)
             .sum();
-        // What may stay: twice what is needed, two blocks a segment, what is not finished or kept.
+        // The bound: twice what is needed, two blocks per segment, the busy shard's retention, and the unfinished
+        // segments.
         let segments = written / (1 << 20) + 1;
         let bound = 2 * slow_bytes + segments * 8192 + BUSY_KEEPS + 5 * (1 << 20);
         assert!(bound < written / 3, "{bound} of {written}");
@@ -195,8 +196,8 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
     }
 }
 
-/// A reader of the directory opened it before segments were rewritten: what it was to read is read, but for
-/// what was given up meanwhile, and nothing counts as damaged.
+/// An offline reader opens the directory before segments are rewritten. It still reads every record that was not
+/// trimmed meanwhile, and reports no damage.
 #[test]
 fn a_directory_opened_before_is_read_after() {
     let dir = disk_dir();

@@ -1,4 +1,4 @@
-//! Commits go on while the ring is full, the kernel is short of room, or a file is slow to open.
+//! Commits continue while the ring is full, the kernel refuses submissions, or a file is slow to open.
 
 use shard_executor::rt::{spawn_local, yield_now};
 use storage_uring::{FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig};

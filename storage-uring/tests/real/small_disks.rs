@@ -1,5 +1,5 @@
-//! Small file systems of several kinds: awkward sizes come back, a full one refuses, serves and heals, one
-//! that became read-only is named at start; and a process that runs out of file descriptors.
+//! Small file systems of several kinds: records of awkward sizes are read back; a full one refuses writes, serves
+//! reads and recovers; a read-only one is reported at start. Also a process that runs out of file descriptors.
 
 use std::path::Path;
 use std::process::Command;
@@ -79,7 +79,7 @@ fn numbered(number: u64) -> Vec<u8> {
     bytes
 }
 
-/// Appends one record and waits for its outcome; false when there is no space.
+/// Appends one record and waits for its completion. Returns false if the disk is full.
 async fn appended(storage: &Storage, log: LogRef, number: u64) -> bool {
     let asked = Instant::now();
     let record = numbered(number);
@@ -130,7 +130,7 @@ async fn fill(storage: &Storage, log: LogRef) -> u64 {
     stored
 }
 
-/// Gives up nearly everything; space has to come back by itself.
+/// Trims nearly everything, and waits until appends succeed again.
 async fn drain(storage: &Storage, log: LogRef) {
     let to = storage.tail(log) - 5;
     storage
@@ -173,7 +173,7 @@ fn a_small_disk_is_filled_and_drained_three_times() {
         let filled = on_core(settings.clone(), move |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");
             let stored = fill(&storage, log).await;
-            // The warning is the segment thread's, which may come to it after the appends have been refused.
+            // The segment thread sets `low_space`, possibly only after the appends have been refused.
             let full = Instant::now();
             while !storage.stats().low_space {
                 assert!(full.elapsed() < Duration::from_secs(60), "no warning");
@@ -199,8 +199,8 @@ fn a_small_disk_is_filled_and_drained_three_times() {
     }
 }
 
-/// Every segment of a full disk holds a little that is kept: the space comes back by rewriting, for which
-/// there is no more room than the reserve.
+/// Every segment of a full disk holds a little needed data, so space can be freed only by rewrites, which have only
+/// the reserve to write to.
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_full_disk_is_drained_though_every_segment_holds_something() {
@@ -240,7 +240,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
         assert!(storage.tail(kept) > 10, "{}", storage.tail(kept));
         let stats = storage.stats();
         assert!(stats.machine.segments_rewritten > 10, "{stats:?}");
-        // What is kept takes its own space from then on, and little more.
+        // In later rounds the kept records take their own space and little more.
         let least = filled[0] / 4;
         assert!(filled[1..].iter().all(|it| *it > least), "{filled:?}");
         storage.close().await.expect("closes");
@@ -320,7 +320,8 @@ fn a_missing_directory_is_made_and_one_that_cannot_be_is_named() {
 // -- file descriptors --
 
 const DIR: &str = "FELIX_TEST_DESCRIPTORS_DIR";
-/// What a process needs besides a file a segment: standard streams, the lock, rings, the 64 segments last read.
+/// Descriptors that suffice however many segments there are: standard streams, the lock, rings, and the 64 segments
+/// last read.
 const FEW: u64 = 110;
 
 fn limit_descriptors(to: u64) {
@@ -341,7 +342,7 @@ fn process_with_few_descriptors() {
     on_core(settings, |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         check_held(&storage, log).await;
-        // None left: no segment can be made, nothing can be read from the device, nothing is lost.
+        // With no descriptors left, appends and disk reads fail, but the core log does not.
         limit_descriptors(3);
         while appended(&storage, log, storage.tail(log)).await {}
         assert!(matches!(

@@ -1,11 +1,11 @@
-//! Logs that recovery refused and their owner had begun anew.
+//! Damaged logs that are reset with a *place* event, as for a rebuild.
 
 use super::{payload, recover, write_id, Images, Pending, Recovered, Rng, Sim, SimOptions};
 use crate::error::{AppendError, CommitError};
 use crate::format::group::GroupHeader;
 use crate::machine::ControlEvent;
 
-/// Where a log begins anew in these tests.
+/// The offset at which these tests restart a log.
 const BASE: u64 = 3;
 
 /// Shard 0 under several leaders, shard 1 beside it, over several segments.
@@ -21,7 +21,7 @@ fn written(rng: &mut Rng) -> Sim {
             sim.machine
                 .push_control(log, begin, 0, sim.now_us, 0)
                 .expect("is taken");
-            // In a group of its own, so that damage to it is no damage to the shard beside.
+            // Commit the event alone, so that damage to it does not affect shard 1.
             sim.settle();
         }
         let len = 50 + rng.below(4000) as usize;
@@ -42,7 +42,8 @@ fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     found
 }
 
-/// Every way to flip one bit in a group of the first two segments that refuses shard 0 and not shard 1.
+/// Copies of the device with one bit flipped in a group of the first two segments, such that shard 0 is refused and
+/// shard 1 is not.
 fn damaged_for_one(sim: &Sim) -> Vec<Images> {
     let mut found = Vec::new();
     for segment in [1, 2] {
@@ -60,14 +61,14 @@ fn damaged_for_one(sim: &Sim) -> Vec<Images> {
     found
 }
 
-/// A start over a recovery; shadows know nothing of what the damage left.
+/// Starts on a recovery, without shadows: they would not match a damaged log.
 fn start(recovered: Recovered, epoch: u64) -> Sim {
     let mut sim = Sim::start(SimOptions::default(), recovered, epoch);
     sim.keeps_shadows = false;
     sim
 }
 
-fn begin_anew(sim: &mut Sim) -> Result<(), AppendError> {
+fn reset_log(sim: &mut Sim) -> Result<(), AppendError> {
     let log = sim.log(0);
     let place = ControlEvent::Place(BASE);
     sim.machine.push_control(log, place, 9, sim.now_us, 77)
@@ -82,7 +83,7 @@ fn append(sim: &mut Sim, record: &[u8]) {
 }
 
 #[test]
-fn a_refused_log_begins_anew_and_stays_whole_whatever_was_lost() {
+fn a_refused_log_is_reset_and_stays_intact_whatever_was_lost() {
     let mut rng = Rng(41);
     let sim = written(&mut rng);
     let beside = sim.shadows[&1].submitted.clone();
@@ -97,7 +98,7 @@ fn a_refused_log_begins_anew_and_stays_whole_whatever_was_lost() {
             assert_eq!(refused, Err(AppendError::Damaged), "{event:?}");
         }
         assert!(next.machine.accepted(log) >= named, "a record names it");
-        begin_anew(&mut next).expect("is taken");
+        reset_log(&mut next).expect("is taken");
         assert_eq!(next.machine.damage(log), None);
         append(&mut next, b"first");
         append(&mut next, b"second");
@@ -121,9 +122,9 @@ fn a_refused_log_begins_anew_and_stays_whole_whatever_was_lost() {
     }
 }
 
-/// The records that named a generation are gone with the log. What had been accepted by them is not.
+/// The reset drops the records that carried the highest generation, which must stay accepted.
 #[test]
-fn a_log_begun_anew_has_accepted_what_anything_of_it_named() {
+fn a_reset_log_keeps_the_highest_generation_found_in_it() {
     let mut rng = Rng(45);
     let sim = written(&mut rng);
     for images in damaged_for_one(&sim) {
@@ -132,7 +133,7 @@ fn a_log_begun_anew_has_accepted_what_anything_of_it_named() {
         let named = seed.generation.max(seed.control.accepted);
         assert!(named > 0);
         let mut next = start(recovered, 2);
-        begin_anew(&mut next).expect("is taken");
+        reset_log(&mut next).expect("is taken");
         next.settle();
         let again = recover(next.durable);
         let seed = &again.logs[&0].0;
@@ -146,13 +147,13 @@ fn a_log_begun_anew_has_accepted_what_anything_of_it_named() {
 }
 
 #[test]
-fn a_power_cut_leaves_a_refused_log_or_one_that_has_begun_anew() {
+fn a_power_cut_leaves_a_refused_log_or_a_reset_one() {
     let mut rng = Rng(42);
     let sim = written(&mut rng);
     let (mut refused, mut whole) = (0, 0);
     for images in damaged_for_one(&sim) {
         let mut next = start(recover(images), 2);
-        begin_anew(&mut next).expect("is taken");
+        reset_log(&mut next).expect("is taken");
         append(&mut next, &payload(&mut rng, 9000));
         for steps in 0..3 {
             next.pump();
@@ -186,7 +187,7 @@ fn a_full_disk_leaves_it_refused_until_it_is_asked_again() {
     let mut next = start(recover(images), 2);
     let log = next.log(0);
     let before = next.machine.view(log);
-    begin_anew(&mut next).expect("is taken");
+    reset_log(&mut next).expect("is taken");
     next.pump();
     let Pending { action, .. } = next.pending.remove(0);
     let id = write_id(&action);
@@ -197,7 +198,7 @@ fn a_full_disk_leaves_it_refused_until_it_is_asked_again() {
     assert_eq!(outcomes, [Err(CommitError::DiskFull)]);
     assert!(next.machine.damage(log).is_some(), "as it was found");
     assert_eq!(next.machine.view(log), before);
-    begin_anew(&mut next).expect("is taken");
+    reset_log(&mut next).expect("is taken");
     append(&mut next, b"first");
     next.settle();
     let again = recover(next.durable.clone());
@@ -211,7 +212,7 @@ fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
     let sim = written(&mut rng);
     for images in damaged_for_one(&sim) {
         let mut next = start(recover(images), 2);
-        begin_anew(&mut next).expect("is taken");
+        reset_log(&mut next).expect("is taken");
         let other = next.log(1);
         let everything = next.machine.tail(other);
         let base = ControlEvent::Base(everything);

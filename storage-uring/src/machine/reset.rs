@@ -1,12 +1,11 @@
-//! A log that recovery refused, given up and begun anew.
+//! Resets a damaged log to an empty one, so that its leader can rebuild it.
 //!
-//! Nothing of what it held can be trusted to be whole, so nothing of it is kept: its owner has the records
-//! elsewhere and says from where on. The bytes stay until their segments are given back, which a segment with damage
-//! outside its records never is.
+//! None of the old records are kept: the leader will resend them, and names the offset at which the new log starts.
+//! The old bytes stay until their segments are freed. A segment with damage outside its records is never freed.
 //!
-//! Invariant INV-S8: the *place* that abandons a refused log and the restatement that makes good for events lost
-//! in the damage are in one group. Recovery finds both, and the log is whole; or neither, and it is refused as
-//! before.
+//! Invariant INV-S11: the *place* event that empties a damaged log, and the state extent that replaces the events lost
+//! in the damage, are in one commit group. Recovery finds both and the log is healthy, or neither and it is still
+//! refused.
 
 use super::append::state_name_bytes;
 use super::control::{Change, Control, Restated};
@@ -18,9 +17,9 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::machine::control::number_after;
 
 impl CommitMachine {
-    /// Queues what makes the refused log `log` begin anew, empty, at `base`. It keeps the highest generation
-    /// that anything of it names as the accepted one.
-    pub(super) fn begin_anew(
+    /// Queues the reset of the damaged `log` to an empty log at `base`. The highest generation found anywhere in the
+    /// old log stays the accepted one.
+    pub(super) fn reset_log(
         &mut self,
         log: LogRef,
         base: u64,

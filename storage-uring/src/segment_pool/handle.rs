@@ -1,0 +1,222 @@
+//! The core's side of the segment thread: its configuration, the handle for requests, and the events that come back.
+
+use std::fs::File;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender};
+
+use super::{marking, FreeRequest, Request, Worker};
+use crate::config::SegmentZeros;
+use crate::datadir::{sync_dir, DataDir};
+use crate::error::StorageError;
+use crate::faults::FaultPlan;
+use crate::rewrite::{RewriteFault, RewritePlan, RewriteTotals, RewrittenMap};
+
+/// Configuration of the segment thread.
+#[derive(Clone)]
+pub struct SegmentPoolConfig {
+    /// The data directory.
+    pub data_dir: Arc<DataDir>,
+    /// The core whose log the thread serves.
+    pub core: u16,
+    /// Number of cores in this run.
+    pub core_count: u16,
+    /// Size of a segment file, in bytes.
+    pub segment_bytes: u64,
+    /// Number of spares: zeroed files kept ready to become segments.
+    pub spares: usize,
+    /// New spares are created once fewer than this are left; at least 1.
+    pub refill_below: usize,
+    /// Whether the spares' zeros are written or only allocated.
+    pub zeros: SegmentZeros,
+    /// Free space that only reserve segments and rewrites use.
+    pub reserve_bytes: u64,
+    /// Free space below which a warning is given.
+    pub low_space_bytes: u64,
+    /// Open files with O_DIRECT.
+    pub direct_io: bool,
+    /// Open segments with O_DSYNC.
+    pub o_dsync: bool,
+    /// Sequence of the first segment to make.
+    pub first_seq: u64,
+    /// Faults to inject in tests.
+    pub faults: Option<FaultPlan>,
+}
+
+/// An event that the segment thread sends to its core.
+#[derive(Debug)]
+pub enum PoolEvent {
+    /// A segment is ready.
+    Segment {
+        /// The segment's sequence.
+        seq: u64,
+        /// The segment's file, open for writing.
+        file: File,
+        /// Whether it is a reserve segment: a sparse file for the writes that a full disk still accepts.
+        from_reserve: bool,
+    },
+    /// A segment was requested and there is no space. Repeated every tick until there is.
+    NoSpace,
+    /// A segment is recorded as freed and its file is gone.
+    Freed {
+        /// The segment's sequence.
+        seq: u64,
+    },
+    /// The `freed` list could not be stored, so the segment was not freed.
+    NotFreed,
+    /// A segment was rewritten, and the new file has durably replaced the old one.
+    Rewritten(Box<RewrittenSegment>),
+    /// A rewrite failed and left the segment unchanged.
+    NotRewritten {
+        /// The segment's sequence.
+        seq: u64,
+        /// Why the segment was not rewritten. `None` for a passing cause: an I/O error, or new segments had priority.
+        fault: Option<RewriteFault>,
+    },
+    /// The directory could not be synced, or a segment's name was taken. The core log must fail.
+    Failed(String),
+}
+
+/// A segment that was rewritten.
+#[derive(Debug)]
+pub struct RewrittenSegment {
+    /// The segment's sequence.
+    pub seq: u64,
+    /// The new file, open for reading.
+    pub file: File,
+    /// Translates the segment's original positions to the new file.
+    pub map: RewrittenMap,
+    /// What the new file holds.
+    pub totals: RewriteTotals,
+}
+
+/// Counters and flags that the segment thread and its core share.
+#[derive(Debug, Default)]
+pub struct PoolGauges {
+    /// Free bytes of the file system.
+    pub free_bytes: AtomicU64,
+    /// Zeroed files ready.
+    pub spares: AtomicU64,
+    /// Whether the last attempt to make a file found no space.
+    pub no_space: AtomicBool,
+    /// Whether free space is below `low_space_bytes`.
+    pub low_space: AtomicBool,
+    /// Syncs of new files that failed; those files were thrown away.
+    pub sync_failures: AtomicU64,
+    /// Segments made.
+    pub segments_made: AtomicU64,
+    /// Commits so far, set by the core. The thread paces its own writes by their rate.
+    pub commits: AtomicU64,
+    /// Bytes of those commits.
+    pub committed_bytes: AtomicU64,
+    /// Highest group that the next recovery must find; set by the core.
+    pub durable_group: AtomicU64,
+    /// Segment of the newest durable group.
+    pub durable_segment: AtomicU64,
+    /// Whether a commit waits for a segment.
+    pub is_waited_for: AtomicBool,
+    /// Whether the core needs a reserve segment.
+    pub(crate) needs_reserve: AtomicBool,
+    /// Files that were wholly or partly allocated instead of written with zeros.
+    pub segments_allocated: AtomicU64,
+    /// Freed segments whose file became a spare again.
+    pub segments_recycled: AtomicU64,
+    /// Failed attempts to free a segment.
+    pub free_failures: AtomicU64,
+    /// Attempts to rewrite a segment that failed.
+    pub rewrite_failures: AtomicU64,
+}
+
+/// A handle to a core's segment thread. Dropping it stops the thread.
+pub struct SegmentPool {
+    requests: Sender<Request>,
+    events: Receiver<PoolEvent>,
+    /// Counters and flags shared with the thread.
+    pub gauges: Arc<PoolGauges>,
+    thread: Option<std::thread::JoinHandle<()>>,
+}
+
+impl SegmentPool {
+    /// Starts the thread; `wake` is called after each event.
+    pub fn start(
+        config: SegmentPoolConfig,
+        wake: impl Fn() + Send + 'static,
+    ) -> Result<Self, StorageError> {
+        let dir = config.data_dir.layout.core(config.core);
+        std::fs::create_dir_all(&dir).map_err(|error| StorageError::io("creating", &dir, error))?;
+        let above = config.data_dir.layout.core_logs();
+        sync_dir(&above).map_err(|error| StorageError::io("syncing", &above, error))?;
+        let marker = marking::first_marker(&dir, config.first_seq)
+            .map_err(|error| StorageError::io("writing the end marker in", &dir, error))?;
+        config.data_dir.note_core(config.core);
+        let (mut worker, requests, events) = Worker::new(config, Box::new(wake));
+        worker.marker = Some(marker);
+        let gauges = Arc::clone(&worker.gauges);
+        let thread = std::thread::Builder::new()
+            .name("felix-segments".to_owned())
+            .spawn(move || worker.run())
+            .map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        Ok(Self {
+            requests,
+            events,
+            gauges,
+            thread: Some(thread),
+        })
+    }
+
+    /// Requests the next segment. Returns false if the request queue is full.
+    pub fn request_next(&self) -> bool {
+        self.requests.try_send(Request::Next).is_ok()
+    }
+
+    /// Requests that a segment be freed; `record` is the new `freed` file, which lists it. Returns false if the
+    /// request queue is full.
+    pub fn request_free(&self, seq: u64, record: Vec<u8>) -> bool {
+        let request = Request::Free(FreeRequest { seq, record });
+        self.requests.try_send(request).is_ok()
+    }
+
+    /// Requests a rewrite; only one may be pending. Returns false if the request queue is full.
+    pub fn request_rewrite(&self, plan: Box<RewritePlan>) -> bool {
+        self.requests.try_send(Request::Rewrite(plan)).is_ok()
+    }
+
+    /// Lets the thread close the file that the last rewrite replaced.
+    pub fn close_replaced(&self) {
+        // If the queue is full, the next rewrite or the end of the thread closes the file.
+        drop(self.requests.try_send(Request::Replaced));
+    }
+
+    /// With `is_hurried`, spares are zeroed at the device's full speed; without, with pauses for other writers.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn hurry(&self, is_hurried: bool) {
+        drop(self.requests.send(Request::Hurry(is_hurried)));
+    }
+
+    /// Blocks until the next event.
+    pub(crate) fn wait_event(&self) -> PoolEvent {
+        self.events
+            .recv()
+            .unwrap_or_else(|_| PoolEvent::Failed("the segment thread has ended".to_owned()))
+    }
+
+    /// The next event, if any.
+    pub fn poll_event(&self) -> Option<PoolEvent> {
+        self.events.try_recv().ok()
+    }
+}
+
+impl Drop for SegmentPool {
+    fn drop(&mut self) {
+        // If the queue is full, this waits for the thread to drain it. It fails only if the thread has ended.
+        drop(self.requests.send(Request::Stop));
+        // Unblocks a thread that is waiting to hand over an event.
+        while self.events.try_recv().is_ok() {}
+        if let Some(thread) = self.thread.take() {
+            if thread.join().is_err() {
+                tracing::error!("the segment thread panicked");
+            }
+        }
+    }
+}
