@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use felix_uring::wire::internal::{
-    decode_body, decode_frame, encode, on_answer_event, on_request_event, DecodeError, FrameReader,
-    Handling, Header, Inbound, Kind, Message, ReadEvent, HEADER_BYTES,
+    decode_body, decode_frame, encode, hex, json, on_answer_event, on_request_event, DecodeError,
+    Extension, ExtensionKind, Frame, FrameReader, Handling, Header, Inbound, Kind, Message,
+    ReadEvent, HEADER_BYTES,
 };
 
 /// One frame, or a typed refusal. What decodes must encode back to the same bytes.
@@ -31,6 +32,26 @@ pub fn decode_as_every_kind(data: &[u8]) {
             assert_same_bytes(&message, &[&header.to_bytes()[..], data].concat());
         }
     }
+    for kind in ExtensionKind::ALL {
+        decode_extension(*kind, data);
+    }
+}
+
+/// What decodes must encode back to the same bytes, directly and through JSON.
+fn decode_extension(kind: ExtensionKind, body: &[u8]) {
+    let Ok(message) = Extension::decode(kind, Bytes::copy_from_slice(body)) else {
+        return;
+    };
+    let header = Header {
+        kind: kind.code(),
+        length_bytes: body.len() as u32,
+    };
+    let frame = [&header.to_bytes()[..], body].concat();
+    let parts = message.parts().expect("what decodes encodes");
+    assert_eq!(parts.concat(), frame, "one encoding per message");
+    let line = hex::to_hex(&frame);
+    let decoded = json::decode_line(&line).to_string();
+    assert_eq!(json::encode_line(&decoded), Ok(line));
 }
 
 fn assert_same_bytes(message: &Message, frame: &[u8]) {
@@ -63,7 +84,7 @@ fn assert_stream_agrees(error: DecodeError, data: &[u8]) {
     }
 }
 
-/// A sequence of operations on a reader, checked against [`plain_events`]. Byte 0 chooses the
+/// A sequence of operations on a reader, checked against [`plain_frames`]. Byte 0 chooses the
 /// body limit; then each operation is a byte, with what it needs behind it.
 pub fn read_stream(data: &[u8]) {
     let mut input = data.iter().copied();
@@ -84,7 +105,7 @@ pub fn read_stream(data: &[u8]) {
             }
             // A good header of any kind, then raw bytes.
             1 => {
-                let kind = u16::from(input.next().unwrap_or(0)) % 48;
+                let kind = kind_of(input.next().unwrap_or(0));
                 let length_bytes = u32::from(input.next().unwrap_or(0));
                 chunk.extend(Header { kind, length_bytes }.to_bytes());
                 let wanted = usize::from(input.next().unwrap_or(0));
@@ -92,24 +113,31 @@ pub fn read_stream(data: &[u8]) {
             }
             // A whole frame of filler.
             2 => {
-                let kind = u16::from(input.next().unwrap_or(0)) % 48;
+                let kind = kind_of(input.next().unwrap_or(0));
                 let length_bytes = u32::from(input.next().unwrap_or(0));
                 chunk.extend(Header { kind, length_bytes }.to_bytes());
                 chunk.resize(HEADER_BYTES + length_bytes as usize, operation);
             }
             // Filler without a header.
             3 => chunk.resize(usize::from(input.next().unwrap_or(0)) * 64, operation),
-            _ => events.extend(reader.next()),
+            _ => events.extend(reader.next_frame()),
         }
         stream.extend_from_slice(&chunk);
         reader.push(Bytes::from(chunk));
         assert!(reader.buffered_bytes() <= stream.len());
     }
-    events.extend(reader.by_ref());
-    let (expected, at_boundary) = plain_events(&stream, limit_bytes);
+    events.extend(std::iter::from_fn(|| reader.next_frame()));
+    let (expected, at_boundary) = plain_frames(&stream, limit_bytes);
     assert_eq!(events, expected);
     assert_eq!(reader.finish().is_ok(), at_boundary);
-    for event in events {
+    for frame in events {
+        let event = match frame {
+            Frame::Base(event) => event,
+            Frame::Extension { kind, body } => {
+                decode_extension(kind, &body);
+                continue;
+            }
+        };
         let _ = on_answer_event(event.clone());
         if let Inbound::Refuse { answer, .. } = on_request_event(event) {
             encode(&answer).expect("a refusal always encodes");
@@ -117,30 +145,37 @@ pub fn read_stream(data: &[u8]) {
     }
 }
 
-/// The events of a whole stream, and whether it ends between frames or after a fatal event.
-pub fn plain_events(mut stream: &[u8], limit_bytes: u32) -> (Vec<ReadEvent>, bool) {
+/// The protocol's kinds, this broker's own, and unknown ones beside both.
+fn kind_of(byte: u8) -> u16 {
+    match u16::from(byte) {
+        low @ ..224 => low % 48,
+        high => 0x4600 + high % 32,
+    }
+}
+
+/// The frames of a whole stream, and whether it ends between frames or after a fatal event.
+pub fn plain_frames(mut stream: &[u8], limit_bytes: u32) -> (Vec<Frame>, bool) {
     let mut events = Vec::new();
     while let Some((header, rest)) = stream.split_first_chunk::<HEADER_BYTES>() {
         let header = match Header::parse(header, limit_bytes) {
             Ok(header) => header,
             Err(reason) => {
-                events.push(ReadEvent::Fatal(reason));
+                events.push(Frame::Base(ReadEvent::Fatal(reason)));
                 return (events, true);
             }
         };
         let Some((body, rest)) = rest.split_at_checked(header.length_bytes as usize) else {
             return (events, false);
         };
-        events.push(match Kind::from_code(header.kind) {
-            Some(kind) => ReadEvent::Frame {
-                kind,
-                body: Bytes::copy_from_slice(body),
+        let (kind, body) = (header.kind, Bytes::copy_from_slice(body));
+        let correlation = felix_uring::wire::internal::correlation_of(&body).unwrap_or_default();
+        events.push(
+            match (Kind::from_code(kind), ExtensionKind::from_code(kind)) {
+                (Some(kind), _) => Frame::Base(ReadEvent::Frame { kind, body }),
+                (_, Some(kind)) => Frame::Extension { kind, body },
+                _ => Frame::Base(ReadEvent::Unknown { kind, correlation }),
             },
-            None => ReadEvent::Unknown {
-                kind: header.kind,
-                correlation: felix_uring::wire::internal::correlation_of(body).unwrap_or_default(),
-            },
-        });
+        );
         stream = rest;
     }
     (events, stream.is_empty())

@@ -1,9 +1,16 @@
 //! The smallest HTTP client that can read our own admin endpoints: one GET, bounded in time and
-//! size, no redirects, no TLS.
+//! size, no redirects.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection};
+
+use crate::config::AdminArgs;
+use crate::tls::admin::{client_config, read_tokens};
 
 /// Longest answer read, in bytes.
 const MAX_ANSWER_BYTES: usize = 32 << 20;
@@ -13,6 +20,13 @@ const MAX_ANSWER_BYTES: usize = 32 << 20;
 pub struct HttpResponse {
     pub status: u16,
     pub body: String,
+}
+
+impl HttpResponse {
+    /// What the port said, if it turned the caller away.
+    pub(crate) fn refusal(&self) -> Option<&str> {
+        matches!(self.status, 401 | 403).then(|| self.body.trim())
+    }
 }
 
 /// Why there is no answer.
@@ -31,6 +45,82 @@ pub enum HttpError {
 
 /// Fetches `http://addr/path`.
 pub fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpResponse, HttpError> {
+    fetch(
+        &AdminClient::default(),
+        &addr.to_string(),
+        addr,
+        path,
+        timeout,
+    )
+}
+
+/// How commands ask admin ports: over TLS if they know an authority, with a token if they have one.
+#[derive(Default)]
+pub(crate) struct AdminClient {
+    tls: Option<Arc<ClientConfig>>,
+    token: Option<String>,
+}
+
+impl AdminClient {
+    pub fn new(args: &AdminArgs) -> Result<Self, String> {
+        let tokens = args
+            .admin_token_file
+            .as_deref()
+            .map(read_tokens)
+            .transpose()?;
+        Ok(Self {
+            tls: args.admin_ca.as_deref().map(client_config).transpose()?,
+            token: tokens.and_then(|it| it.into_iter().next()),
+        })
+    }
+
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// The `host:port` of an address that may be written as a URL.
+    pub fn host_of<'a>(&self, address: &'a str) -> Result<&'a str, String> {
+        let address = address.trim();
+        let url = match address.strip_prefix("https://") {
+            Some(_) if !self.has_tls() => {
+                return Err(format!(
+                    "{address} needs --admin-ca, the authority of its certificate"
+                ))
+            }
+            Some(url) => url,
+            None => address.trim_start_matches("http://"),
+        };
+        Ok(url.split_once('/').map_or(url, |(host, _)| host))
+    }
+
+    /// `host` is the `host:port` that resolved to `addr`; the certificate must carry its name.
+    pub fn get(
+        &self,
+        host: &str,
+        addr: SocketAddr,
+        path: &str,
+        timeout: Duration,
+    ) -> Result<HttpResponse, HttpError> {
+        fetch(self, host, addr, path, timeout)
+    }
+}
+
+fn start_tls(config: &Arc<ClientConfig>, host: &str) -> std::io::Result<ClientConnection> {
+    let name = host
+        .rsplit_once(':')
+        .map_or(host, |(name, _)| name)
+        .trim_matches(['[', ']']);
+    let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
+    ClientConnection::new(Arc::clone(config), name).map_err(std::io::Error::other)
+}
+
+fn fetch(
+    client: &AdminClient,
+    host: &str,
+    addr: SocketAddr,
+    path: &str,
+    timeout: Duration,
+) -> Result<HttpResponse, HttpError> {
     let deadline = Instant::now() + timeout;
     let failed = |source: std::io::Error| match source.kind() {
         std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => HttpError::Timeout {
@@ -41,10 +131,19 @@ pub fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpRespon
     };
     let mut stream = TcpStream::connect_timeout(&addr, timeout).map_err(failed)?;
     stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n"
-    )
+    stream.set_read_timeout(Some(timeout)).map_err(failed)?;
+    let tls = client.tls.as_ref().map(|config| start_tls(config, host));
+    let mut tls = tls.transpose().map_err(failed)?;
+    let token = client.token.as_ref();
+    let token = token.map_or(String::new(), |it| {
+        format!("Authorization: Bearer {it}\r\n")
+    });
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n\r\n");
+    match &mut tls {
+        Some(tls) => rustls::Stream::new(tls, &mut stream).write_all(request.as_bytes()),
+        None => stream.write_all(request.as_bytes()),
+    }
     .map_err(failed)?;
     let mut answer = Vec::new();
     let mut chunk = [0u8; 8192];
@@ -54,7 +153,11 @@ pub fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpRespon
             return Err(failed(std::io::ErrorKind::TimedOut.into()));
         }
         stream.set_read_timeout(Some(left)).map_err(failed)?;
-        match stream.read(&mut chunk).map_err(failed)? {
+        let read = match &mut tls {
+            Some(tls) => rustls::Stream::new(tls, &mut stream).read(&mut chunk),
+            None => stream.read(&mut chunk),
+        };
+        match read.map_err(failed)? {
             0 => break,
             n => answer.extend_from_slice(&chunk[..n]),
         }

@@ -4,14 +4,16 @@
 //! [`CoreSnapshot`] about once a second into [`SharedState`], control threads publish the
 //! catalog, and a request only reads what is there.
 //!
-//! It does not authenticate: bind it to loopback or to an operator network. It does not change
-//! anything either: every endpoint is a read.
+//! A broker protects it with TLS and a bearer token if it is set to; otherwise bind it to loopback or
+//! to an operator network. It does not change anything: every endpoint is a read.
 //!
 //! Invariants: not ready before every hold is released; never ready again once draining; a slow
 //! or hostile client costs at most one connection for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
 
 #[cfg(feature = "runtime")]
 mod client;
+#[cfg(feature = "runtime")]
+mod guard;
 #[cfg(feature = "runtime")]
 pub(crate) mod health;
 #[cfg(feature = "runtime")]
@@ -23,13 +25,15 @@ mod server;
 pub use client::{get, HttpError, HttpResponse};
 #[cfg(feature = "runtime")]
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
+#[cfg(feature = "runtime")]
+pub(crate) use {client::AdminClient, guard::Guard};
 
 #[doc(inline)]
-pub use felix_uring_broker::admin::{
+pub use felix_uring_broker::shared::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
     HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
     ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot, LIVE_SILENCE,
 };
 // The rest is for this crate alone.
 #[cfg(feature = "runtime")]
-pub(crate) use felix_uring_broker::admin::*;
+pub(crate) use felix_uring_broker::shared::*;

@@ -10,14 +10,18 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Notify};
 use tokio::task::{self, JoinError};
+use tokio_rustls::TlsAcceptor;
 
+use super::guard::{Caller, Guard};
 use super::{routes, SharedState};
 use crate::logging::Throttle;
 
@@ -27,6 +31,8 @@ pub const MAX_HEAD_BYTES: usize = 8 << 10;
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Bounds the file descriptors that the admin port can take from the storage.
 const MAX_CONNECTIONS: usize = 128;
+/// The first byte of a TLS handshake, with which no HTTP request begins.
+const TLS_HANDSHAKE: u8 = 0x16;
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How long a stop waits for requests in progress.
 const STOP_GRACE: Duration = Duration::from_millis(200);
@@ -41,6 +47,14 @@ pub struct AdminServer {
 impl AdminServer {
     /// Binds `addr` and serves `state` on threads of its own.
     pub fn start(addr: SocketAddr, state: Arc<SharedState>) -> std::io::Result<Self> {
+        Self::start_guarded(addr, state, Guard::default())
+    }
+
+    pub(crate) fn start_guarded(
+        addr: SocketAddr,
+        state: Arc<SharedState>,
+        guard: Guard,
+    ) -> std::io::Result<Self> {
         let listener = std::net::TcpListener::bind(addr)?;
         listener.set_nonblocking(true)?;
         let local_addr = listener.local_addr()?;
@@ -59,6 +73,7 @@ impl AdminServer {
         let stop = Arc::new(Notify::new());
         let service = Service {
             state,
+            guard: Arc::new(guard),
             renderer: Arc::default(),
         };
         let serving = service.accept_until(listener, Arc::clone(&stop));
@@ -96,6 +111,7 @@ impl Drop for AdminServer {
 #[derive(Clone)]
 struct Service {
     state: Arc<SharedState>,
+    guard: Arc<Guard>,
     /// Held while a report is rendered. Requests wait here, where they end with their connection,
     /// and not in the unbounded queue of the rendering thread.
     renderer: Arc<Mutex<()>>,
@@ -112,11 +128,11 @@ impl Service {
             };
             open.retain(|connection| !connection.is_finished());
             match accepted {
-                Ok((stream, _)) => {
+                Ok((stream, remote)) => {
                     if open.len() >= MAX_CONNECTIONS {
                         self.close_oldest(&mut open);
                     }
-                    open.push_back(task::spawn(self.clone().serve(stream)));
+                    open.push_back(task::spawn(self.clone().serve(stream, remote)));
                     // A request that has arrived is answered before newcomers can displace it.
                     task::yield_now().await;
                 }
@@ -145,23 +161,64 @@ impl Service {
         }
     }
 
-    async fn serve(self, stream: TcpStream) {
-        let connection = http1::Builder::new()
+    async fn serve(self, stream: TcpStream, remote: SocketAddr) {
+        let served = tokio::time::timeout(REQUEST_DEADLINE, self.negotiate(stream, remote)).await;
+        if !matches!(served, Ok(Ok(()))) {
+            self.count_refused();
+        }
+    }
+
+    /// One port takes both, so that health probes go on working when TLS is switched on.
+    async fn negotiate(&self, stream: TcpStream, remote: SocketAddr) -> std::io::Result<()> {
+        if let Some(config) = &self.guard.tls {
+            let mut first = [0];
+            stream.peek(&mut first).await?;
+            if first == [TLS_HANDSHAKE] {
+                let stream = TlsAcceptor::from(Arc::clone(config)).accept(stream).await?;
+                return self
+                    .serve_http(
+                        stream,
+                        Caller {
+                            remote,
+                            has_tls: true,
+                        },
+                    )
+                    .await;
+            }
+        }
+        self.serve_http(
+            stream,
+            Caller {
+                remote,
+                has_tls: false,
+            },
+        )
+        .await
+    }
+
+    async fn serve_http(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        caller: Caller,
+    ) -> std::io::Result<()> {
+        http1::Builder::new()
             .keep_alive(false)
             .half_close(true)
             .title_case_headers(true)
             .max_buf_size(MAX_HEAD_BYTES)
             .serve_connection(
                 TokioIo::new(stream),
-                service_fn(|request| self.clone().answer(request)),
-            );
-        let served = tokio::time::timeout(REQUEST_DEADLINE, connection).await;
-        if !matches!(served, Ok(Ok(()))) {
-            self.count_refused();
-        }
+                service_fn(|request| self.clone().answer(request, caller)),
+            )
+            .await
+            .map_err(std::io::Error::other)
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Result<Response<String>, JoinError> {
+    async fn answer(
+        self,
+        request: Request<Incoming>,
+        caller: Caller,
+    ) -> Result<Response<String>, JoinError> {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             self.count_refused();
             return Ok(routes::method_not_allowed());
@@ -175,9 +232,14 @@ impl Service {
         if routes::is_health_check(&path) {
             return Ok(routes::answer(&path, &self.state));
         }
-        let turn = self.renderer.lock_owned().await;
+        let authorization = request.headers().get(AUTHORIZATION).cloned();
+        let turn = Arc::clone(&self.renderer).lock_owned().await;
         task::spawn_blocking(move || {
             let _turn = turn;
+            if let Some(refusal) = self.guard.refusal(caller, authorization.as_ref()) {
+                self.count_refused();
+                return refusal;
+            }
             routes::answer(&path, &self.state)
         })
         .await

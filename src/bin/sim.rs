@@ -1,8 +1,8 @@
 //! The deterministic simulator: `sim --start SEED --seeds N [--json]`.
 //!
-//! Runs the kept seeds and then N seeds from START. The last line is one JSON object
-//! `{"passed","failed","faults","acked_records"}`; the exit code is 1 when a seed failed. Each
-//! failure prints the line that replays it.
+//! Runs the regression seeds of `seeds.txt` and then N seeds from START. The last line is one JSON object
+//! `{"passed","failed","faults","acked_records"}`; the exit code is 1 when a seed failed. Each failure prints the
+//! command that replays it.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -10,17 +10,18 @@ use std::process::ExitCode;
 use std::sync::{mpsc, Once};
 use std::time::Instant;
 
+use clap::builder::PossibleValue;
 use clap::Parser;
 use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::env::Fault;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
     keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
-    scenario_names, ReplicationCounts, SeedReport,
+    scenario_aliases, scenario_names, ReplicationCounts, SeedReport,
 };
 use storage_uring::sim::HistoryCounts;
 
-/// Simulates clusters on virtual time, one for each seed, and checks what must always be true.
+/// Simulates clusters on virtual time, one for each seed, and checks their invariants.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "sim", version)]
 struct Args {
@@ -30,10 +31,10 @@ struct Args {
     /// How many seeds, counted up from the first.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// One JSON object a seed on standard output.
+    /// Print one JSON object for each seed.
     #[arg(long)]
     json: bool,
-    /// Leave out the kept seeds.
+    /// Skip the regression seeds (seeds that once failed), which otherwise run first.
     #[arg(long)]
     no_kept: bool,
     /// Print every event to standard error.
@@ -42,7 +43,7 @@ struct Args {
     /// Stop at the first seed that fails.
     #[arg(long)]
     fail_fast: bool,
-    /// Stop once so many seeds have failed.
+    /// Stop once this many seeds have failed.
     #[arg(long, conflicts_with = "fail_fast")]
     failures: Option<u64>,
     /// Let the operator promote by the newest generation alone, which loses records: the checkers
@@ -52,8 +53,8 @@ struct Args {
     /// Run every seed twice and compare the traces.
     #[arg(long)]
     check_determinism: bool,
-    /// Run this script, whose timing the seed varies.
-    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = Vec::from_iter(scenario_names()))]
+    /// Run this scripted scenario; the seed varies its timing.
+    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = scenarios())]
     scenario: Option<String>,
     /// Where the catalog is. With etcd, brokers fail over by themselves.
     #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with_all = ["scenario", "unsafe_promotion"])]
@@ -105,7 +106,7 @@ fn without_unwinding<T: Send + 'static>(
     thread_local! {
         static ON_PANIC: Cell<Option<Report>> = const { Cell::new(None) };
     }
-    // Once, because a thread that waits in the hook keeps it from being replaced.
+    // Set the hook only once: while a thread is parked in it, `set_hook` would block.
     HOOK.call_once(|| {
         std::panic::set_hook(Box::new(|info| {
             let Some(report) = ON_PANIC.take() else {
@@ -182,9 +183,17 @@ impl Totals {
     }
 }
 
+fn scenarios() -> Vec<PossibleValue> {
+    let aliases = scenario_aliases().map(|it| PossibleValue::new(it).hide(true));
+    scenario_names()
+        .map(PossibleValue::new)
+        .chain(aliases)
+        .collect()
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
-    // A broken assertion is a failed seed, told in one line.
+    // A panic counts as a failed seed, and is reported in one line.
     keep_panics_for_reports();
     let kept = match kept_seeds() {
         Ok(kept) => kept,

@@ -6,6 +6,18 @@
 //!
 //! This is a package of its own so that a release build need not optimise the commands, the configuration and the
 //! clients of etcd and HTTP, through which no record passes.
+//!
+//! # Example
+//!
+//! Find the shard of a record's key, in a stream of 12 shards.
+//!
+//! ```
+//! use felix_uring_broker::wire::routing::{shard_for_key, Routing};
+//!
+//! assert!(shard_for_key(Some(b"order-17"), 12, Routing::JumpHash) < 12);
+//! // A record without a key goes to shard 0.
+//! assert_eq!(shard_for_key(None, 12, Routing::JumpHash), 0);
+//! ```
 
 // Hooks that only the simulator reads.
 #![cfg_attr(
@@ -13,8 +25,6 @@
     allow(dead_code, unused_imports)
 )]
 
-#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
-pub mod admin;
 pub mod auth;
 pub mod catalog;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
@@ -26,9 +36,15 @@ pub mod limits;
 pub mod logging;
 pub mod metrics;
 pub mod proto;
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+pub mod shared;
 #[cfg(any(feature = "sim", not(feature = "broker-only")))]
 pub mod sim;
+mod time;
 pub mod tls;
 pub mod units;
 pub mod version;
 pub mod wire;
+
+#[doc(hidden)]
+pub use shared as admin;

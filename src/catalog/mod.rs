@@ -1,16 +1,16 @@
 //! Nodes, tenants, streams, caches and who owns each shard.
 //!
-//! Duty: turn one TOML file into a [`Catalog`] that cannot be wrong, notice when the file
-//! changes, and build the [`RouteTable`] the data path looks names up in. Every mistake of a
-//! file is reported in one run, with its line and what to do.
+//! The catalog is a TOML file or a set of keys in etcd. This module parses and reloads the file,
+//! reports all its mistakes at once, and builds the [`RouteTable`] in which the data path looks up
+//! names. With etcd it also has the client, and the engine that registers brokers, detects failed
+//! leaders, and plans promotions and moves.
 //!
-//! Not its duty: fetching anything over a network, moving data when an assignment changes, or
-//! deciding that a leader is alive.
+//! It decides where replicas belong; replication copies their records.
 //!
 //! Invariants:
-//! * A `Catalog` never changes; a new file makes a new one.
-//! * The file and the node ids alone decide every placement: two brokers that read the same
-//!   file agree on every leader without talking to each other.
+//! * A `Catalog` is immutable; a new file or etcd revision makes a new one.
+//! * With a file, its text alone decides every placement: two brokers that read the same file agree
+//!   on every leader without talking to each other.
 //! * From one accepted file to the next a shard's generation never goes down, its leader and
 //!   replicas change only with a higher generation, and a stream keeps its shards and routing.
 //! * No accepted file goes below a generation at which this broker has accepted a leader.
@@ -26,5 +26,5 @@ pub use felix_uring_broker::catalog::{
     HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable, Section, ShardRoute,
     ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
 };
-// The rest is for this crate alone.
+// The other items of the broker's catalog module are not re-exported.
 pub(crate) use felix_uring_broker::catalog::*;

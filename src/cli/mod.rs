@@ -114,6 +114,7 @@ where
         Ok(exit) => exit.into(),
         Err(error) => {
             for line in error.message.lines() {
+                let line = crate::logging::one_line(line);
                 crate::logging::write_line(format!("felix-uring: {line}\n").as_bytes());
             }
             error.exit.into()

@@ -11,7 +11,9 @@ use serde_json::{json, Value};
 
 use super::exit::{output_error, CommandError, Exit};
 use crate::admin::health::problems;
-use crate::admin::{get, HttpError};
+use crate::admin::{AdminClient, HttpError, HttpResponse};
+use crate::config::AdminArgs;
+use crate::logging::one_line;
 use crate::units::{parse_duration, time_flag};
 pub(super) use page::{fill, table};
 use page::{lag_text, ready_text, status_text};
@@ -19,6 +21,13 @@ use page::{lag_text, ready_text, status_text};
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
 const LAG_PATIENCE: Duration = Duration::from_secs(5);
+/// A little more than the time between two reports of a core.
+const REPORT_AGE: Duration = Duration::from_millis(1100);
+
+/// Sleeps until the brokers' reports are newer than the command. An older one may not show a restart just before it.
+pub(super) fn await_fresh_reports(timeout: Duration) {
+    std::thread::sleep(REPORT_AGE.min(timeout));
+}
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -29,7 +38,7 @@ const LAG_PATIENCE: Duration = Duration::from_secs(5);
     # Bytes appended by each broker of a cluster\n  \
     felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
 pub struct StatusArgs {
-    /// Admin address of a broker, host:port or http://host:port; may be repeated
+    /// Admin address of a broker, host:port or a URL; may be repeated
     #[arg(required = true, value_name = "ADDR")]
     addrs: Vec<String>,
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
@@ -54,22 +63,59 @@ pub struct StatusArgs {
     /// Give up on a request after this many milliseconds
     #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = time_flag(1, 600_000))]
     timeout_ms: u64,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// The admin port of one broker.
+struct Port<'a> {
+    client: &'a AdminClient,
+    host: &'a str,
+    addr: SocketAddr,
+    timeout: Duration,
+}
+
+fn unreachable(error: HttpError) -> CommandError {
+    CommandError::new(Exit::Unreachable, error)
+}
+
+impl Port<'_> {
+    fn get(&self, path: &str) -> Result<HttpResponse, CommandError> {
+        let answer = self
+            .client
+            .get(self.host, self.addr, path, self.timeout)
+            .map_err(unreachable)?;
+        match answer.refusal() {
+            Some(why) => Err(CommandError::new(
+                Exit::Refused,
+                format!("{} refuses: {}", self.addr, one_line(why)),
+            )),
+            None => Ok(answer),
+        }
+    }
 }
 
 /// Asks each broker in turn; the first that cannot be asked decides the exit status, after all
 /// have been tried.
 pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let addrs = args
+    let client = AdminClient::new(&args.admin).map_err(CommandError::usage)?;
+    let timeout = Duration::from_millis(args.timeout_ms);
+    let ports = args
         .addrs
         .iter()
-        .map(|text| resolve(text))
+        .map(|text| resolve(&client, text, timeout))
         .collect::<Result<Vec<_>, _>>()?;
-    let timeout = Duration::from_millis(args.timeout_ms);
     let (started, is_judged) = (Instant::now(), args.ready || args.check || args.wait);
+    if args.wait && !args.ready {
+        await_fresh_reports(args.timeout);
+    }
     let answers = loop {
-        let answers: Vec<_> = addrs.iter().map(|addr| one(args, *addr, timeout)).collect();
+        let answers: Vec<_> = ports.iter().map(|port| one(args, port)).collect();
         let has_passed = answers.iter().all(|it| matches!(it, Ok((_, true))));
-        if !args.wait || has_passed || started.elapsed() >= args.timeout {
+        let is_refused = answers
+            .iter()
+            .any(|it| matches!(it, Err(error) if error.exit == Exit::Refused));
+        if !args.wait || has_passed || is_refused || started.elapsed() >= args.timeout {
             break answers;
         }
         std::thread::sleep(RETRY_PERIOD);
@@ -85,8 +131,8 @@ pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
                 }
             }
             Err(error) => {
-                exit = Exit::Unreachable;
-                problems.push(error.to_string());
+                exit = error.exit;
+                problems.push(error.message);
             }
         }
     }
@@ -97,12 +143,21 @@ pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
     }
 }
 
-fn resolve(text: &str) -> Result<SocketAddr, CommandError> {
-    let url = text.trim().trim_start_matches("http://");
-    let host = url.split_once('/').map_or(url, |(host, _)| host);
+fn resolve<'a>(
+    client: &'a AdminClient,
+    text: &'a str,
+    timeout: Duration,
+) -> Result<Port<'a>, CommandError> {
+    let host = client.host_of(text).map_err(CommandError::usage)?;
     host.to_socket_addrs()
         .ok()
         .and_then(|mut found| found.next())
+        .map(|addr| Port {
+            client,
+            host,
+            addr,
+            timeout,
+        })
         .ok_or_else(|| {
             CommandError::usage(format!(
                 "{text:?} is not an address; write host:port, for example 127.0.0.1:5002"
@@ -110,13 +165,10 @@ fn resolve(text: &str) -> Result<SocketAddr, CommandError> {
         })
 }
 
-fn one(
-    args: &StatusArgs,
-    addr: SocketAddr,
-    timeout: Duration,
-) -> Result<(String, bool), HttpError> {
+fn one(args: &StatusArgs, port: &Port) -> Result<(String, bool), CommandError> {
+    let addr = port.addr;
     if args.ready {
-        let answer = get(addr, "/ready", timeout)?;
+        let answer = port.get("/ready")?;
         let ready = answer.status == 200;
         let value: Value = serde_json::from_str(&answer.body)
             .unwrap_or_else(|_| json!({ "ready": ready, "reasons": [answer.body.trim()] }));
@@ -128,7 +180,7 @@ fn one(
         return Ok((line, ready));
     }
     if args.lag {
-        let lag = fetch_lag(addr, timeout)?;
+        let lag = fetch_lag(port)?;
         return Ok((
             if args.json {
                 lag.to_string()
@@ -138,12 +190,14 @@ fn one(
             true,
         ));
     }
-    let answer = get(addr, "/status", timeout)?;
+    let answer = port.get("/status")?;
     let mut value = serde_json::from_str(&answer.body)
         .map(Value::Object)
-        .map_err(|_| HttpError::NotHttp {
-            addr,
-            why: "/status is not JSON: is this a broker's admin address?",
+        .map_err(|_| {
+            unreachable(HttpError::NotHttp {
+                addr,
+                why: "/status is not JSON: is this a broker's admin address?",
+            })
         })?;
     let problems = problems(&value);
     value["problems"] = json!(problems);
@@ -155,28 +209,29 @@ fn one(
     Ok((line, problems.is_empty()))
 }
 
-fn fetch_lag(addr: SocketAddr, timeout: Duration) -> Result<Value, HttpError> {
+fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
+    let (addr, timeout) = (port.addr, port.timeout);
     let (started, patience) = (Instant::now(), timeout + LAG_PATIENCE);
     let mut last = Err(HttpError::Timeout {
         addr,
         timeout_ms: patience.as_millis() as u64,
     });
     while started.elapsed() < patience {
-        let answer = get(addr, "/lag", timeout)?;
+        let answer = port.get("/lag")?;
         match serde_json::from_str::<Value>(&answer.body) {
             Ok(lag) if lag["shards_loading"] == 0 => return Ok(lag),
             Ok(partial) => last = Ok(partial),
             Err(_) if answer.status == 202 => {}
             Err(_) => {
-                return Err(HttpError::NotHttp {
+                return Err(unreachable(HttpError::NotHttp {
                     addr,
                     why: "/lag is not JSON: is this an older release?",
-                })
+                }))
             }
         }
         std::thread::sleep(RETRY_PERIOD);
     }
-    last
+    last.map_err(unreachable)
 }
 
 #[cfg(test)]
@@ -195,6 +250,7 @@ mod tests {
             wait: false,
             timeout: Duration::ZERO,
             lag: false,
+            admin: AdminArgs::default(),
         };
         let mut out = Vec::new();
         let result = run(&args, &mut out);

@@ -14,7 +14,7 @@ use super::spec::{ClusterSpec, NodePlan};
 use crate::admin;
 
 /// How often a starting broker is asked whether it is ready.
-const READY_STEP: Duration = Duration::from_millis(20);
+const READY_STEP: Duration = Duration::from_millis(5);
 /// How long one question to an admin listener may take.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 

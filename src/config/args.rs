@@ -8,8 +8,8 @@ use clap::{value_parser, Arg, ArgAction, ArgMatches, Args, Command, Error, FromA
 use super::dirs::{join, DATA_DIR};
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
-/// What was given on the command line. Values are kept as text and judged together with those
-/// from the environment and the file.
+/// The command line of `serve`. Values are kept as text, and validated together with those from the
+/// environment and the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServeArgs {
     /// The configuration file.
@@ -43,7 +43,7 @@ impl ServeArgs {
     }
 }
 
-/// `[default: 1] [from 1 to 4] [env: FELIX_X]`
+/// The notes after a flag's help text: `[default: 1] [from 1 to 4] [env: FELIX_X]`.
 fn notes(setting: &Setting) -> String {
     let mut notes = Vec::new();
     match setting.absent {

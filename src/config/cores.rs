@@ -3,22 +3,22 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// No machine has more CPUs.
+/// Highest CPU number that is accepted.
 const MAX_CPU: usize = 8_191;
 /// Most data cores of one broker.
 const MAX_CORES: usize = 1_024;
 
-/// Which cores carry data. Read and written the same way as the executor's own `CoreRequest`;
-/// it exists apart so that a configuration can be checked where no executor is compiled in.
+/// Which cores carry data. Has the same text form as the executor's `CoreRequest`, but is a
+/// separate type so that a configuration can be checked in builds without the executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoreSelection {
-    /// So many, on CPUs the broker chooses.
+    /// This many cores, on CPUs that the broker chooses.
     Count(usize),
     /// Exactly these CPUs.
     List(Vec<usize>),
 }
 
-/// Why text selects no cores.
+/// Why a value of `cores` is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CoreSelectionError {
     /// Neither a number nor a list.
@@ -30,10 +30,10 @@ pub enum CoreSelectionError {
     /// A range that runs backwards.
     #[error("has the range {0}-{1}, which runs backwards")]
     Backwards(usize, usize),
-    /// A CPU twice.
+    /// A CPU is listed twice.
     #[error("lists CPU {0} twice")]
     Twice(usize),
-    /// A CPU beyond the largest.
+    /// A CPU number is too high.
     #[error("lists a CPU above {MAX_CPU}")]
     TooLarge,
 }
@@ -96,7 +96,7 @@ impl fmt::Display for CoreSelection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
-            // One CPU must not read as a count.
+            // Write a single CPU as a range, or it would be parsed as a count.
             Self::List(cpus) if cpus.len() == 1 => write!(f, "{0}-{0}", cpus[0]),
             Self::List(cpus) => {
                 let list: Vec<String> = cpus.iter().map(ToString::to_string).collect();

@@ -1,4 +1,4 @@
-//! Values that are fine alone and wrong together.
+//! Checks between settings whose values are valid alone but not together.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,7 +10,7 @@ use super::error::ConfigError;
 use super::gather::{about, Values};
 use super::model::Config;
 
-/// What precedes a frame's body, on both protocols.
+/// Bytes of a frame's header, in both the client and the internal protocol.
 const FRAME_HEADER_BYTES: u64 = 12;
 /// Writes and segments are aligned to this.
 const BLOCK_BYTES: u64 = 4096;
@@ -43,8 +43,8 @@ pub(super) fn check(config: &Config) -> Vec<ConfigError> {
     rules.errors
 }
 
-/// Two listeners get in each other's way on the same port of the same or of every interface.
-/// Port 0 is chosen by the system and never meets another.
+/// Whether two listeners conflict: the same port, on the same address or a wildcard. Port 0 is
+/// chosen by the system and never conflicts.
 fn clash(a: SocketAddr, b: SocketAddr) -> bool {
     let same_ip = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() != 0 && a.port() == b.port() && same_ip
@@ -100,7 +100,8 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {least} or more"),
     );
-    // On a start that finds the disk full, what gives space back is itself written into a new segment.
+    // After a start on a full disk, the events that free space are themselves written to a new
+    // segment.
     rules.require(
         storage.reserve_bytes >= storage.segment_bytes,
         "reserve-bytes",
@@ -124,13 +125,14 @@ fn check_storage(config: &Config, rules: &mut Rules) {
     }
 }
 
-/// What works and may not in need.
+/// Warns of settings that are valid but may fail on a full disk.
 pub(super) fn warnings(config: &Config) -> Option<String> {
     let storage = &config.storage;
     let cores = config.executor.cores.count() as u64;
     let wanted = storage.segment_bytes.saturating_mul(cores);
     let is_short = (storage.segment_bytes..wanted).contains(&storage.reserve_bytes);
-    // Whatever the first cores give back serves the others, but they may have nothing to give.
+    // Only a warning: space that one core frees also serves the others, unless that core has
+    // nothing to free.
     is_short
         .then(|| {
             format!(

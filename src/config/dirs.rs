@@ -11,7 +11,8 @@ pub(crate) fn join(mut items: Vec<String>) -> String {
     }
 }
 
-/// Also takes absolute paths with commas or colons between them, unless that is the name of something.
+/// Splits the value of `data-dir` into paths. Besides a TOML array it accepts absolute paths
+/// separated by commas or colons, unless the whole text is an existing path.
 pub(super) fn split(text: &str) -> Vec<String> {
     let array = || text.trim().parse::<toml::Value>().ok()?.try_into().ok();
     let parts: Vec<_> = text

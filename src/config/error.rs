@@ -8,7 +8,7 @@ use crate::tls::TlsFault;
 /// One mistake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The setting, variable or file it is about.
+    /// The setting, variable or file that is wrong.
     pub key: String,
     /// Its value, hidden when it could be a secret.
     pub value: String,
@@ -52,7 +52,8 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Text as it may be shown: somebody may have put a key or a token where a path belongs.
+/// A value as it may be printed: shortened, or hidden if it looks like a key or token that was
+/// pasted where a path belongs.
 pub(super) fn shown(value: &str) -> String {
     let is_token = value.starts_with("eyJ") && value.split('.').count() == 3;
     let has_password = value.contains("://") && value.contains('@');

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::admin::AdminArgs;
 use super::error::{from_tls, ConfigError, ConfigErrors};
 use super::gather::{about, gather, is_file_unread, Values};
 use super::read::ValueReader;
@@ -13,7 +14,7 @@ use crate::tls::EtcdTls;
 
 const URL_REMEDY: &str = "write it like etcd://host-1:2379,host-2:2379/felix-uring/prod";
 
-/// This broker as a member of a cluster on etcd.
+/// The settings of this broker as a member of a cluster on etcd.
 #[derive(Debug, Clone)]
 pub(crate) struct MemberSettings {
     pub client_advertise: Option<HostPort>,
@@ -51,7 +52,7 @@ pub(super) fn url(values: &Values) -> Option<Result<Url, String>> {
     Url::parse(&values.get("catalog")?.text)
 }
 
-/// `None` with a catalog file, or after a mistake.
+/// Reads the etcd settings. `None` if the catalog is a file, or its URL is invalid.
 pub(super) fn read_etcd(reader: &ValueReader, values: &Values) -> Option<Settings> {
     let ca = reader.path("catalog-ca");
     let cert_and_key = reader.together(["catalog-cert", "catalog-key"]);
@@ -82,7 +83,8 @@ pub(super) fn read_etcd(reader: &ValueReader, values: &Values) -> Option<Setting
     })
 }
 
-/// What a broker needs beyond valid values. Reads the files as a connection would.
+/// Checks what a broker on etcd needs beyond valid values: usable certificate and password files,
+/// and TLS between brokers.
 pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigError> {
     let pair = etcd.cert_and_key.as_ref();
     let tls = etcd.ca.as_ref().and_then(|ca| {
@@ -133,11 +135,14 @@ pub(crate) struct EtcdArgs {
     /// File with that user's password [env: FELIX_CATALOG_PASSWORD_FILE]
     #[arg(long, value_name = "PATH")]
     catalog_password_file: Option<String>,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 impl EtcdArgs {
-    /// Flag over environment over file, as for a broker.
-    pub fn settings(&self) -> Result<Settings, ConfigErrors> {
+    /// Resolves the etcd settings as a broker does (flag over environment over file), and those for
+    /// reaching the admin ports.
+    pub fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
         let flags = [
             ("catalog", &self.catalog),
             ("catalog-ca", &self.catalog_ca),
@@ -168,8 +173,14 @@ impl EtcdArgs {
                 URL_REMEDY,
             );
         }
+        let given = self.admin.clone();
+        let admin = AdminArgs {
+            admin_ca: given.admin_ca.or_else(|| reader.path("admin-ca")),
+            admin_token_file: (given.admin_token_file).or_else(|| reader.path("admin-token-file")),
+        };
         errors.extend(reader.errors.into_inner());
         settings
+            .map(|settings| (settings, admin))
             .filter(|_| errors.is_empty())
             .ok_or(ConfigErrors(errors))
     }

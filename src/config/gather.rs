@@ -60,15 +60,15 @@ pub(super) fn about(values: &Values, key: &str, rule: &str, remedy: &str) -> Con
     }
 }
 
-/// Variable with faults of the disk, for tests of whole brokers. A release build does not know it and
-/// ignores it with a warning, like every other unknown one.
+/// The variable that injects disk faults, for tests of whole brokers. A release build ignores it
+/// with a warning, like any unknown variable.
 pub const FAULTS_VARIABLE: Option<&str> = if cfg!(debug_assertions) {
     Some("FELIX_STORAGE_FAULTS")
 } else {
     None
 };
 
-/// Collects all values, and a mistake for everything unknown.
+/// Collects the text of all settings, and adds an error for each unknown key and misspelt variable.
 pub(super) fn gather(
     args: &ServeArgs,
     environment: &[(String, String)],
@@ -123,7 +123,7 @@ fn read_environment(
         };
         errors.push(ConfigError {
             key: key.clone(),
-            // It could be anything, a token included.
+            // The value of an unknown variable could be a secret.
             value: "(not shown)".to_string(),
             origin: "from the environment".to_string(),
             rule: "no setting has this variable".to_string(),
@@ -132,7 +132,8 @@ fn read_environment(
     }
 }
 
-/// Whether the file was not read. What it would have set is then unknown, and nothing else can be judged.
+/// Whether the configuration file could not be read. Its settings are then unknown, so no other
+/// check is meaningful.
 pub(super) fn is_file_unread(errors: &[ConfigError]) -> bool {
     errors
         .iter()
@@ -164,7 +165,7 @@ fn read_file(file: &Path, values: &mut Values, errors: &mut Vec<ConfigError>) {
         let (line, cause, remedy) = lines.syntax(&text, error);
         let mut error = file_error(file, format!("is {cause}"), &remedy);
         error.value = format!("{}:{line}", file.display());
-        // One slip can break its line in several ways.
+        // One typo can cause several syntax errors on its line; report only the first.
         if errors.last().is_none_or(|last| last.value != error.value) {
             errors.push(error);
         }

@@ -1,17 +1,20 @@
-//! Flags, environment and file become one validated configuration.
+//! Turns flags, environment and file into one validated configuration.
 //!
-//! Duty: find the value of every setting (flag over environment over file over default), refuse
-//! what cannot work, alone or together, and say everything that is wrong in one run. One table,
-//! [`SETTINGS`], feeds the help, the names, the defaults and the ranges.
+//! Finds the value of every setting (flag over environment over file over default), refuses what
+//! cannot work, alone or together, and reports all mistakes in one run. One table, [`SETTINGS`],
+//! feeds the help, the names, the defaults and the ranges.
 //!
-//! Not its duty: opening sockets or writing files. [`load`] reads the catalog and the
-//! certificates, because most mistakes are there, and creates nothing.
+//! Opens no sockets and writes no files. [`load`] reads the catalog and the certificates, because
+//! most mistakes are there.
 //!
 //! Invariants:
 //! * A setting is declared once; a setting nobody reads fails a test.
-//! * An unknown key or a misspelt variable is an error; any other `FELIX_` variable draws a warning.
+//! * An unknown key or a misspelt variable is an error; any other `FELIX_` variable draws a
+//!   warning.
 //! * What [`Config::print`] writes can be fed back in and holds no secret.
 
+#[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+mod admin;
 mod args;
 mod cores;
 mod cross;
@@ -29,6 +32,8 @@ mod variables;
 
 pub(crate) use felix_uring_broker::home;
 
+#[cfg(feature = "runtime")]
+pub(crate) use admin::AdminArgs;
 #[cfg(feature = "runtime")]
 pub(crate) use args::HostArgs;
 pub use args::ServeArgs;

@@ -28,13 +28,13 @@ pub struct ExecutorSettings {
     pub queue_depth: u32,
     /// Has no effect.
     pub io_memory_bytes: usize,
-    /// Time slice.
+    /// Time slice of a busy core.
     pub preempt: Duration,
-    /// Looking for work before sleeping.
+    /// How long a core polls for work before it sleeps.
     pub spin: Duration,
-    /// Messages waiting between two cores.
+    /// Capacity of the message queue from one core to another.
     pub lane_capacity: usize,
-    /// A loop that has not turned for this long is stalled.
+    /// A core whose event loop makes no progress for this long is reported as stalled.
     pub stall: Duration,
 }
 
@@ -45,19 +45,19 @@ pub struct StorageSettings {
     pub segment_bytes: u64,
     /// Bytes that close a commit group.
     pub commit_max_bytes: usize,
-    /// How long a group may wait for more.
+    /// How long a commit group may wait for more records.
     pub commit_max_delay: Duration,
-    /// Groups on their way at once.
+    /// Most commit groups in flight at once.
     pub commits_in_flight: usize,
     /// How a commit reaches stable storage.
     pub sync_method: SyncMethod,
-    /// Bytes not on disk yet.
+    /// Most bytes that a core may hold that are not durable yet.
     pub max_queued_bytes: usize,
     /// Segments zeroed in advance.
     pub prewritten_segments: usize,
-    /// Recent records in memory.
+    /// Bytes of recent records that a core keeps in memory.
     pub recent_bytes: usize,
-    /// Free space kept.
+    /// Free disk space that ordinary writes must leave, in bytes.
     pub reserve_bytes: u64,
     /// Bytes every shard of a stream keeps at least; 0: no bound.
     pub retention_bytes: u64,
@@ -72,23 +72,23 @@ pub struct PeerSettings {
     pub tls: Option<PeerTlsPaths>,
     /// Unanswered requests per peer and core.
     pub in_flight: usize,
-    /// Their bytes.
+    /// Bytes of unanswered requests per peer and core.
     pub in_flight_bytes: u64,
-    /// Streams of a link.
+    /// QUIC streams over which a link spreads its requests.
     pub streams: u8,
     /// Requests of all peers a core works on at once.
     pub inbound_in_flight: usize,
     /// Connections of other brokers a core accepts.
     pub connections: usize,
-    /// Of these, connections under one certificate.
+    /// Most of those connections under one certificate.
     pub connections_per_node: usize,
     /// How long an answer may take.
     pub request_timeout: Duration,
-    /// How long connecting and greeting may take.
+    /// How long connecting and the Hello exchange may take.
     pub connect_timeout: Duration,
     /// Ping interval.
     pub keep_alive: Duration,
-    /// Silence that ends a link.
+    /// A link is closed after this long without hearing from the peer.
     pub idle_timeout: Duration,
     /// A link without requests is closed after this.
     pub unused_close: Duration,
@@ -96,47 +96,47 @@ pub struct PeerSettings {
     pub backoff_min: Duration,
     /// Longest wait before dialling again.
     pub backoff_max: Duration,
-    /// First wait after a refusal.
+    /// First wait before dialling again after a certificate or name was refused.
     pub refused_backoff: Duration,
     /// Receive window of a stream.
     pub stream_window_bytes: u32,
     /// Receive window of a connection.
     pub connection_window_bytes: u32,
-    /// Bytes on their way on one link.
+    /// Most bytes in flight on one link.
     pub send_window_bytes: u64,
-    /// Followers given a new copy at once.
+    /// Most followers that this broker rebuilds at once.
     pub rebuilds_at_once: usize,
 }
 
 /// Bounds of a forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardSettings {
-    /// Sends at most.
+    /// Most times that a request is sent, redirects included.
     pub attempts: u8,
-    /// No attempt begins later.
+    /// No attempt begins after this much time.
     pub budget: Duration,
 }
 
 /// Settings towards clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// Certificate and key files; made at start without.
+    /// Certificate and key files. Without them, a self-signed certificate is generated at start.
     pub cert_and_key: Option<(PathBuf, PathBuf)>,
-    /// Refuse clients that offer no protocol.
+    /// Refuse clients that offer no ALPN protocol.
     pub require_alpn: bool,
-    /// Connections of the broker.
+    /// Most client connections of the broker.
     pub max_connections: usize,
     /// Streams of one connection open at once.
     pub streams: u32,
-    /// Subscriptions of the broker.
+    /// Most subscriptions of the broker.
     pub max_subscriptions: usize,
     /// Bytes queued for all clients past which no further events are read for them.
     pub queued_bytes: usize,
-    /// Bytes of clients' frames that have not come whole.
+    /// Most bytes buffered for incomplete client frames.
     pub buffered_bytes: usize,
-    /// Silence that ends a connection.
+    /// A connection is closed after this long without hearing from the client.
     pub idle_timeout: Duration,
-    /// Time to show a token.
+    /// How long a connection may stay without a verified token.
     pub auth_timeout: Duration,
     /// Largest frame.
     pub max_frame_bytes: u32,
@@ -146,14 +146,14 @@ pub struct ClientSettings {
     pub connection_window_bytes: u32,
     /// An acknowledged publish is answered within this.
     pub publish_answer_timeout: Duration,
-    /// Wait for a majority.
+    /// How long a quorum publish waits for a majority.
     pub quorum_timeout: Duration,
-    /// Tokens a core remembers.
+    /// Verified tokens that a core caches.
     pub token_cache_entries: usize,
 }
 
-/// Everything the broker was told. Each value is in its range; [`super::load`] also checks
-/// them against each other and against the files they name.
+/// The broker's configuration. Each value is in its range; [`super::load`] also checks them against
+/// each other and against the files they name.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// This broker's name.
@@ -174,7 +174,7 @@ pub struct Config {
     pub admin_listen: SocketAddr,
     /// The executors.
     pub executor: ExecutorSettings,
-    /// The logs.
+    /// The storage of each core.
     pub storage: StorageSettings,
     /// The links between brokers.
     pub peer: PeerSettings,
@@ -199,6 +199,10 @@ pub struct Config {
     /// There may be more data cores than CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) oversubscribe: bool,
+    /// Open streams continue after their token has expired.
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) streams_outlive_tokens: bool,
+    pub(crate) admin: super::admin::AdminSettings,
     pub(crate) more_data_dirs: Vec<PathBuf>,
     pub(super) values: Values,
 }

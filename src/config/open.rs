@@ -14,7 +14,7 @@ use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
 
-/// A configuration that passed every check, with what was read on the way.
+/// A configuration that passed every check, with the files that were read to check it.
 #[derive(Debug)]
 pub struct Loaded {
     /// The values.
@@ -25,13 +25,13 @@ pub struct Loaded {
     pub peer_tls: PeerTls,
     /// TLS for clients.
     pub client_tls: ClientTls,
-    /// What works and should not stay so.
+    /// Warnings about settings that are valid but risky.
     pub warnings: Vec<String>,
 }
 
 impl Config {
-    /// Finds and judges every value without opening the files they name; for printing. The
-    /// configuration file itself is read.
+    /// Finds and validates every value without opening the files they name, as `--print-config`
+    /// needs. The configuration file itself is read.
     pub fn resolve(
         args: &ServeArgs,
         environment: &[(String, String)],
@@ -45,8 +45,8 @@ impl Config {
         }
     }
 
-    /// As [`Self::resolve`] for a look at the host, which needs none of the required settings. Without
-    /// `data-dir` the path of the data directory is empty.
+    /// Like [`Self::resolve`], for the host check, which needs none of the required settings.
+    /// Without `data-dir` the path of the data directory is empty.
     #[cfg(feature = "runtime")]
     pub(crate) fn resolve_partial(
         args: &ServeArgs,
@@ -95,7 +95,7 @@ fn resolve(
     }
     let reader = ValueReader::new(&values);
     let draft = read_config(&reader, &values);
-    // A value of the wrong type is not also missing.
+    // Do not report a setting as missing if its value was already rejected for its type.
     let mut of_values = reader.errors.into_inner();
     of_values.retain(|new| {
         values.contains_key(new.key.as_str())
@@ -159,6 +159,7 @@ pub fn load(
         &mut errors,
         &mut warnings,
     );
+    super::admin::check(&config, now_s, &mut errors, &mut warnings);
     match (catalog, peer_tls, client_tls) {
         (Some(catalog), Some(peer_tls), Some(client_tls)) if errors.is_empty() => Ok(Loaded {
             config,
@@ -212,7 +213,7 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
     warnings.extend(catalog.name_warnings());
     let peer_files = ["internal-tls-cert", "internal-tls-key", "internal-tls-ca"];
     if peer_files.iter().any(|key| config.values.contains_key(key)) {
-        // Given; what is wrong with them is reported where they are read.
+        // Peer TLS is configured; `load_peer_tls` reports any faults in its files.
         return;
     }
     if catalog.max_replicas() > 1 {
@@ -235,7 +236,8 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
     }
 }
 
-/// What keeps a listener from being reached at `declared`, short of address translation.
+/// Which part of `declared`, "port" or "host", cannot reach the listener without address
+/// translation.
 fn contradiction(listen: SocketAddr, declared: &HostPort) -> Option<&'static str> {
     let is_other_host = match declared.as_socket_addr() {
         Some(addr) if listen.ip().is_unspecified() => listen.is_ipv4() && addr.is_ipv6(),

@@ -1,4 +1,4 @@
-//! From text to a typed configuration; each value is judged alone here.
+//! From text to a typed configuration; each value is validated on its own here.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use super::model::{
 };
 use super::settings::{Absent, Kind, Setting, Unit};
 
-/// Hands out values by name and remembers mistakes and which settings were asked for.
+/// Parses values by name, and records the mistakes and which settings were read.
 pub(super) struct ValueReader<'a> {
     values: &'a Values,
     pub(super) errors: RefCell<Vec<ConfigError>>,
@@ -226,7 +226,7 @@ impl<'a> ValueReader<'a> {
         }
     }
 
-    /// All of these paths, or none; a part of them is a mistake.
+    /// The paths of settings that must be given together. Giving only some is a mistake.
     pub(super) fn together<const N: usize>(
         &self,
         names: [&'static str; N],
@@ -248,11 +248,11 @@ impl<'a> ValueReader<'a> {
     }
 }
 
-/// What was read. Where a setting is missing or wrong, which is reported, something stands in
-/// for it, so that everything else can still be checked in the same run.
+/// A configuration that may have mistakes. A missing or invalid setting is reported and replaced by
+/// a placeholder, so that the rest can still be checked in the same run.
 pub(super) struct Draft {
     pub config: Config,
-    /// The node id is the operator's, not a stand-in.
+    /// The node id is valid, not a placeholder.
     pub has_node_id: bool,
     /// The operator has named a catalog file.
     pub has_catalog: bool,
@@ -296,6 +296,8 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
             .filter(|it| !it.is_zero()),
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
+        admin: super::admin::read_admin(reader),
+        streams_outlive_tokens: reader.switch("streams-outlive-tokens"),
         member: etcd::read_member(reader),
         groups: GroupLimits {
             claim: reader.ms("group-visibility-timeout-ms"),
@@ -320,7 +322,8 @@ fn check_logging(reader: &ValueReader) {
         found.text.trim(),
         "write error, warn, info, debug or trace, or module=level pairs",
     );
-    // To a filter any other word is a module, so "warning" would turn the log off.
+    // The filter takes any other single word for a module name, so "warning" would turn the log
+    // off.
     let is_stray_word = !text.contains(['=', ',']) && text.parse::<LevelFilter>().is_err();
     if let Err(error) = EnvFilter::try_new(text) {
         reader.wrong("log", &format!("is not a filter: {error}"), remedy);

@@ -25,14 +25,14 @@ pub enum Kind {
     Cores,
 }
 
-/// What happens when nobody sets it.
+/// What happens when a setting is not given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Absent {
     /// The broker does not start; the text is an example.
     Required(&'static str),
-    /// It stays unset.
+    /// The setting stays unset.
     Unset,
-    /// This value.
+    /// The setting takes this default.
     Default(&'static str),
 }
 
@@ -128,10 +128,11 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const MINUTE_MS: u64 = 60_000;
-/// A record is never split over two segments.
+/// A segment must hold the largest record, because a record is never split.
 const LEAST_SEGMENT_BYTES: u64 = smallest_segment_for(limits::MAX_RECORD_BYTES as u64);
 
-/// Keys of the file whose flags and variables belong to every command.
+/// Settings that the file may hold, but whose flags and variables are defined for every command,
+/// not only `serve`.
 const LOGGING: &[Setting] = &[
     setting("Logging", "log", Text, Unset, "What to log"),
     setting(
@@ -173,6 +174,14 @@ pub const SETTINGS: &[Setting] = &[
         "Without client-cert: file that each start writes its certificate to, for clients to use as their CA file"),
     setting(TLS, "require-alpn", Switch, Default("false"),
         "Refuse clients that do not offer the protocol felix/1"),
+    setting(TLS, "admin-cert", Path, Unset,
+        "Certificate of the admin port; with it only /live and /ready are served without TLS"),
+    setting(TLS, "admin-key", Path, Unset,
+        "Private key of admin-cert"),
+    setting(TLS, "admin-ca", Path, Unset,
+        "Authorities that issue admin-cert, for the cluster commands that are given this file"),
+    setting(TLS, "admin-token-file", Path, Unset,
+        "File with bearer tokens, one a line; the admin port demands one for all but /live and /ready"),
     setting(ETCD, "catalog-ca", Path, Unset,
         "Authorities that issue etcd's certificates; required for etcds://"),
     setting(ETCD, "catalog-cert", Path, Unset,
@@ -212,7 +221,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(EXECUTOR, "preempt-ms", Whole(1, 100), Default("1"),
         "Time slice of a busy core in ms"),
     setting(EXECUTOR, "spin-us", Whole(0, 100_000), Default("50"),
-        "How long a core looks for work before it sleeps, in us, while looking pays; 0: it sleeps at once"),
+        "How long a core polls for work before it sleeps, in us, as long as polling finds some; 0: it sleeps at once"),
     setting(EXECUTOR, "lane-capacity", Whole(64, 1 << 20), Default("4096"),
         "Messages one core may have waiting for another"),
     setting(EXECUTOR, "stall-ms", Whole(10, MINUTE_MS), Default("1000"),
@@ -260,7 +269,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(PEERS, "peer-request-timeout-ms", Whole(50, 10 * MINUTE_MS), Default("5000"),
         "How long a peer may take to answer, in ms; then the outcome is unknown"),
     setting(PEERS, "peer-connect-timeout-ms", Whole(50, MINUTE_MS), Default("2000"),
-        "How long connecting and greeting may take, in ms; the QUIC handshake also ends after 10 s, or peer-idle-timeout-ms of silence"),
+        "How long connecting and the Hello exchange may take, in ms; the QUIC handshake also ends after 10 s, or peer-idle-timeout-ms of silence"),
     setting(PEERS, "peer-keep-alive-ms", Whole(50, MINUTE_MS), Default("1000"),
         "A link is pinged after this long without traffic, in ms; below half of peer-idle-timeout-ms"),
     setting(PEERS, "peer-idle-timeout-ms", Whole(200, 10 * MINUTE_MS), Default("4000"),
@@ -313,6 +322,8 @@ pub const SETTINGS: &[Setting] = &[
         "How long a consumer's claim lasts unless its poll says otherwise, in ms"),
     setting(CLIENTS, "group-max-attempts", Whole(1, 1_000_000), Default("5"),
         "Failed deliveries that make a record a dead letter"),
+    setting(CLIENTS, "streams-outlive-tokens", Switch, Default("false"),
+        "Keep open streams after their token has expired; set it on every broker. Revocation, suspension and a removed key still end them"),
     setting(CLIENTS, "token-cache-entries", Whole(16, 1 << 20), Default("4096"),
         "Verified tokens a core remembers"),
 ];

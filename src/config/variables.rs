@@ -8,7 +8,7 @@ use super::settings::{Setting, SETTINGS};
 
 /// Variables that belong to the program as a whole and are read elsewhere.
 const PROGRAM_VARIABLES: [&str; 3] = ["FELIX_CONFIG", "FELIX_LOG", "FELIX_LOG_FORMAT"];
-/// Last words that are easily left out, added or confused.
+/// Unit and path suffixes that are easily left out, added or confused.
 const ENDINGS: [&str; 9] = [
     "_S", "_MS", "_US", "_SECS", "_SECONDS", "_BYTES", "_MB", "_FILE", "_PATH",
 ];

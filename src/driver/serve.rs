@@ -25,7 +25,7 @@ use super::recover::recover;
 use super::resolver::Resolver;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
-use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, NodeInfo, SharedState};
+use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, SharedState};
 use crate::catalog::Catalog;
 use crate::config::{Config, CoreSelection, Loaded};
 use crate::ids::NodeId;
@@ -209,8 +209,15 @@ impl Broker {
             MetricsHub::new(metrics.clone()),
         );
         state.publish_catalog(catalog_snapshot(&catalog.catalog, &config.node_id, 1));
-        let admin =
-            AdminServer::start(config.admin_listen, Arc::clone(&state)).map_err(|error| {
+        let admin_tls = (config.admin)
+            .load_tls(Some(&peer_tls), super::core::wall_us() / 1_000_000)
+            .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
+        let guard = Guard::new(
+            admin_tls.as_ref().map(|it| Arc::clone(it.without_alpn())),
+            config.admin.token_file.clone(),
+        );
+        let admin = AdminServer::start_guarded(config.admin_listen, Arc::clone(&state), guard)
+            .map_err(|error| {
                 start_error(
                     &format!("cannot listen on admin-listen {}", config.admin_listen),
                     &error,
@@ -243,6 +250,7 @@ impl Broker {
             let first = keeper.in_force();
             (CatalogSource::File(Box::new(keeper)), first)
         };
+        (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);
         let server_tls = match config.client.require_alpn {
@@ -321,7 +329,8 @@ impl Broker {
             }
         })
         .map_err(|error| start_error("cannot start the stall monitor", &error))?;
-        let certificates = [peer_tls.watch(now), client_tls.watch(now)]
+        let admin_watch = admin_tls.and_then(|it| it.watch(now));
+        let certificates = [peer_tls.watch(now), client_tls.watch(now), admin_watch]
             .into_iter()
             .flatten()
             .collect();

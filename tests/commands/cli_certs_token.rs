@@ -1,4 +1,4 @@
-//! `certs` and `token` together: what one makes, the other signs with and a broker accepts.
+//! `certs` and `token` together: a broker accepts tokens that are signed with the generated keys.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

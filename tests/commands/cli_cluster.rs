@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_felix-uring");
 
-/// Where O_DIRECT works: the system's temporary directory may be in memory.
+/// A directory that supports O_DIRECT. The system's temporary directory may be in memory.
 fn disk_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
@@ -54,7 +54,7 @@ impl Up {
         send(self.child.id(), signal);
     }
 
-    /// Waits for the end; gives exit status and standard error.
+    /// Waits for the process to exit. Returns its status and standard error.
     fn finish(&mut self) -> (Option<i32>, String) {
         let mut stderr = String::new();
         if let Some(mut pipe) = self.child.stderr.take() {
@@ -77,7 +77,7 @@ fn send(pid: u32, signal: i32) {
 }
 
 fn is_running(pid: u32) -> bool {
-    // A zombie has ended; whoever inherited it just has not asked yet.
+    // A zombie counts as exited: its new parent has not reaped it yet.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
         !stat
             .rsplit(')')
@@ -178,7 +178,7 @@ fn nodes_are_killed_frozen_and_restarted_one_by_one() {
     cluster.node_mut(1).wait_ready().unwrap();
 
     cluster.node_mut(1).restart().unwrap();
-    // Stopped while frozen: it is woken to stop in order.
+    // The launcher must resume a suspended broker, so that it can stop gracefully.
     cluster.node_mut(1).sigstop().unwrap();
     let exits = cluster.stop().unwrap();
     assert!(exits.iter().all(NodeExit::is_clean), "{exits:?}");

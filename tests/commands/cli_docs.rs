@@ -33,7 +33,7 @@ fn assert_ends_with_table(page: &str, wanted: &str) {
     let text = read(page);
     let (before, table) = text.split_once(MARK).expect("the page has the mark");
     if std::env::var_os("UPDATE_DOCS").is_some() {
-        // By a rename: other tests are reading the page.
+        // Replace the page by a rename, since other tests are reading it.
         let fresh = in_project(page).with_extension("new");
         std::fs::write(&fresh, format!("{before}{MARK}{wanted}")).expect("writable");
         std::fs::rename(fresh, in_project(page)).expect("writable");

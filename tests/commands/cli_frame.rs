@@ -1,4 +1,4 @@
-//! `frame decode` and `frame encode`: one answer a line, whatever the line.
+//! `frame decode` and `frame encode` print one line for each input line, valid or not.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -33,7 +33,7 @@ const PUBLISH_OK: &str = "464c5849000100020000001\
     8000000000000002a00000000000000640000000000000065";
 
 #[test]
-fn a_frame_goes_there_and_back() {
+fn a_frame_survives_decoding_and_encoding() {
     let decoded = frame("decode", "internal", format!("{PUBLISH_OK}\n").as_bytes());
     let value = json(&decoded[0]);
     assert_eq!(value["ok"], true);
@@ -142,7 +142,7 @@ fn valid_client_vectors_decode_to_their_messages_and_back() {
     for (at, vector) in vectors.iter().enumerate() {
         let name = vector["name"].as_str().unwrap();
         assert_eq!(json(&lines[at])["message"], vector["message"], "{name}");
-        // What a reader takes and a writer does not make.
+        // The `odd.` vectors can be decoded, but no encoder produces them.
         if !name.starts_with("odd.") {
             assert_eq!(vector["frame_hex"], encoded[at].as_str(), "{name}");
         }

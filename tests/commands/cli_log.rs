@@ -136,7 +136,7 @@ fn a_flipped_byte_is_status_5() {
         "--groups",
     ]));
     let segment = listed.iter().find(|l| l["type"] == "segment").unwrap();
-    // The first group that holds records, and not the last: what follows shows that it was whole.
+    // Pick the first group with records. Later groups prove that it was complete, so damage to it is not a torn write.
     let group = listed
         .iter()
         .find(|l| l["type"] == "group" && l["records"] != 0)
@@ -198,7 +198,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// A torn end, a blank segment and a foreign one behind it.
+/// Leaves work for recovery: a torn tail, followed by a blank segment and a foreign one.
 fn make_work_for_a_start(dir: &Path) {
     let core = dir.join("core-log/0");
     let files = std::fs::read_dir(&core).unwrap().map(|e| e.unwrap().path());
@@ -206,7 +206,7 @@ fn make_work_for_a_start(dir: &Path) {
         let bytes = std::fs::read(file).unwrap();
         bytes.iter().skip(4096).any(|byte| *byte != 0)
     };
-    // Segments made in advance lie behind it.
+    // Skip the preallocated segments, which hold no groups.
     let last = files.filter(holds_groups).max().unwrap();
     let mut bytes = std::fs::read(&last).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 4096 * 4096 + 4096;
@@ -259,7 +259,7 @@ fn what_a_start_would_do_is_said_and_not_done() {
     }
     assert!(snapshot(dir.path()) == before, "reading changes nothing");
 
-    // What was said is what a start does.
+    // A real recovery does what the command predicted.
     drop(recover(dir.path(), 1).unwrap());
     let after = snapshot(dir.path());
     assert!(!after

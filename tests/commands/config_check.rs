@@ -258,7 +258,7 @@ fn required_settings_are_asked_for() {
     let text = errors.to_string();
     assert_has(&text, &["node-id", "--data-dir /var", "catalog = (unset)"]);
     assert_eq!(errors.0.len(), 3, "{text}");
-    // What is missing hides nothing else.
+    // A missing setting does not hide other mistakes.
     let mut site = Site::new();
     site.args.given.remove("node-id");
     site.args.given.remove("data-dir");

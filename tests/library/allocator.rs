@@ -1,4 +1,4 @@
-//! The system's allocator, with figures of what each thread asks of it.
+//! The system's allocator, wrapped to count each thread's allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

@@ -264,7 +264,8 @@ fn group_grants_narrow_stream_grants() {
         both.allows(Action::StreamSubscribe, &stream("s")),
         "other actions are not"
     );
-    // The implying action narrows as well, and a pattern counts when it could match.
+    // A group grant of an action that implies this one also narrows the stream's grant, as does any pattern that could
+    // match.
     let implied = grant(&[on_all, "stream.subscribe:group:t1/ns/*/g"]);
     assert!(!implied.allows(Action::GroupConsume, &group("s", "h")));
     assert!(implied.allows(Action::GroupConsume, &group("s", "g")));

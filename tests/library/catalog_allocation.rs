@@ -1,5 +1,4 @@
-//! The checks every request passes allocate nothing: finding the stream, the remembered token,
-//! the permission.
+//! The checks every request passes allocate nothing: finding the stream, the cached token, the permission.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -86,7 +86,7 @@ impl Site {
             .watch(self.now)
     }
 
-    /// Looks a second later: "same", "new", or the text of what is wrong.
+    /// Polls the file a second later. Returns "same", "new", or the error text.
     fn look(&mut self, watch: &mut CatalogWatch) -> String {
         assert!(
             watch.poll(self.now, &|_| Ok(())).is_none(),
@@ -102,7 +102,7 @@ impl Site {
 }
 
 #[test]
-fn a_good_change_is_taken_up_and_a_bad_one_reported_once() {
+fn a_valid_change_is_loaded_and_an_invalid_one_reported_once() {
     let mut site = Site::new();
     let mut watch = site.watch();
     assert_eq!(site.look(&mut watch), "same");
@@ -272,7 +272,7 @@ fn a_missing_file_at_start_is_named() {
 fn a_file_below_an_accepted_generation_is_refused() {
     let mut site = Site::new();
     let mut watch = site.watch();
-    // Shard 1 stands at the file's own generation, which this broker has seen at 3.
+    // Shard 1 has the file's default generation, but this broker has already accepted generation 3 for it.
     let accepted =
         |shard: &ShardId| (shard.name.as_str() == "s" && shard.shard == 1).then_some(Generation(3));
     let judge = |next: &Catalog| check_accepted(next, &accepted);

@@ -1,6 +1,6 @@
-//! The cases of `tests/mutations` say what the sources say: each text they change stands there exactly once.
+//! Checks that each text that a case of `tests/mutations` replaces occurs exactly once in its source file.
 //!
-//! Whether a change is noticed takes minutes a case and is left to `tests/mutations/run.sh`.
+//! Checking that a mutation is detected takes minutes, and is left to `tests/mutations/run.sh`.
 
 use std::path::Path;
 
@@ -29,7 +29,7 @@ fn changes() -> Vec<Change> {
                 file: file.clone(),
                 text: text.join("\n"),
             });
-            // What replaces it may look like anything.
+            // Skip the replacement text, whose lines may look like keywords.
             let _ = lines.by_ref().find(|line| *line == ">>>");
         }
     }
@@ -37,7 +37,7 @@ fn changes() -> Vec<Change> {
 }
 
 #[test]
-fn every_text_stands_exactly_once() {
+fn every_mutated_text_occurs_exactly_once() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let changes = changes();
     assert!(changes.len() > 90, "{} changes were read", changes.len());

@@ -1,6 +1,5 @@
-//! Compaction against plain models: random histories of writes with passes running through them,
-//! failed writes, refused reads, and a crash and a replay after every step. Whatever the log is cut
-//! down to, it must say what the model says.
+//! Compaction against plain models: random histories of writes with passes running through them, failed writes, refused
+//! reads, and a crash and a replay after every step. However far the log is trimmed, its replay must equal the model.
 //!
 //! `FELIX_COMPACTION_HISTORIES` is the number of histories of each kind (100 unless set),
 //! `FELIX_COMPACTION_SEED` the first seed. A failure names its seed.
@@ -40,7 +39,7 @@ impl Rng {
     }
 }
 
-/// The state of the log that a history is about, which starts at `base`.
+/// An empty cache or counter index, for a log that starts at `base`.
 fn state(is_counters: bool, base: u64) -> LogIndex {
     let log = match is_counters {
         true => CacheLog::Counters,
@@ -74,7 +73,7 @@ struct World {
     index: LogIndex,
     base: u64,
     log: VecDeque<Bytes>,
-    /// In the order of the log; a raise takes no place in it.
+    /// The operations in flight, in log order. A trim takes no offset.
     flights: VecDeque<(Option<Staged>, Effect)>,
     model: Model,
     pass: Option<Compaction>,
@@ -135,7 +134,7 @@ impl World {
         self.flights.push_back((Some(staged), effect));
     }
 
-    /// The oldest of what is on its way is durable.
+    /// Makes the oldest operation in flight durable.
     fn complete(&mut self) {
         let Some((staged, effect)) = self.flights.pop_front() else {
             return;
@@ -180,7 +179,7 @@ impl World {
         }
     }
 
-    /// Everything on its way is undone.
+    /// All writes in flight fail and are undone.
     fn fail(&mut self) {
         for (staged, effect) in std::mem::take(&mut self.flights) {
             if let Some(staged) = staged {
@@ -207,7 +206,7 @@ impl World {
         pass.on_records(self.now, from, records);
     }
 
-    /// Starts a pass when the log is over its bound, and does what the running one wants.
+    /// Starts a compaction pass if the log exceeds its bound, and performs the running pass's next steps.
     fn compact(&mut self) {
         if self.pass.is_none() && self.index.log_use().wants_compaction(&LIMITS) {
             let cut = self.index.begin_compaction();
@@ -245,7 +244,7 @@ impl World {
         }
     }
 
-    /// What the log says when it is read anew, whole, is what the model says.
+    /// Checks that a replay of the whole log equals the model.
     fn check(&self) {
         let rebuilt = self.rebuild();
         for name in 0..6 {
@@ -287,7 +286,7 @@ impl World {
         index
     }
 
-    /// The process dies: a part of what was on its way is durable; memory and the pass are gone.
+    /// Simulates a crash: a prefix of the writes in flight is durable, and the index and the pass are lost.
     fn crash(&mut self) {
         self.crashes += 1;
         for _ in 0..self.rng.below(self.flights.len() as u64 + 1) {
@@ -312,7 +311,7 @@ impl World {
         }
     }
 
-    /// Nothing disturbs: the log comes under its bound.
+    /// Compacts without faults or writes, until the log is within its bound.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             while !self.flights.is_empty() {
@@ -367,9 +366,9 @@ fn sums_are_what_they_were_whatever_part_of_a_pass_happened() {
     run(true);
 }
 
-/// A state that was made anew under a pass knows nothing of the pass: nothing may be given up.
+/// An index that was rebuilt during a compaction pass does not know what the pass copied, so nothing may be trimmed.
 #[test]
-fn a_pass_ends_when_its_state_is_made_anew() {
+fn a_pass_ends_when_its_index_is_rebuilt() {
     let mut pass = Compaction::new(LIMITS, 0, 10);
     let index = CacheIndex::new(0);
     let below = index.log_use().live_below_cut();
@@ -382,7 +381,7 @@ fn a_pass_ends_when_its_state_is_made_anew() {
     assert!(matches!(step, Ok(CompactionStep::Done { raised: false })));
 }
 
-/// A copy on its way and then a put: the put stands. A put on its way: no copy is made.
+/// A put overrides a compaction copy that is in flight. While a put is in flight, its key is not copied.
 #[test]
 fn a_put_wins_over_the_copy_of_what_it_replaces() {
     let key = key(0);
@@ -421,11 +420,10 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     ));
 }
 
-/// What is given up at the cut must be held as far as the log went when the last key left, however
-/// often the raise is put off and whatever is written meanwhile; and a pass that is put off for ever
-/// ends.
+/// A trim waits until the log is replicated up to where the last live key below the cut was superseded. That offset
+/// stays fixed through postponements and later writes, and a pass that is postponed for ever ends.
 #[test]
-fn the_base_waits_for_everything_that_took_the_place_of_what_it_gives_up() {
+fn a_trim_waits_for_the_records_that_supersede_the_trimmed_ones() {
     let key = key(0);
     let mut index = LogIndex::new(CacheLog::Values, 0);
     let mut log = Vec::new();
@@ -435,7 +433,7 @@ fn the_base_waits_for_everything_that_took_the_place_of_what_it_gives_up() {
     let cut = index.begin_compaction();
     assert_eq!(cut, 3);
     let mut pass = Compaction::new(LIMITS, 0, cut);
-    // The key leaves the stretch by a write; nothing need be copied.
+    // A new write supersedes the key's record below the cut, so nothing needs copying.
     write(&mut index, &mut log, &key);
     let mut now = MonoTime::ZERO;
     let poll = |index: &mut LogIndex, now: MonoTime, pass: &mut Compaction| {

@@ -127,7 +127,7 @@ enum Op {
     /// Answers the n-th id ever handed out, counted from the newest.
     Complete(usize),
     Take(usize),
-    /// Lets time pass and expires.
+    /// Advances the time, and expires overdue requests.
     Expire(u64),
     FailAll,
 }

@@ -298,7 +298,7 @@ fn a_read_may_be_refused_after_a_lost_answer() {
     assert_eq!(classify(&step), Row::RefusedFatal);
 }
 
-/// An owner that holds a request while its shard moves does not use up the span.
+/// The time for which an owner holds a request while its shard moves does not count towards the retry deadline.
 #[test]
 fn a_hold_is_not_counted_against_the_span_up_to_its_allowance() {
     for (held_ms, follows) in [(100, true), (1_900, true), (2_240, true), (2_300, false)] {
@@ -340,7 +340,7 @@ fn early_timers_and_repeated_results_change_nothing() {
     assert_eq!(forward.on_time::<R>(until, None), Step::Nothing);
 }
 
-/// What a simulated owner does with an attempt, beside whether it really applied it.
+/// A simulated owner's answer to an attempt, and whether it really applied the request.
 fn answer(choice: u8, applied: bool) -> (SendResult<R>, bool) {
     let nodes = ["b", "c", "d", "e"];
     match choice {
@@ -435,7 +435,7 @@ fn check(op: ForwardOp, trace: &Trace) {
         }
         Outcome::Indeterminate(_) => {}
     }
-    // FWD-4: a send that follows a redirect goes to a pair nothing was written to before.
+    // FWD-4: a redirect is followed only to a (broker, generation) that has not been tried.
     let mut written = HashSet::new();
     for pair in trace.sends.windows(2) {
         let (asked, _, _, result) = &pair[0];

@@ -1,4 +1,4 @@
-//! The greeting, both sides, over every short sequence of inputs.
+//! Both sides of the `Hello` exchange, over every short sequence of inputs.
 
 use std::time::Duration;
 
@@ -56,14 +56,14 @@ enum Input {
     Deadline,
 }
 
-/// Who the listener takes the peer for, as plain facts, beside the real machine.
+/// A model of the listener's view of its peer, to compare with the state machine.
 #[derive(Default)]
 struct Model {
     peer: Option<&'static str>,
     closed: bool,
 }
 
-/// The rules in words, for a peer whose certificate carries "a" and "a2".
+/// The action that the protocol requires, for a peer whose certificate names "a" and "a2".
 fn expected(model: &mut Model, input: Input) -> Option<ListenerAction> {
     use StreamPlace::Later;
     let refuse = |code, detail| {
@@ -191,7 +191,7 @@ fn names_are_compared_as_dns_names_and_wildcards_do_not_count() {
 }
 
 #[test]
-fn without_authentication_any_name_but_the_empty_one_greets() {
+fn without_authentication_hello_accepts_any_name_but_the_empty_one() {
     for name in ["a", "not_a_dns_name", "b"] {
         let mut machine = listener(PeerIdentity::Unauthenticated);
         let action = machine.on_frame(StreamPlace::First, hello(name));
@@ -294,7 +294,7 @@ fn certificate_refusals_wait_long_and_other_ends_do_not() {
     }
 }
 
-/// Whatever comes in whatever order: at most one end, and silence after it.
+/// In any order of inputs, the handshake ends at most once and produces no action afterwards.
 #[test]
 fn every_sequence_of_six_inputs_ends_at_most_once() {
     let inputs: [fn(&mut DiallerHandshake) -> DiallerStep; 8] = [

@@ -96,7 +96,7 @@ fn stored_and_new_records_join_without_a_gap() {
 }
 
 #[test]
-fn a_slow_subscriber_waits_for_room_and_then_reads_behind() {
+fn a_slow_subscriber_waits_for_room_and_then_catches_up() {
     let mut sub = open(StartPosition::Latest, 0, 0);
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRecords);
     sub.on_readable(Offset(10));
@@ -118,7 +118,7 @@ fn a_subscriber_without_room_does_not_wait_for_records() {
     sub.on_readable(Offset(1));
     assert_eq!(sub.poll_step(), fetch(0, 1, 40));
     sub.on_records(range(0, 1), 400);
-    // At the end of the log: a read that waited there would bring records nobody has room for.
+    // Even at the tail no read is started, since the subscriber has no room for its result.
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRoom);
     assert_eq!((sub.is_behind(), sub.times_fallen_behind()), (false, 0));
     sub.on_taken(400);
@@ -126,7 +126,7 @@ fn a_subscriber_without_room_does_not_wait_for_records() {
 }
 
 #[test]
-fn one_small_batch_is_always_on_its_way_and_no_more_while_others_hold_everything() {
+fn one_small_batch_may_be_in_flight_while_others_use_the_whole_budget() {
     let mut sub = open(StartPosition::Earliest, 0, 9);
     sub.set_held_back(true);
     assert_eq!(sub.poll_step(), fetch(0, 9, 10));
@@ -289,10 +289,10 @@ fn offsets_go_to_clients_that_read_them() {
     assert_eq!((answer.requested, answer.available), (1, 2));
 }
 
-/// A leader that has just begun again knows of fewer records on a majority than its subscribers were shown
-/// before: one that goes on where it was is asked to wait, and not told that it is wrong.
+/// A restarted leader's commit offset can be below what subscribers have already read. One that resumes there is asked
+/// to wait, and gets no cursor error.
 #[test]
-fn a_position_that_is_held_and_not_shown_yet_is_no_cursor_error() {
+fn an_offset_between_commit_offset_and_tail_is_no_cursor_error() {
     let held = Readable {
         held_end: Offset(12),
         ..log(5, 9)

@@ -150,9 +150,6 @@ fn simulated_clusters_keep_their_invariants() {
         "raised_base",
         "damaged_copy",
         "wrong_file",
-        "report_failed",
-        "report_answer_lost",
-        "promoted_by_report",
         "disk_lost",
         "disk_restored",
         "careless_promotion",
@@ -229,4 +226,11 @@ fn kept_seeds_pass_with_both_catalogs() {
         assert_eq!(run_seed(seed, false).failure, None, "seed {seed}");
         assert_eq!(run_etcd_seed(seed, false).failure, None, "seed {seed}");
     }
+}
+
+#[test]
+fn an_earlier_name_selects_the_same_scenario() {
+    let report = run_scenario("n45_two_planners", 0, false);
+    assert!(report.is_some());
+    assert_eq!(report, run_scenario("two_planners_promote_once", 0, false));
 }

@@ -1,4 +1,4 @@
-//! The parts of a core use each other only in the order that `docs/architecture.md` gives.
+//! Modules, and the parts of a core, use each other only in the order that `docs/architecture.md` gives.
 //!
 //! The order is total, so any circle between parts contains an import against it.
 
@@ -8,12 +8,10 @@ use std::path::Path;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const CORE: [&str; 3] = ["crate", "driver", "core"];
 
-/// The row of each top-level module in the table of parts, lowest first.
-fn documented_order() -> BTreeMap<String, usize> {
+/// The row of each module in the first table under `heading`, lowest first.
+fn documented_order(heading: &str) -> BTreeMap<String, usize> {
     let page = std::fs::read_to_string(Path::new(ROOT).join("docs/architecture.md")).unwrap();
-    let (_, section) = page
-        .split_once("## The parts of a core")
-        .expect("the section");
+    let (_, section) = page.split_once(heading).expect("the section");
     let lines = section.lines().skip_while(|line| !line.starts_with('|'));
     let mut order = BTreeMap::new();
     for (rank, row) in lines.take_while(|line| line.starts_with('|')).enumerate() {
@@ -28,7 +26,8 @@ fn documented_order() -> BTreeMap<String, usize> {
 fn sources(path: &Path, module: &str) -> Vec<(String, String)> {
     let Ok(entries) = std::fs::read_dir(path) else {
         let module = module.trim_end_matches("::mod").to_owned();
-        return vec![(module, std::fs::read_to_string(path).unwrap())];
+        let is_rust = path.extension().is_some_and(|it| it == "rs");
+        return Vec::from_iter(is_rust.then(|| (module, std::fs::read_to_string(path).unwrap())));
     };
     let below = entries.map(|entry| entry.unwrap().path()).flat_map(|path| {
         let name = path.file_stem().unwrap().to_str().unwrap();
@@ -62,6 +61,45 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     paths
 }
 
+/// The absolute form of a path that is written in `module`. Both packages count as `crate`.
+fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
+    let mut full = module.to_vec();
+    for segment in path {
+        match segment.as_str() {
+            "crate" | "felix_uring" | "felix_uring_broker" => full.truncate(1),
+            "super" => drop(full.pop()),
+            "self" => {}
+            name => full.push(name),
+        }
+    }
+    full
+}
+
+/// The longest name in the map that is a prefix of `path`, and its row.
+fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a String, &'a usize)> {
+    (2..=path.len())
+        .rev()
+        .find_map(|len| map.get_key_value(&path[1..len].join("::")))
+}
+
+/// What a module imports from its own row of the map or a higher one. It may name its own submodules.
+fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
+    let segments: Vec<&str> = module.split("::").collect();
+    let (own, own_row) = place(map, &segments).unwrap_or_else(|| panic!("the map lacks {module}"));
+    let mut found = Vec::new();
+    for path in paths(text) {
+        let full = resolve(&segments, &path);
+        // A path to an ancestor is a visibility, such as `pub(super)`.
+        if full.starts_with(&segments) || segments.starts_with(&full) {
+            continue;
+        }
+        if place(map, &full).is_some_and(|(name, row)| name != own && row >= own_row) {
+            found.push(format!("{module} uses {}", full.join("::")));
+        }
+    }
+    found
+}
+
 /// What a module names above its own part. Items of the core's `mod.rs` belong to the highest.
 fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let rank = |path: &[&str]| {
@@ -71,15 +109,7 @@ fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<
     let module: Vec<&str> = module.split("::").collect();
     let mut found = Vec::new();
     for path in paths(text) {
-        let mut full = module.clone();
-        for segment in &path {
-            match segment.as_str() {
-                "crate" => full.truncate(1),
-                "super" => drop(full.pop()),
-                "self" => {}
-                name => full.push(name),
-            }
-        }
+        let full = resolve(&module, &path);
         if rank(&module).is_some() && rank(&full) > rank(&module) {
             found.push(format!("{} uses {}", module.join("::"), full.join("::")));
         }
@@ -89,7 +119,7 @@ fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<
 
 #[test]
 fn every_part_is_documented_and_uses_only_those_below_it() {
-    let order = documented_order();
+    let order = documented_order("## The parts of a core");
     let files = sources(
         &Path::new(ROOT).join("src/broker/driver/core"),
         &CORE.join("::"),
@@ -105,7 +135,7 @@ fn every_part_is_documented_and_uses_only_those_below_it() {
 
 #[test]
 fn an_import_against_the_order_is_found_in_every_spelling() {
-    let order = documented_order();
+    let order = documented_order("## The parts of a core");
     for (text, count) in [
         ("use crate::driver::core::clients::Clients;", 1),
         (
@@ -126,5 +156,37 @@ fn an_import_against_the_order_is_found_in_every_spelling() {
     ] {
         let found = violations(&order, "crate::driver::core::links::link", text);
         assert_eq!(found.len(), count, "{text}: {found:?}");
+    }
+}
+
+#[test]
+fn every_module_is_on_the_map_and_uses_only_those_below_it() {
+    let map = documented_order("## The map");
+    let (mut unseen, mut found) = (map.clone(), Vec::new());
+    for (module, text) in sources(&Path::new(ROOT).join("src"), "crate") {
+        let module = module.replace("crate::broker::", "crate::");
+        if module != "crate::lib" && !module.contains("tests") {
+            unseen.remove(&module["crate::".len()..]);
+            unseen.remove(module.split("::").nth(1).unwrap());
+            found.extend(map_violations(&map, &module, &text));
+        }
+    }
+    assert!(unseen.is_empty(), "not in the tree: {unseen:?}");
+    assert!(found.is_empty(), "against the map: {found:#?}");
+}
+
+#[test]
+fn an_import_against_the_map_is_found() {
+    let map = documented_order("## The map");
+    for (module, path, count) in [
+        ("catalog::guard", "crate::proto::MonoTime", 1),
+        ("proto::quota", "crate::catalog::Quotas", 0),
+        ("proto::quota", "crate::auth::Grant", 1),
+        ("driver::core::turn", "crate::admin::SharedState", 1),
+        ("driver::core::turn", "super::super::quic::ConnId", 1),
+        ("driver::core::runtime", "crate::driver::quic::Pump", 0),
+    ] {
+        let found = map_violations(&map, &format!("crate::{module}"), &format!("use {path};"));
+        assert_eq!(found.len(), count, "{module}: {path}");
     }
 }

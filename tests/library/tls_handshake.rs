@@ -1,4 +1,4 @@
-//! Handshakes in memory: who is let in, who is refused, and what the refusal is called.
+//! TLS handshakes in memory: which are accepted, and how refusals are classified.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -152,7 +152,7 @@ fn two_brokers_prove_their_names_to_each_other() {
 }
 
 #[test]
-fn a_wildcard_is_nobody() {
+fn a_wildcard_certificate_identifies_no_node() {
     let dirs = [
         tempfile::tempdir().expect("dir"),
         tempfile::tempdir().expect("dir"),
@@ -224,7 +224,7 @@ fn refusals_have_reasons_on_both_sides() {
         };
         assert_eq!(TlsRefusal::from_alert(u8::from(alert)), want);
     }
-    // One from another authority refuses the listener before it is judged itself.
+    // A dialler with another CA rejects the listener's certificate before it presents its own.
     let outcome = shake(foreign.client_config(), b.server_config(), "broker-b");
     assert!(matches!(outcome.client, Err(Error::InvalidCertificate(_))));
     let Err(Error::AlertReceived(alert)) = outcome.server else {

@@ -1,5 +1,5 @@
-//! Certificates that can never work are named with their file and a remedy, and renewed ones
-//! are taken up without ever putting a half-written file into use.
+//! Unusable certificates are reported with their file and a remedy. Renewed ones are reloaded, but never from a
+//! half-written file.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -250,7 +250,7 @@ fn a_node_id_that_reads_as_an_address_is_refused() {
 }
 
 #[test]
-fn an_authority_can_be_taken_up_again() {
+fn a_saved_authority_can_be_loaded_again() {
     let bundle = Bundle::new();
     let again = DevCa::from_pem(bundle.ca.cert_pem(), &bundle.ca.key_pem()).expect("reads");
     let request = IssueRequest::for_broker(&["broker-1".to_string()], 90);
@@ -306,7 +306,7 @@ fn renewed_files_are_swapped_in_and_half_written_ones_are_not() {
     assert!(not_after_s >= first_expiry + 99 * 86_400);
     assert_eq!(look(false), None);
 
-    // Somebody else's certificate is not taken up, nor is a vanished file fatal.
+    // Another node's certificate is not loaded, and a missing file is not fatal.
     bundle.write(&bundle.issue(|r| r.names = vec!["broker-2".into()]));
     assert!(matches!(look(false), Some(CertEvent::Kept(_))));
     std::fs::remove_file(bundle.file("key.pem")).expect("removed");

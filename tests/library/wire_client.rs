@@ -148,7 +148,7 @@ fn no_frame_cut_short_is_a_frame() {
     }
 }
 
-/// Cuts the body and corrects the length: the layout has to notice.
+/// Truncates the body and adjusts the declared length, so that only the body's decoder can notice.
 #[test]
 fn no_binary_body_cut_short_is_read() {
     for vector in vectors("client-valid.jsonl") {

@@ -58,7 +58,7 @@ fn released_flags_exist() {
 #[test]
 fn released_variables_exist() {
     let mut wanted = released("variable ");
-    // The load tool's.
+    // This variable belongs to the load tool.
     wanted.remove("FELIX_TOKEN");
     let command = Cli::command();
     let of_flags = command.get_arguments().filter_map(|arg| arg.get_env());
@@ -107,7 +107,7 @@ fn released_metrics_and_status_fields_exist() {
     assert_none_gone(wanted, fields);
 }
 
-/// No released test or tool names these variants, so compiling those does not miss them.
+/// No released test or tool names these variants, so compiling those would not notice their removal.
 #[test]
 #[allow(deprecated)]
 fn released_core_messages_keep_their_variants() {

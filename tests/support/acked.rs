@@ -1,4 +1,4 @@
-//! A publisher that writes down what was acknowledged.
+//! A publisher that records what was acknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub async fn keep_publishing(
                 acked.insert(offset.expect("an offset"), record);
             }
             PublishOutcome::Failed(refusal) => {
-                // A record may be unknown to have been stored; none may be called wrong.
+                // A publish may fail or have an unknown outcome, but must never be refused as invalid.
                 let (code, class) = code_and_class(&refusal);
                 assert_ne!(class, RetryClass::Fatal, "{code}");
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -40,7 +40,7 @@ pub struct Brokers {
 }
 
 impl Brokers {
-    /// What every test starts from.
+    /// The default cluster specification of the tests.
     pub fn spec(dir: &TempDir, nodes: usize) -> ClusterSpec {
         let mut spec = ClusterSpec::new(dir.path(), nodes, BrokerProgram::serve_of(BROKER));
         spec.extra_args = small();
@@ -66,8 +66,8 @@ impl Brokers {
         Self { cluster, dir }
     }
 
-    /// Starts a broker on each of the first `nodes` hosts of a network. Called, as all that follows with
-    /// these brokers, in the hub of it.
+    /// Starts a broker on each of the first `nodes` hosts of a network. This call and all later ones must run in the
+    /// network's hub.
     pub fn start_in(net: &Net, nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
         Self::start_with(nodes, |spec| {
             spec.sites = net.sites();
@@ -91,7 +91,7 @@ impl Brokers {
         node.wait_ready().unwrap_or_else(|e| panic!("{e}"));
     }
 
-    /// Whether the process is there.
+    /// Asserts that a broker's process is running.
     pub fn assert_alive(&mut self, index: usize) {
         let alive = self.cluster.node_mut(index).check_alive();
         alive.unwrap_or_else(|e| panic!("{e}"));
@@ -111,7 +111,7 @@ impl Brokers {
         )
     }
 
-    /// Rewrites the catalog; every broker that runs takes it up.
+    /// Rewrites the catalog; every broker that runs reloads it.
     pub fn edit_catalog(&self, edit: impl FnOnce(&mut toml::Table)) {
         let path = self.cluster.catalog();
         let text = std::fs::read_to_string(path).expect("the catalog");
@@ -175,7 +175,7 @@ impl Brokers {
         self.wait_metric_for(index, name, least, super::SOON);
     }
 
-    /// The same for something that takes its time.
+    /// Like `wait_metric`, with a timeout of the caller's choice.
     pub fn wait_metric_for(&self, index: usize, name: &str, least: f64, limit: Duration) {
         let deadline = Instant::now() + limit;
         loop {
@@ -225,7 +225,7 @@ impl Brokers {
 
     /// What a node has logged.
     pub fn log(&self, index: usize) -> String {
-        // A thread of its own writes the lines, a moment after what they tell of.
+        // A background thread writes the log, so lines appear with a short delay.
         std::thread::sleep(Duration::from_millis(100));
         std::fs::read_to_string(self.cluster.node(index).log_path()).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! A client of caches and counters that checks what every answer must repeat.
+//! A client of caches and counters, which checks that each answer echoes its request's names and id.
 
 use bytes::Bytes;
 use felix_uring::cluster::{NAMESPACE, TENANT};
@@ -56,7 +56,7 @@ impl CacheClient {
         self.next_request
     }
 
-    /// Sends a put and does not wait; the request id tells its answer.
+    /// Sends a put without waiting, and returns its request id.
     pub async fn start_put(&mut self, key: &str, value: &[u8], ttl_ms: Option<u64>) -> u64 {
         let request_id = self.id();
         let put = CachePut {
@@ -89,12 +89,12 @@ impl CacheClient {
         }
     }
 
-    /// Puts what must be taken.
+    /// Puts a value; panics on a refusal.
     pub async fn put(&mut self, key: &str, value: &[u8]) {
         self.put_for(key, value, None).await.expect("a put");
     }
 
-    /// The value of an answer that must repeat what was asked.
+    /// The value in an answer, whose key and id must match the request's.
     fn value(&self, answer: Answer, key: &str, id: u64) -> Result<Option<Vec<u8>>, Refused> {
         match answer {
             Answer::CacheValue(value) => {
@@ -108,7 +108,6 @@ impl CacheClient {
         }
     }
 
-    /// Gets, or says why not.
     pub async fn try_get(&mut self, key: &str) -> Result<Option<Vec<u8>>, Refused> {
         let id = self.id();
         let get = CacheGet {
@@ -123,12 +122,11 @@ impl CacheClient {
         self.value(answer, key, id)
     }
 
-    /// Gets what must be answered.
+    /// Gets a value; panics on a refusal.
     pub async fn get(&mut self, key: &str) -> Option<Vec<u8>> {
         self.try_get(key).await.expect("a get")
     }
 
-    /// Deletes, or says why not.
     pub async fn try_delete(&mut self, key: &str) -> Result<Option<Vec<u8>>, Refused> {
         let id = self.id();
         let delete = CacheDelete {
@@ -143,12 +141,11 @@ impl CacheClient {
         self.value(answer, key, id)
     }
 
-    /// Deletes what must be answered.
+    /// Deletes a key; panics on a refusal.
     pub async fn delete(&mut self, key: &str) -> Option<Vec<u8>> {
         self.try_delete(key).await.expect("a delete")
     }
 
-    /// Adds to a counter, or says why not.
     pub async fn try_add(&mut self, key: &str, delta: i64) -> Result<i64, Refused> {
         let request_id = self.id();
         let add = CounterAdd {
@@ -169,17 +166,16 @@ impl CacheClient {
         }
     }
 
-    /// Adds what must be taken.
+    /// Adds to a counter; panics on a refusal.
     pub async fn add(&mut self, key: &str, delta: i64) -> i64 {
         self.try_add(key, delta).await.expect("an add")
     }
 
-    /// Reads a counter that must be answered.
+    /// Reads a counter; panics on a refusal.
     pub async fn sum(&mut self, key: &str) -> Option<i64> {
         self.try_sum(key).await.expect("a sum")
     }
 
-    /// Reads a counter, or says why not.
     pub async fn try_sum(&mut self, key: &str) -> Result<Option<i64>, Refused> {
         let request_id = self.id();
         let get = CounterGet {

@@ -298,6 +298,17 @@ impl Answers {
         }
     }
 
+    /// The body of the next frame. A debug build takes long to decode a large one.
+    pub async fn undecoded(&mut self) -> Bytes {
+        loop {
+            if let Some(ReadEvent::Frame(frame)) = self.reader.next() {
+                return frame.body;
+            }
+            let chunk = self.recv.read_chunk(1 << 20, true).await.expect("a stream");
+            self.reader.push(chunk.expect("a frame").bytes);
+        }
+    }
+
     /// The next frame, which must be a JSON message.
     pub async fn answer(&mut self) -> Answer {
         match within(SOON, "an answer", self.next()).await {

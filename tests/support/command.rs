@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::brokers::BROKER;
 
-/// What a run came to.
+/// The exit status and output of a run.
 #[derive(Debug)]
 pub struct Ran {
     pub status: ExitStatus,
@@ -49,7 +49,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Ran {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the program starts");
-    // Read beside the wait: a full pipe would stop the child.
+    // Read the output while waiting, since a full pipe would block the child.
     let stdout = reader(child.stdout.take());
     let stderr = reader(child.stderr.take());
     let status = wait(&mut child, limit);
@@ -73,7 +73,7 @@ fn reader(from: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<S
     std::thread::spawn(move || {
         let mut text = Vec::new();
         if let Some(mut from) = from {
-            // What cannot be read is missed by the assertions on the text.
+            // A read error shows up as missing text in the test's assertions.
             let _ = from.read_to_end(&mut text);
         }
         String::from_utf8_lossy(&text).into_owned()

@@ -75,7 +75,7 @@ impl PeerClient {
         PeerStream::of(send, recv)
     }
 
-    /// A greeted stream.
+    /// A stream on which `Hello` has been exchanged.
     pub async fn greeted(&self, as_node: &str) -> PeerStream {
         let mut stream = self.open().await;
         stream.send(hello(1, as_node)).await;
@@ -94,7 +94,7 @@ pub struct PeerStream {
 }
 
 impl PeerStream {
-    /// A stream that was opened otherwise.
+    /// Wraps a stream that the caller has opened.
     pub fn of(send: quinn::SendStream, recv: quinn::RecvStream) -> Self {
         Self {
             send,
@@ -105,7 +105,7 @@ impl PeerStream {
 
     /// Sends bytes as they are.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        // A broker that has closed says so in what is read next.
+        // If the broker has closed the stream, the next read reports it.
         let _ = self.send.write_all(bytes.as_ref()).await;
     }
 
@@ -132,7 +132,7 @@ impl PeerStream {
         self.next().await.unwrap_or_else(|why| panic!("{why}"))
     }
 
-    /// Wants no more answers.
+    /// Sends STOP_SENDING for the answers.
     pub fn stop(&mut self, code: u32) {
         self.recv.stop(code.into()).expect("an open stream");
     }
@@ -145,7 +145,7 @@ impl PeerStream {
         answer
     }
 
-    /// Sends a request that must be refused; the code.
+    /// Sends a request that must be refused, and returns the error code.
     pub async fn refused(&mut self, request: &Message) -> ErrorCode {
         let answer = self.ask(request).await;
         let code = answer.error_code();
@@ -158,7 +158,7 @@ pub fn frame(message: &Message) -> Bytes {
     encode(message).expect("a frame")
 }
 
-/// A greeting.
+/// A `Hello` frame.
 pub fn hello(correlation: u64, node: &str) -> Bytes {
     frame(&Message::Hello(Hello {
         correlation: CorrelationId(correlation),
@@ -188,7 +188,7 @@ pub fn forward(correlation: u64, shard: ShardRef, token: Option<&str>) -> Messag
     })
 }
 
-/// A header and a body that need not fit.
+/// A frame whose header need not match its body.
 pub fn raw_frame(magic: &[u8; 4], version: u16, kind: u16, length: u32, body: &[u8]) -> Vec<u8> {
     let mut bytes = magic.to_vec();
     bytes.extend(version.to_be_bytes());

@@ -1,5 +1,4 @@
-//! What an operator does about a leader that is gone: looks at the copies, chooses, writes the
-//! catalog.
+//! Manual failover as an operator does it: compare the replicas, choose a leader, edit the catalog.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use super::brokers::Brokers;
 /// Long enough for a restarted broker on a busy machine.
 pub const LATER: Duration = Duration::from_secs(60);
 
-/// One shard of three copies, as the catalog and `/status` name it.
+/// One shard of three replicas, as the catalog and `/status` name it.
 #[derive(Debug, Clone, Copy)]
 pub struct CopiedShard {
     /// `stream` or `cache`, which is also the name of its main log.
@@ -19,8 +18,8 @@ pub struct CopiedShard {
 }
 
 impl CopiedShard {
-    /// How far a node's copy of one of the logs is on its disk; `None` when it knows of none.
-    pub fn reach(self, brokers: &Brokers, node: usize, log: &str) -> Option<u64> {
+    /// The durable tail of a node's replica of a log; `None` if the node lists none.
+    pub fn tail_of(self, brokers: &Brokers, node: usize, log: &str) -> Option<u64> {
         let status = brokers.cluster.node(node).status().ok()?;
         let copy = format!("{}:{TENANT}/{NAMESPACE}/{}#0/{log}", self.kind, self.name);
         let shards = status["cores"][0]["shards"].as_array()?;
@@ -28,23 +27,23 @@ impl CopiedShard {
         found["durable_offset"].as_u64()
     }
 
-    /// Waits until a node's copy of a log holds `least` records.
-    pub async fn wait_reach(self, brokers: &Brokers, node: usize, log: &str, least: u64) {
+    /// Waits until a node's replica of a log holds `least` records.
+    pub async fn wait_tail(self, brokers: &Brokers, node: usize, log: &str, least: u64) {
         let deadline = Instant::now() + LATER;
         loop {
-            let reach = self.reach(brokers, node, log);
-            if reach >= Some(least) {
+            let tail = self.tail_of(brokers, node, log);
+            if tail >= Some(least) {
                 return;
             }
             assert!(
                 Instant::now() < deadline,
-                "{self:?}/{log} of node {node} reaches {reach:?}, not {least}"
+                "{self:?}/{log} of node {node} reaches {tail:?}, not {least}"
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Waits until a leader knows that every copy of what it leads is level with its own.
+    /// Waits until a leader reports that all its followers have caught up.
     pub async fn wait_level(self, brokers: &Brokers, leader: usize) {
         brokers.wait_fresh_status(leader).await;
         let deadline = Instant::now() + LATER;
@@ -57,7 +56,7 @@ impl CopiedShard {
             if is_level {
                 return;
             }
-            assert!(Instant::now() < deadline, "not level: {replication}");
+            assert!(Instant::now() < deadline, "followers lag: {replication}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -81,11 +80,11 @@ impl CopiedShard {
         });
     }
 
-    /// The leader is down: the other member whose copy reaches furthest leads, and is open when this
-    /// returns. Every majority of three holds one of the two looked at.
+    /// Replaces a dead leader by the follower with the higher tail, and waits until it has opened the shard. Every
+    /// majority includes one of the two followers.
     pub async fn replace(self, brokers: &Brokers, gone: usize, generation: u64) -> usize {
         let others: Vec<usize> = (0..3).filter(|node| *node != gone).collect();
-        // By an old status the shorter replica might be chosen, which the brokers refuse.
+        // With a stale status the shorter replica might be chosen, which the brokers refuse.
         tokio::join!(
             brokers.wait_fresh_status(others[0]),
             brokers.wait_fresh_status(others[1])
@@ -94,7 +93,7 @@ impl CopiedShard {
         let furthest = loop {
             let reaches: Vec<Option<u64>> = others
                 .iter()
-                .map(|node| self.reach(brokers, *node, self.kind))
+                .map(|node| self.tail_of(brokers, *node, self.kind))
                 .collect();
             if let [Some(first), Some(second)] = reaches[..] {
                 break others[usize::from(second > first)];

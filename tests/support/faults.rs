@@ -1,4 +1,4 @@
-//! Disks that fill up, clocks that step, and the choice of what happens next.
+//! Disks that fill up, clocks that step, and random numbers to choose faults.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::brokers::scratch;
 
-/// Small and the same everywhere.
+/// A small generator that gives the same numbers on every platform.
 pub struct Random(pub u64);
 
 impl Random {
@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// From the environment.
+/// The number in an environment variable, or `default`.
 pub fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
@@ -92,12 +92,12 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A mount that stays is the system's to report; the test has said what it had to say.
+        // Ignore errors: a failed clean-up must not hide the test's result.
         let _ = did("umount", &["-l", &self.at.display().to_string()]);
     }
 }
 
-/// Skips loudly where nothing can be mounted, except where that must work.
+/// Mounts a small disk. If the host cannot, reports the test as skipped, or fails where mounting is required.
 pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
     match SmallDisk::mount(bytes) {
         Ok(disk) => Some(disk),

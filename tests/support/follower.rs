@@ -1,8 +1,7 @@
 //! A scripted follower: a peer that knows the replication messages from the golden vectors alone.
 //!
-//! It takes requests apart byte by byte and answers with the vectors' own frames, correlation id
-//! and offset put in; no codec of the broker is involved. What is answered, and when, the test
-//! says.
+//! It parses requests by hand and answers with the vectors' frames, with the correlation id and offset filled in, so
+//! the broker's codec is not involved. The test decides what is answered, and when.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -31,14 +30,13 @@ pub const LOG_CONFLICT: u16 = 9;
 pub const FENCED_EPOCH: u16 = 10;
 const UNSUPPORTED_KIND: u16 = 11;
 
-/// The listener.
 pub struct ScriptedFollower {
     requests: mpsc::UnboundedReceiver<Shipped>,
     connections: Arc<Mutex<Vec<quinn::Connection>>>,
     _endpoint: quinn::Endpoint,
 }
 
-/// A replication request, taken apart.
+/// A parsed replication request.
 pub struct Shipped {
     pub kind: u16,
     pub stream: String,
@@ -82,13 +80,13 @@ impl ScriptedFollower {
         follower
     }
 
-    /// The next request for the stream of that name.
+    /// The next request.
     pub async fn next(&mut self) -> Shipped {
         let next = within(SOON, "a replication request", self.requests.recv());
         next.await.expect("the listener lives")
     }
 
-    /// The next request of that kind; probes of companion logs before it are answered as level.
+    /// The next request of that kind; probes of companion logs before it are answered as caught up.
     pub async fn next_of(&mut self, kind: u16) -> Shipped {
         loop {
             let shipped = self.next().await;
@@ -106,7 +104,7 @@ impl ScriptedFollower {
         }
     }
 
-    /// A request that may or may not have come.
+    /// The next request, if one has arrived.
     pub fn try_next(&mut self) -> Option<Shipped> {
         self.requests.try_recv().ok()
     }
@@ -120,14 +118,13 @@ impl ScriptedFollower {
 }
 
 impl Shipped {
-    /// Everything below `durable` is held.
+    /// Confirms all records below `durable`.
     pub async fn ok(&self, durable: u64) {
         let mut frame = golden("k08-random");
         frame[20..28].copy_from_slice(&durable.to_be_bytes());
         self.answer(frame).await;
     }
 
-    /// Refuses.
     pub async fn refuse(&self, code: u16, expected: u64) {
         let mut frame = golden("k09-typical");
         frame[20..22].copy_from_slice(&code.to_be_bytes());
@@ -137,7 +134,7 @@ impl Shipped {
 
     async fn answer(&self, mut frame: Vec<u8>) {
         frame[12..20].copy_from_slice(&self.correlation.to_be_bytes());
-        // The leader may have given up on the connection; that is for the test to see.
+        // Write errors are ignored: the test checks whether the broker closed the connection.
         let _ = self.send.lock().await.write_all(&frame).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A member of a consumer group: one stream a request, as the protocol wants it.
+//! A member of a consumer group. It opens a stream for each request, as the protocol requires.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use super::within;
 /// A refusal's code and class.
 pub type Refused = (String, RetryClass);
 
-/// Past every wait a poll may ask for.
+/// Longer than the longest wait of a poll.
 const ANSWERED: Duration = Duration::from_secs(45);
 
-/// A connection that speaks for one group.
+/// A connection that sends requests for one group.
 pub struct GroupClient {
     pub client: Client,
     token: String,
@@ -30,7 +30,7 @@ pub struct GroupClient {
     next_request: u64,
 }
 
-/// Fields every group request has, and those of its own.
+/// Builds a request from the fields that all group requests share and the given ones.
 macro_rules! request {
     ($self:ident, $name:ident { $($field:ident: $value:expr),* $(,)? }) => {{
         $self.next_request += 1;
@@ -75,7 +75,7 @@ impl GroupClient {
         stream
     }
 
-    /// Asks on a stream of its own; what came back.
+    /// Sends a request on a new stream, and returns the answer.
     pub async fn ask<M: Message>(&self, message: &M) -> Answer {
         let mut stream = self.start(message).await;
         within(ANSWERED, "a group's answer", stream.answers.answer()).await
@@ -114,7 +114,6 @@ impl GroupClient {
         }
     }
 
-    /// Polls, or says why not.
     pub async fn try_poll(&mut self, max: u32, wait_ms: u64) -> Result<Vec<GroupRecord>, Refused> {
         let poll = self.poll_request(max, wait_ms, 0, None);
         Self::records(self.ask(&poll).await)
@@ -125,7 +124,7 @@ impl GroupClient {
         pairs(self.try_poll(max_records, wait_ms).await.expect("a poll"))
     }
 
-    /// A poll whose claims stand for `visibility_ms`.
+    /// A poll whose claims last `visibility_ms`.
     pub async fn poll_for(&mut self, max_records: u32, visibility_ms: u64) -> Vec<(u64, u32)> {
         let poll = self.poll_request(max_records, 10_000, visibility_ms, None);
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))
@@ -137,13 +136,12 @@ impl GroupClient {
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))
     }
 
-    /// Finishes a record, or says why not.
     pub async fn ack(&mut self, offset: u64) -> Result<(), Refused> {
         let ack = request!(self, GroupAck { offset: offset });
         settled(self.ask(&ack).await)
     }
 
-    /// Owes a record again.
+    /// Returns a record for redelivery.
     pub async fn nack(&mut self, offset: u64, attempts: u32) -> Result<(), Refused> {
         let nack = request!(
             self,
@@ -156,7 +154,7 @@ impl GroupClient {
         settled(self.ask(&nack).await)
     }
 
-    /// Prolongs a claim; for how long it stands.
+    /// Extends a claim, and returns its new duration.
     pub async fn extend(&mut self, offset: u64, attempts: u32, by: u64) -> Result<u64, Refused> {
         let extend = request!(
             self,
@@ -172,7 +170,7 @@ impl GroupClient {
         }
     }
 
-    /// Gives up on a record.
+    /// Moves a record to the dead letters.
     pub async fn dead_letter(&mut self, offset: u64) -> Result<(), Refused> {
         let request = request!(self, GroupDeadLetter { offset: offset });
         settled(self.ask(&request).await)
@@ -187,7 +185,7 @@ impl GroupClient {
         }
     }
 
-    /// Owes a dead letter again.
+    /// Has a dead letter delivered again.
     pub async fn redrive(&mut self, offset: u64) -> Result<(), Refused> {
         let request = request!(self, GroupRedrive { offset: offset });
         settled(self.ask(&request).await)
@@ -199,7 +197,7 @@ impl GroupClient {
         settled(self.ask(&request).await)
     }
 
-    /// Moves the group; where it stands and whether it moved.
+    /// Moves the group. Returns its position, and whether it moved.
     pub async fn seek(&mut self, start: StartAt, if_new: bool) -> Result<(u64, bool), Refused> {
         let seek = request!(
             self,
@@ -214,7 +212,7 @@ impl GroupClient {
         }
     }
 
-    /// Where the group stands.
+    /// The group's position and counts.
     pub async fn describe(&mut self) -> GroupInfo {
         let request = request!(self, GroupDescribe {});
         match self.ask(&request).await {
@@ -223,7 +221,7 @@ impl GroupClient {
         }
     }
 
-    /// Forgets the group; whether there was one.
+    /// Deletes the group, and returns whether it existed.
     pub async fn delete(&mut self) -> Result<bool, Refused> {
         let request = request!(self, GroupDelete {});
         match self.ask(&request).await {

@@ -1,10 +1,6 @@
 //! Is a recorded history of one key linearizable?
 //!
-//! The search of Wing and Gong with the memory of Lowe: take any operation that nothing unfinished
-//! must precede, see whether its answer fits the state, go on; never look at the same set of
-//! operations in the same state twice. An operation whose outcome nobody told may have taken effect
-//! at any time after it was sent, or never. Own code because it is small, checks itself below, and
-//! a crate of this kind would have to be taught the same sequential rules.
+//! The rules of caches and counters, for the simulator's [`search`].
 //!
 //! What is acknowledged by a leader alone may be lost with it, but only so: the next leader goes on
 //! from what the lost one's log said at some earlier moment. [`Call::Lose`] is such a change of
@@ -13,7 +9,7 @@
 //! one that is missing while a later one is there, and one that was on every copy, are found as
 //! they are without it.
 
-use std::collections::HashSet;
+use felix_uring::sim::linearizability::{search, Verdict};
 
 /// What is asked of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,28 +151,19 @@ fn prepared(history: &[Operation]) -> Vec<Operation> {
 /// `most` steps.
 pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
     let operations = prepared(history);
-    let words = operations.len().div_ceil(64);
-    let mut visited = HashSet::new();
-    let mut stack = vec![(vec![0u64; words], State::default())];
-    let mut steps = 0;
-    while let Some((done, state)) = stack.pop() {
-        steps += 1;
-        if steps > most {
-            return None;
-        }
-        let all = operations.iter().enumerate();
-        let left = all.filter(|(at, _)| done[at / 64] >> (at % 64) & 1 == 0);
-        let first_answer = |of: fn(&Operation) -> bool| {
-            let those = left.clone().filter(|(_, it)| of(it));
-            those.map(|(_, it)| it.answered_ns).min()
-        };
-        let Some(due) = first_answer(|it| it.seen != Seen::Unknown) else {
-            return Some(true);
-        };
-        let kept = first_answer(|it| it.call == Call::Keep).unwrap_or(u64::MAX);
-        let is_near = |it: &Operation| it.call == Call::Lose && it.sent_ns <= kept;
-        let losses = left.clone().filter(|(_, it)| is_near(it)).count();
-        let mut next: Vec<_> = left.take_while(|(_, it)| it.sent_ns <= due).collect();
+    let spans = Vec::from_iter(operations.iter().map(|it| match it.seen {
+        Seen::Unknown => it.sent_ns..u64::MAX,
+        _ => it.sent_ns..it.answered_ns + 1,
+    }));
+    let verdict = search(&spans, most, |state: &State, unordered| {
+        let ready = unordered.ready.iter().map(|at| (*at, &operations[*at]));
+        let later = &operations[unordered.later.clone()];
+        let left = ready.clone().map(|(_, it)| it).chain(later);
+        let keeps = left.clone().filter(|it| it.call == Call::Keep);
+        let kept = keeps.map(|it| it.answered_ns).min().unwrap_or(u64::MAX);
+        let is_near = |it: &&Operation| it.call == Call::Lose && it.sent_ns <= kept;
+        let losses = left.filter(is_near).count();
+        let mut next: Vec<_> = ready.collect();
         // A read that fits now is in nobody's way, and deletes of unknown outcome are all alike.
         let fits = |it: &Operation| it.is_read() && state.now.after(it).is_some();
         if let Some(read) = next.iter().find(|(_, it)| fits(it)) {
@@ -188,17 +175,10 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         });
         // The stack has what was answered first on top.
         next.sort_by_key(|(_, it)| std::cmp::Reverse(it.answered_ns));
-        for (at, operation) in next {
-            for state in state.after(operation, losses) {
-                let mut done = done.clone();
-                done[at / 64] |= 1 << (at % 64);
-                if visited.insert((done.clone(), state.clone())) {
-                    stack.push((done, state));
-                }
-            }
-        }
-    }
-    Some(false)
+        let apply = |(at, it)| std::iter::repeat(at).zip(state.after(it, losses));
+        next.into_iter().flat_map(apply).collect()
+    });
+    (verdict != Verdict::Undecided).then_some(verdict == Verdict::Linearizable)
 }
 
 #[cfg(test)]

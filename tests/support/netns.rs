@@ -24,7 +24,7 @@ use felix_uring::cluster::NodeSite;
 
 const HUB: u8 = 254;
 
-/// A namespace, alive as long as this.
+/// A network namespace, which lives as long as this value.
 struct Space(File);
 
 impl Space {
@@ -44,7 +44,7 @@ impl Space {
         }
     }
 
-    /// A name of it that other processes can open.
+    /// A path by which other processes can open the namespace.
     fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
@@ -134,7 +134,7 @@ impl Net {
         Ok(net)
     }
 
-    /// The same; without permission it says so and gives nothing.
+    /// Like `of`, but without the privileges it reports the test as skipped and returns `None`.
     pub fn or_skip(hosts: usize, test: &str) -> Option<Self> {
         match Self::of(hosts) {
             Ok(net) => Some(net),
@@ -222,7 +222,7 @@ impl Net {
     /// Brings the interface up again, without any cut towards others.
     pub fn plug(&self, host: usize) {
         let done = self.hosts[host].ip("link set eth0 up\n");
-        // The system forgets its neighbours with the link.
+        // Taking the link down flushed the neighbour table.
         let done = done.and_then(|()| self.know_all(host));
         done.unwrap_or_else(|e| panic!("host {host}: {e}"));
     }
@@ -233,7 +233,7 @@ impl Net {
         done.unwrap_or_else(|e| panic!("host {from}: {e}"));
     }
 
-    /// Gives a host the addresses of all others, so that it never has to ask for one.
+    /// Fills a host's neighbour table with all other hosts, so that it needs no ARP.
     fn know_all(&self, host: usize) -> Result<(), String> {
         let others = (0..self.hosts.len()).filter(|other| *other != host);
         let lines: String = others

@@ -1,7 +1,6 @@
 //! A scripted peer that listens: plays the owner of a shard for a real ingress broker.
 //!
-//! It greets like a broker and hands every other request to the test, which decides what is
-//! answered and when.
+//! It answers `Hello` like a broker and hands every other request to the test, which decides what is answered and when.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,12 +18,11 @@ use super::follower::unsupported;
 use super::transport::{listen_as_peer, Identity};
 use super::{within, SOON};
 
-/// The listener.
 pub struct ScriptedOwner {
     requests: mpsc::UnboundedReceiver<Request>,
     cache_requests: mpsc::UnboundedReceiver<CacheRequest>,
     connections: Arc<Mutex<Vec<quinn::Connection>>>,
-    /// Handshakes that got as far as a connection attempt.
+    /// The number of incoming connection attempts.
     pub attempts: Arc<AtomicU64>,
     _endpoint: quinn::Endpoint,
 }
@@ -43,7 +41,7 @@ pub struct CacheRequest {
     send: Arc<tokio::sync::Mutex<quinn::SendStream>>,
 }
 
-/// Where requests go.
+/// The channels that pass requests to the test.
 #[derive(Clone)]
 struct Senders {
     publishes: mpsc::UnboundedSender<Request>,
@@ -57,13 +55,13 @@ impl ScriptedOwner {
         Self::start_as(brokers, index, &identity, &format!("node-{}", index + 1))
     }
 
-    /// The same with another certificate or another name in the greeting.
+    /// Like `start`, with another certificate or another node name in the answer to `Hello`.
     pub fn start_as(brokers: &Brokers, index: usize, identity: &Identity, greets: &str) -> Self {
         let addr: SocketAddr = brokers.cluster.node(index).internal_addr();
         Self::listen(brokers, addr, identity, greets).0
     }
 
-    /// Listens on a port of its own, which is given as well.
+    /// Listens on a free port, and also returns its address.
     pub fn start_anywhere(
         brokers: &Brokers,
         identity: &Identity,
@@ -117,7 +115,7 @@ impl ScriptedOwner {
         next.await.expect("the listener lives")
     }
 
-    /// A forwarded publish that may or may not have come.
+    /// The next forwarded publish, if one has arrived.
     pub fn try_next(&mut self) -> Option<Request> {
         self.requests.try_recv().ok()
     }
@@ -128,7 +126,7 @@ impl ScriptedOwner {
         next.await.expect("the listener lives")
     }
 
-    /// A cache operation that may or may not have come.
+    /// The next cache operation, if one has arrived.
     pub fn try_next_cache(&mut self) -> Option<CacheRequest> {
         self.cache_requests.try_recv().ok()
     }
@@ -244,11 +242,11 @@ impl Asked {
             Self::Publish(request) => &request.send,
             Self::Cache(request) => &request.send,
         };
-        // The ingress broker may have given up on the connection; that is for the test to see.
+        // Write errors are ignored: the test checks whether the broker closed the connection.
         let _ = send.lock().await.write_all(bytes.as_ref()).await;
     }
 
-    /// Answers as an owner that has done it: with offset 0, a value, or a sum of one.
+    /// Answers with success: offset 0, a value, or a sum of one.
     pub async fn done(&self) {
         match self {
             Self::Publish(request) => request.stored_at(0).await,
@@ -265,7 +263,7 @@ impl Asked {
         }
     }
 
-    /// Refuses in the shape of the request.
+    /// Refuses, with the answer kind that matches the request.
     pub async fn refuse(&self, code: ErrorCode) {
         let refusal = Refusal {
             correlation: self.correlation(),
@@ -307,7 +305,7 @@ impl CacheRequest {
             correlation: self.op.correlation,
             value: value.map(bytes::Bytes::from_static),
         });
-        // The ingress broker may have given up on the connection; that is for the test to see.
+        // Write errors are ignored: the test checks whether the broker closed the connection.
         let _ = self.send.lock().await.write_all(&bytes_of(&answer)).await;
     }
 }
@@ -320,7 +318,7 @@ impl Request {
 
     /// Writes any bytes on the stream the request came on.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) {
-        // The ingress broker may have given up on the connection; that is for the test to see.
+        // Write errors are ignored: the test checks whether the broker closed the connection.
         let _ = self.send.lock().await.write_all(bytes.as_ref()).await;
     }
 
@@ -335,7 +333,6 @@ impl Request {
         self.write(bytes_of(&answer)).await;
     }
 
-    /// Refuses.
     pub async fn refuse(&self, code: ErrorCode) {
         let answer = Message::ForwardPublishError(Refusal {
             correlation: self.correlation(),

@@ -1,5 +1,4 @@
-//! Replicated streams and caches of real brokers: their copies byte by byte, their leaders' view of them,
-//! and what an operator writes into the catalog.
+//! Helpers for replicated shards of real brokers: compare replicas on disk, read their status, and edit assignments.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -44,12 +43,12 @@ impl Log {
     }
 }
 
-/// One copy of a log, as it is on the disk of a broker that does not run.
+/// One replica of a log, read from the disk of a stopped broker.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Copy {
     pub base: u64,
     pub records: Vec<Bytes>,
-    /// Generation and start of every leadership.
+    /// The generation history: generation, first offset and leader.
     pub history: Vec<(u64, u64, String)>,
     pub accepted: u64,
 }
@@ -66,7 +65,7 @@ impl Copy {
     }
 }
 
-/// A stream or cache of one shard with a holder on each of the first `replicas` nodes.
+/// A stream or cache of one shard with a replica on each of the first `replicas` nodes.
 pub fn replicated(name: &str, replicas: u16, consistency: &str) -> ShardedSpec {
     ShardedSpec {
         replicas,
@@ -81,8 +80,8 @@ pub async fn client(brokers: &Brokers, node: usize) -> (Client, Stream) {
     (client, stream)
 }
 
-/// One node's copy of a log; its broker must not be running. `None` when it has none.
-pub fn copy_of(brokers: &Brokers, node: usize, log: Log) -> Option<Copy> {
+/// One node's replica of a log; its broker must not be running. `None` when it has none.
+pub fn replica_of(brokers: &Brokers, node: usize, log: Log) -> Option<Copy> {
     let dir = brokers.cluster.node(node).data_dir();
     let mut reader = Reader::open(dir, 2).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let found = reader.log(&log.full_name())?;
@@ -110,16 +109,16 @@ pub fn copy_of(brokers: &Brokers, node: usize, log: Log) -> Option<Copy> {
     })
 }
 
-/// Stops all brokers and compares the copies of a log on `nodes` byte for byte; the first one's.
-pub fn assert_copies_equal(brokers: &mut Brokers, nodes: &[usize], log: Log) -> Copy {
+/// Stops all brokers, compares the replicas of a log on `nodes` byte for byte, and returns the first.
+pub fn assert_replicas_equal(brokers: &mut Brokers, nodes: &[usize], log: Log) -> Copy {
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
-    equal_copies(brokers, nodes, log)
+    equal_replicas(brokers, nodes, log)
 }
 
-/// The same of brokers that are stopped already.
-pub fn equal_copies(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
+/// Compares the replicas of brokers that are already stopped.
+pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
     let copy = |node| {
-        let copy = copy_of(brokers, node, log);
+        let copy = replica_of(brokers, node, log);
         copy.unwrap_or_else(|| panic!("node {node} has no copy of {log:?}"))
     };
     let first = copy(nodes[0]);
@@ -162,23 +161,23 @@ fn log_in(status: &serde_json::Value, log: Log) -> serde_json::Value {
     found.next().unwrap_or_default()
 }
 
-/// One past the last record of a node's copy, as it reports it.
-pub fn reach(brokers: &Brokers, node: usize, log: Log) -> u64 {
+/// The tail of a node's replica, from its status.
+pub fn tail_of(brokers: &Brokers, node: usize, log: Log) -> u64 {
     let status = status_of(brokers, node, log);
     status["next_offset"].as_u64().unwrap_or(0)
 }
 
-/// Waits until a copy reaches at least `least`.
-pub async fn wait_reach(brokers: &Brokers, node: usize, log: Log, least: u64) {
+/// Waits until a replica's tail is at least `least`.
+pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
     let deadline = Instant::now() + LATER;
-    while reach(brokers, node, log) < least {
+    while tail_of(brokers, node, log) < least {
         let status = status_of(brokers, node, log);
         assert!(Instant::now() < deadline, "{log:?} on {node}: {status}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until the leader knows that every copy is level with its own, at least `least` records.
+/// Waits until the leader has at least `least` records and reports that every follower has caught up.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
     // An old status can reach `least` too, if a publish that was retried is in the log twice.
     brokers.wait_fresh_status(leader).await;
@@ -198,7 +197,7 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
         if is_level {
             return;
         }
-        assert!(Instant::now() < deadline, "not level: {shard} {status}");
+        assert!(Instant::now() < deadline, "followers lag: {shard} {status}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -240,7 +239,7 @@ pub async fn wait_open_at(
     }
 }
 
-/// Waits until all that a leader held when it opened at a generation is on a majority of its holders.
+/// Waits until a leader has committed all records that it held when it opened at a generation.
 pub async fn wait_mark_past_all(brokers: &Brokers, leader: usize, log: Log, generation: u64) {
     let held = wait_open_at(brokers, leader, log, generation).await;
     let held = held["next_offset"].as_u64().expect("an offset");
@@ -255,7 +254,7 @@ pub async fn wait_mark_past_all(brokers: &Brokers, leader: usize, log: Log, gene
     }
 }
 
-/// Gives shard 0 of a stream or cache (`kind` says which) a leader and holders at a generation.
+/// Gives shard 0 of a stream or cache (`kind` says which) a leader and replicas at a generation.
 pub fn assign(brokers: &Brokers, kind: &str, name: &str, generation: u64, nodes: &[usize]) {
     let id = |node: &usize| format!("node-{}", node + 1);
     brokers.edit_catalog(|catalog| {
@@ -281,7 +280,7 @@ pub fn assign(brokers: &Brokers, kind: &str, name: &str, generation: u64, nodes:
     });
 }
 
-/// Every record a reader of the node's shard is shown, until there are `count`.
+/// Subscribes at a node, and returns the first `count` records.
 pub async fn read_all(
     brokers: &Brokers,
     node: usize,
@@ -299,14 +298,14 @@ pub async fn read_all(
     seen
 }
 
-/// The leaderships in a log's history, oldest first, as they are on the disk of a broker that may run.
+/// The generations in a log's history, oldest first, read from the disk of a broker that may be running.
 #[derive(Debug)]
 pub struct History(Vec<u64>);
 
 impl History {
-    /// History and tail of a node's copy.
+    /// History and tail of a node's replica.
     pub fn of(brokers: &Brokers, node: usize, log: Log) -> (Self, u64) {
-        let (_, found) = open_copy(brokers, node, log);
+        let (_, found) = open_replica(brokers, node, log);
         let generations = found.history.iter().map(|entry| entry.generation);
         (Self(generations.collect()), found.tail)
     }
@@ -318,7 +317,7 @@ impl History {
 
     /// A node's records from an offset on; its broker may run.
     pub fn records(brokers: &Brokers, node: usize, log: Log, from: u64) -> BTreeMap<u64, Bytes> {
-        let (mut reader, found) = open_copy(brokers, node, log);
+        let (mut reader, found) = open_replica(brokers, node, log);
         let mut next = from.max(found.base);
         let mut records = BTreeMap::new();
         while next < found.tail {
@@ -332,8 +331,8 @@ impl History {
     }
 }
 
-/// A copy that must be there.
-fn open_copy(brokers: &Brokers, node: usize, log: Log) -> (Reader, OfflineLog) {
+/// Opens a node's replica of a log, which must exist.
+fn open_replica(brokers: &Brokers, node: usize, log: Log) -> (Reader, OfflineLog) {
     let dir = brokers.cluster.node(node).data_dir();
     let reader = Reader::open(dir, 2).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let found = reader.log(&log.full_name());

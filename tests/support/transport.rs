@@ -1,4 +1,4 @@
-//! QUIC ends of the tests.
+//! The QUIC endpoints of the tests.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -39,7 +39,7 @@ impl Identity {
     }
 }
 
-/// How an end dials.
+/// The options for dialling.
 pub struct Dial<'a> {
     pub addr: SocketAddr,
     pub server_name: &'a str,
@@ -102,7 +102,7 @@ pub fn listen_as_peer(addr: SocketAddr, identity: &Identity, ca: &Path) -> quinn
     listen(addr, identity, ca, Some(felix_uring::tls::INTERNAL_ALPN))
 }
 
-/// The same with another protocol, or without any.
+/// Like `listen_as_peer`, with another ALPN protocol or none.
 pub fn listen(
     addr: SocketAddr,
     identity: &Identity,

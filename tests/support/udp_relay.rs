@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 /// What happens to datagrams.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Path {
-    /// Of a thousand, lost.
+    /// Datagrams lost, per thousand.
     pub loss_per_mille: u64,
-    /// Of a thousand, sent twice.
+    /// Datagrams duplicated, per thousand.
     pub doubled_per_mille: u64,
-    /// Of a thousand, held back by ten more milliseconds, so that later ones overtake.
+    /// Datagrams delayed by ten more milliseconds, so that later ones overtake, per thousand.
     pub late_per_mille: u64,
     /// Added to every datagram, each way.
     pub delay: Duration,
@@ -118,7 +118,7 @@ fn socket() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
     socket.set_nonblocking(true).expect("a socket option");
     let of = socket2::SockRef::from(&socket);
-    // A relay that drops by itself would be a path nobody asked for.
+    // Large buffers, so that the relay loses only the datagrams that the test asks it to.
     let _ = of.set_recv_buffer_size(4 << 20);
     let _ = of.set_send_buffer_size(4 << 20);
     socket
@@ -131,7 +131,7 @@ enum Way {
     Back(SocketAddr),
 }
 
-/// A datagram by when it is due and when it came.
+/// A queued datagram, ordered by its due time and then by arrival.
 type Waiting = (Instant, u64, Way, Vec<u8>);
 
 struct Relay {
@@ -164,7 +164,7 @@ impl Relay {
             match self.front.recv_from(buffer) {
                 Ok((n, from)) => arrived.push((Way::Forth(from), buffer[..n].to_vec())),
                 Err(e) if e.kind() == ErrorKind::WouldBlock => break,
-                // An unreachable port, told about something sent before.
+                // An ICMP "port unreachable" for an earlier datagram.
                 Err(_) => {}
             }
         }

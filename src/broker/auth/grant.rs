@@ -128,6 +128,23 @@ impl Grant {
         }
     }
 
+    /// Whether the holder may do `action` on one key of a cache, or with `is_prefix` on all that begin with `key`.
+    pub(crate) fn allows_key(
+        &self,
+        action: Action,
+        [tenant, namespace, cache]: [&str; 3],
+        key: &str,
+        is_prefix: bool,
+    ) -> bool {
+        let parts = ["cache:", tenant, "/", namespace, "/", cache];
+        self.is_own(tenant)
+            && with_joined(&parts, |cache| {
+                let covers =
+                    |it: &Permission| it.pattern.covers_key(cache, key.as_bytes(), is_prefix);
+                self.holds(action, cache) || self.granting(action).any(covers)
+            })
+    }
+
     fn is_own(&self, tenant: &str) -> bool {
         self.tenant.as_str() == tenant
     }

@@ -54,6 +54,21 @@ impl Pattern {
         }
     }
 
+    /// Whether this is a grant on keys, `cache:TENANT/NAMESPACE/CACHE/KEY`, that covers `key` of `cache`, or with
+    /// `is_prefix` every key that begins so.
+    ///
+    /// The two halves are matched apart. Otherwise a star in a grant on caches could reach into the key, and
+    /// `cache:t/*/a` would cover the key `a` of every cache.
+    pub(super) fn covers_key(&self, cache: &[u8], key: &[u8], is_prefix: bool) -> bool {
+        let Some((at, _)) = self.text.match_indices('/').nth(2) else {
+            return false;
+        };
+        let (of_cache, of_key) = (&self.text[..at], &self.text[at + 1..]);
+        (!is_prefix || of_key.ends_with('*'))
+            && matches_general(of_cache.as_bytes(), cache)
+            && matches_general(of_key.as_bytes(), key)
+    }
+
     /// Whether the pattern covers some text that starts with `prefix` and goes on after it.
     pub fn could_match_below(&self, prefix: &[u8]) -> bool {
         // States: the places in the pattern that may be reached after the bytes so far.

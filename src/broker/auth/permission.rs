@@ -2,6 +2,11 @@
 
 use super::pattern::Pattern;
 
+/// Whether a token's permission is for a request that this broker does not serve. It is accepted and grants nothing.
+pub(super) fn is_passed_over(text: &str) -> bool {
+    text.starts_with("stream.trim:")
+}
+
 macro_rules! actions {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// What a permission allows. Some are for other services and only need to be known.

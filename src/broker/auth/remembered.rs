@@ -3,9 +3,8 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 
-use super::grant::Grant;
+use super::verify::Verified;
 
 /// Two generations of entries. New and used entries go into the young one; when it is full it
 /// becomes the old one and the previous old one is dropped. So a token in use stays, one that
@@ -27,7 +26,7 @@ struct Half {
 
 struct Entry {
     token: Box<str>,
-    grant: Arc<Grant>,
+    verified: Verified,
 }
 
 impl std::fmt::Debug for Entry {
@@ -57,11 +56,11 @@ impl Remembered {
         self.hasher.hash_one(tail)
     }
 
-    /// The grant of a token that verified before. Compares the whole token.
-    pub(super) fn get(&mut self, token: &str) -> Option<Arc<Grant>> {
+    /// What is known of a token that verified before. Compares the whole token.
+    pub(super) fn get(&mut self, token: &str) -> Option<Verified> {
         let key = self.key(token);
         if let Some(entry) = self.young.entries.get(&key) {
-            return (*entry.token == *token).then(|| Arc::clone(&entry.grant));
+            return (*entry.token == *token).then(|| entry.verified.clone());
         }
         let is_same = |entry: &Entry| *entry.token == *token;
         if !self.old.entries.get(&key).is_some_and(is_same) {
@@ -69,16 +68,16 @@ impl Remembered {
         }
         let entry = self.old.entries.remove(&key)?;
         self.old.bytes -= entry.token.len();
-        let grant = Arc::clone(&entry.grant);
+        let verified = entry.verified.clone();
         self.put(key, entry);
-        Some(grant)
+        Some(verified)
     }
 
     /// Remembers a token that has just verified.
-    pub(super) fn insert(&mut self, token: &str, grant: Arc<Grant>) {
+    pub(super) fn insert(&mut self, token: &str, verified: Verified) {
         let key = self.key(token);
         let token = Box::from(token);
-        self.put(key, Entry { token, grant });
+        self.put(key, Entry { token, verified });
     }
 
     fn put(&mut self, key: u64, entry: Entry) {

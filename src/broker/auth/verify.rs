@@ -4,7 +4,7 @@
 //! are narrower than a general JWT library's: whole-number times, `aud` as one string, no
 //! algorithm but one, no duplicate claims.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,15 +12,17 @@ use base64::Engine;
 use ring::signature::{UnparsedPublicKey, ED25519};
 use serde::Deserialize;
 
-use crate::catalog::{Catalog, TenantKey};
+use crate::catalog::{Catalog, Tenant, TenantKey};
 use crate::ids::TenantId;
 use crate::limits::MAX_CREDENTIAL_BYTES;
 
+use super::denial::Denial;
 use super::error::AuthError;
 use super::grant::Grant;
-use super::permission::Permission;
+use super::permission::{is_passed_over, Permission};
+use super::refusals::RefusalLog;
 use super::remembered::Remembered;
-use super::{AUDIENCE, ISSUER};
+use super::{AUDIENCE, ISSUER, LEEWAY_S};
 
 /// Bytes of tokens one verifier remembers at most.
 const MAX_REMEMBERED_BYTES: usize = 4 << 20;
@@ -39,9 +41,34 @@ pub struct VerifierStats {
 /// Checks tokens on one core.
 #[derive(Debug)]
 pub struct Verifier {
-    keys: HashMap<TenantId, Vec<TenantKey>>,
+    tenants: HashMap<TenantId, TenantAccess>,
+    /// Rises when a token that was valid may no longer be.
+    version: u64,
+    /// The setting `streams-outlive-tokens`.
+    streams_outlive_tokens: bool,
     remembered: Remembered,
     stats: VerifierStats,
+    pub(crate) refusals: RefusalLog,
+}
+
+#[derive(Debug)]
+struct TenantAccess {
+    keys: Vec<TenantKey>,
+    is_suspended: bool,
+    revoked: BTreeMap<String, u64>,
+}
+
+/// When and with which key a token was issued: by these the catalog can withdraw it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Issue {
+    at_s: u64,
+    key: [u8; 32],
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Verified {
+    pub grant: Arc<Grant>,
+    pub issue: Issue,
 }
 
 #[derive(Deserialize)]
@@ -59,72 +86,170 @@ struct Claims {
     sub: String,
     tid: String,
     exp: u64,
-    #[serde(rename = "iat")]
-    _iat: u64,
+    iat: u64,
     nbf: Option<u64>,
     #[serde(rename = "jti")]
     _jti: Option<String>,
     perms: Vec<String>,
 }
 
-fn keys_of(catalog: &Catalog) -> HashMap<TenantId, Vec<TenantKey>> {
-    let tenants = catalog.tenants().iter();
-    tenants.map(|t| (t.id.clone(), t.keys.clone())).collect()
+fn tenants_of(catalog: &Catalog) -> HashMap<TenantId, TenantAccess> {
+    let entry = |tenant: &Tenant| {
+        let policy = catalog.policy(tenant.id.as_str());
+        let access = TenantAccess {
+            keys: tenant.keys.clone(),
+            is_suspended: policy.is_suspended,
+            revoked: policy.revoked.clone(),
+        };
+        (tenant.id.clone(), access)
+    };
+    catalog.tenants().iter().map(entry).collect()
 }
 
 impl Verifier {
     /// A verifier with the keys of the catalog that remembers up to `max_remembered` tokens.
     pub fn new(catalog: &Catalog, max_remembered: usize) -> Self {
         Self {
-            keys: keys_of(catalog),
+            tenants: tenants_of(catalog),
+            version: 0,
+            streams_outlive_tokens: false,
+            refusals: RefusalLog::default(),
             remembered: Remembered::new(max_remembered, MAX_REMEMBERED_BYTES),
             stats: VerifierStats::default(),
         }
     }
 
-    /// Takes over the keys of a new catalog. Tokens are checked anew: their key may be gone.
+    pub(crate) fn with_streams_outliving_tokens(mut self, is_set: bool) -> Self {
+        self.streams_outlive_tokens = is_set;
+        self
+    }
+
+    /// Takes over the keys, revocations and suspensions of a new catalog. If they differ, tokens are verified again.
     pub fn replace_keys(&mut self, catalog: &Catalog) {
-        let keys = keys_of(catalog);
-        if keys != self.keys {
-            self.keys = keys;
+        let is_known = |tenant: &Tenant| {
+            let policy = catalog.policy(tenant.id.as_str());
+            self.tenants.get(&tenant.id).is_some_and(|known| {
+                known.keys == tenant.keys
+                    && known.is_suspended == policy.is_suspended
+                    && known.revoked == policy.revoked
+            })
+        };
+        if catalog.tenants().len() != self.tenants.len() || !catalog.tenants().iter().all(is_known)
+        {
+            self.tenants = tenants_of(catalog);
+            self.version += 1;
             self.remembered.clear();
         }
     }
 
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
     /// Checks `token` for a client that says it belongs to `tenant`, at `now_s` seconds since
-    /// the epoch.
+    /// the epoch. A token that the catalog has revoked, or whose tenant is suspended, counts as expired.
     pub fn verify(
         &mut self,
         token: &str,
         tenant: &str,
         now_s: u64,
     ) -> Result<Arc<Grant>, AuthError> {
-        let verdict = self.judge(token, tenant, now_s);
+        match self.judge(token, tenant, |grant| grant.check_time(now_s)) {
+            Ok(verified) => Ok(verified.grant),
+            Err(Denial::Token(error)) => Err(error),
+            Err(Denial::KeyRemoved | Denial::Revoked | Denial::Suspended) => {
+                Err(AuthError::Expired)
+            }
+        }
+    }
+
+    /// Checks the token with which a client opens a stream.
+    pub(crate) fn verify_stream(
+        &mut self,
+        token: &str,
+        tenant: &str,
+        now_s: u64,
+    ) -> Result<Verified, Denial> {
+        self.judge(token, tenant, |grant| match expiry_s(grant) <= now_s {
+            true => Err(AuthError::Expired),
+            false => grant.check_time(now_s),
+        })
+    }
+
+    /// Checks the token of a request that another broker took on an open stream. It lasts a second longer than
+    /// that stream, for the requests in flight.
+    pub(crate) fn verify_forward(
+        &mut self,
+        token: &str,
+        tenant: &str,
+        now_s: u64,
+    ) -> Result<Arc<Grant>, Denial> {
+        let outlives = self.streams_outlive_tokens;
+        let check_time = |grant: &Grant| match grant.check_time(now_s) {
+            Err(AuthError::Expired) if outlives => Ok(()),
+            verdict => verdict,
+        };
+        Ok(self.judge(token, tenant, check_time)?.grant)
+    }
+
+    /// The second since the epoch at which the streams that a token has opened end, if they do.
+    pub(crate) fn stream_expiry_s(&self, grant: &Grant) -> Option<u64> {
+        (!self.streams_outlive_tokens).then(|| expiry_s(grant))
+    }
+
+    /// Whether the catalog still accepts a token that has verified.
+    pub(crate) fn check_standing(&self, grant: &Grant, issue: &Issue) -> Result<(), Denial> {
+        let tenant = self.tenants.get(&grant.tenant);
+        let has_key = |it: &&TenantAccess| it.keys.iter().any(|key| key.x == issue.key);
+        let tenant = tenant.filter(has_key).ok_or(Denial::KeyRemoved)?;
+        if tenant.is_suspended {
+            return Err(Denial::Suspended);
+        }
+        match tenant.revoked.get(&grant.sub) {
+            Some(issued_before) if issue.at_s < *issued_before => Err(Denial::Revoked),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn judge(
+        &mut self,
+        token: &str,
+        tenant: &str,
+        check_time: impl Fn(&Grant) -> Result<(), AuthError>,
+    ) -> Result<Verified, Denial> {
+        let verdict = self.recall_or_verify(token, tenant, check_time);
         if verdict.is_err() {
             self.stats.refused += 1;
         }
         verdict
     }
 
-    fn judge(&mut self, token: &str, tenant: &str, now_s: u64) -> Result<Arc<Grant>, AuthError> {
-        if let Some(grant) = self.remembered.get(token) {
-            if grant.tenant.as_str() != tenant {
-                return Err(AuthError::WrongTenant);
+    fn recall_or_verify(
+        &mut self,
+        token: &str,
+        tenant: &str,
+        check_time: impl Fn(&Grant) -> Result<(), AuthError>,
+    ) -> Result<Verified, Denial> {
+        if let Some(verified) = self.remembered.get(token) {
+            if verified.grant.tenant.as_str() != tenant {
+                return Err(AuthError::WrongTenant.into());
             }
-            if let Err(error) = grant.check_time(now_s) {
+            if let Err(error) = check_time(&verified.grant) {
                 self.remembered.remove(token);
-                return Err(error);
+                return Err(error.into());
             }
             self.stats.remembered += 1;
-            return Ok(grant);
+            return Ok(verified);
         }
-        let grant = Arc::new(self.verify_anew(token, tenant, now_s)?);
+        let verified = self.verify_anew(token, tenant)?;
+        check_time(&verified.grant)?;
+        self.check_standing(&verified.grant, &verified.issue)?;
         self.stats.verified += 1;
-        self.remembered.insert(token, Arc::clone(&grant));
-        Ok(grant)
+        self.remembered.insert(token, verified.clone());
+        Ok(verified)
     }
 
-    fn verify_anew(&self, token: &str, tenant: &str, now_s: u64) -> Result<Grant, AuthError> {
+    fn verify_anew(&self, token: &str, tenant: &str) -> Result<Verified, AuthError> {
         if token.len() > MAX_CREDENTIAL_BYTES {
             return Err(AuthError::TooLong);
         }
@@ -145,15 +270,23 @@ impl Verifier {
         }
         let claims = decode(claims)?;
         let signature = decode(signature)?;
-        let (tenant_id, keys) = self
-            .keys
+        let (tenant_id, access) = self
+            .tenants
             .get_key_value(tenant)
             .ok_or(AuthError::UnknownTenant)?;
-        check_signature(keys, header.kid.as_deref(), signed.as_bytes(), &signature)?;
+        let key = check_signature(
+            &access.keys,
+            header.kid.as_deref(),
+            signed.as_bytes(),
+            &signature,
+        )?;
         let claims: Claims = serde_json::from_slice(&claims).map_err(|_| AuthError::BadClaims)?;
-        let grant = accept_claims(claims, tenant_id)?;
-        grant.check_time(now_s)?;
-        Ok(grant)
+        let issue = Issue {
+            at_s: claims.iat,
+            key,
+        };
+        let grant = Arc::new(accept_claims(claims, tenant_id)?);
+        Ok(Verified { grant, issue })
     }
 
     /// Counts since the start.
@@ -167,25 +300,26 @@ impl Verifier {
     }
 }
 
-/// The key the token names comes first; an unknown or missing key id is no refusal.
+fn expiry_s(grant: &Grant) -> u64 {
+    grant.exp.saturating_add(LEEWAY_S)
+}
+
+/// Returns the key that verifies. The key the token names comes first; an unknown or missing key id is no refusal.
 fn check_signature(
     keys: &[TenantKey],
     kid: Option<&str>,
     signed: &[u8],
     signature: &[u8],
-) -> Result<(), AuthError> {
+) -> Result<[u8; 32], AuthError> {
     let is_named = |key: &&TenantKey| kid == Some(key.kid.as_str());
     let named = keys.iter().filter(is_named);
     let others = keys.iter().filter(|key| !is_named(key));
-    let verifies = |key: &TenantKey| {
+    let verifies = |key: &&TenantKey| {
         let key = UnparsedPublicKey::new(&ED25519, key.x);
         key.verify(signed, signature).is_ok()
     };
-    if named.chain(others).any(verifies) {
-        Ok(())
-    } else {
-        Err(AuthError::BadSignature)
-    }
+    let found = named.chain(others).find(verifies);
+    found.map(|key| key.x).ok_or(AuthError::BadSignature)
 }
 
 fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> {
@@ -201,7 +335,8 @@ fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> 
     if claims.sub.is_empty() {
         return Err(AuthError::BadClaims);
     }
-    let perms = claims.perms.iter().map(|text| Permission::parse(text));
+    let perms = claims.perms.iter().filter(|text| !is_passed_over(text));
+    let perms = perms.map(|text| Permission::parse(text));
     let perms: Result<Vec<Permission>, _> = perms.collect();
     Ok(Grant {
         tenant: tenant.clone(),

@@ -1,4 +1,4 @@
-//! `[[assignment]]`, and the placement of every shard nobody placed by hand.
+//! Reads `[[assignment]]` tables, and places the shards that have none.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) struct ByHand {
     pub line: u32,
 }
 
-/// Assignments by place in the list of declared streams and caches, and shard.
+/// Explicit assignments, keyed by the index of the declared stream or cache and the shard number.
 pub(super) type ByHandMap = HashMap<(usize, u32), ByHand>;
 
 pub(super) fn read_assignments(

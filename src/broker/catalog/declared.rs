@@ -1,4 +1,4 @@
-//! `[[stream]]` and `[[cache]]`: what they declare, before any shard has a place.
+//! Reads `[[stream]]` and `[[cache]]` tables, before their shards are placed.
 
 use std::time::Duration;
 

@@ -11,10 +11,10 @@ use super::parse::{MAX_NODES, MAX_SHARDS_IN_ALL};
 use super::section::Section;
 
 const PIECE_BYTES: usize = 1 << 20;
-/// Longer text that cannot be cut is first judged by this much of it.
+/// Of a longer text that cannot be split, this much is first checked for syntax errors.
 const SAMPLE_BYTES: usize = 4 * PIECE_BYTES;
 const PARSER_BYTES_PER_BYTE: usize = 32;
-/// These have no tables below them.
+/// The tables that can be parsed separately, because they have no subtables.
 const CUT_OUT: [&str; 3] = ["stream", "cache", "assignment"];
 
 /// Consecutive tables of one kind.
@@ -105,7 +105,7 @@ impl<'a> Document<'a> {
     }
 }
 
-/// `None` after a syntax error: what a broken file seems to lack is not worth reporting.
+/// Returns `None` after a syntax error, since keys that seem missing from a broken file are not worth reporting.
 pub(super) fn parse<'i>(mut text: &'i str, faults: &mut Faults) -> Option<DeTable<'i>> {
     if let Some(sample) = (SAMPLE_BYTES..text.len()).find_map(|end| text.get(..end)) {
         let (table, syntax) = DeTable::parse_recoverable(sample);
@@ -130,7 +130,7 @@ pub(super) fn parse<'i>(mut text: &'i str, faults: &mut Faults) -> Option<DeTabl
         }
     }
     let (table, mut syntax) = DeTable::parse_recoverable(text);
-    // One slip can break its line in several ways.
+    // One typo can cause several errors on its line; report the first.
     syntax.dedup_by_key(|error| error.span().map(|span| faults.line_of(span.start)));
     for error in syntax.iter().take(MAX_ERRORS + 1) {
         let (line, cause, remedy) = faults.syntax(text, error);

@@ -75,7 +75,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Starts with none; `text` is only used to turn byte offsets into lines.
+    /// An empty collection; `text` is only used to turn byte offsets into lines.
     pub fn new(file: &Path, text: &str) -> Self {
         let mut line_starts = vec![0];
         line_starts.extend(text.match_indices('\n').map(|(at, _)| at + 1));

@@ -1,8 +1,7 @@
-//! What a broker must not be told by a file: an assignment older than one it has accepted a leader at.
+//! Refuses an assignment whose generation is below the one that this broker's log has accepted.
 //!
-//! A generation that a log has accepted is on this broker's disk. A file below it is an old file, put back
-//! by mistake, or a shard declared anew under an old name: following it would let a leader write that the
-//! copies of this cluster refuse for good.
+//! Such a file is an old one that was put back by mistake, or declares a shard again under an old name. Its leader
+//! would accept writes that the other replicas refuse for good.
 
 use crate::ids::{Generation, ShardId};
 
@@ -42,7 +41,8 @@ pub fn check_accepted(
 
 #[cfg(feature = "runtime")]
 impl Catalog {
-    /// The same rule on etcd, where a catalog cannot be refused: such shards are not led. Returns one of them.
+    /// The rule of [`check_accepted`] for etcd, where a catalog cannot be refused: this broker does not lead such
+    /// shards. Returns one of them.
     #[doc(hidden)]
     pub fn withhold_below(&mut self, accepted: &super::guard::Stored) -> Option<ShardId> {
         let states = &self.view()?.shards;

@@ -18,7 +18,7 @@ pub enum JwksError {
         /// The key's id.
         kid: String,
     },
-    /// Nothing usable in it.
+    /// The set has no Ed25519 signature key.
     #[error("holds no Ed25519 signature key (kty OKP, crv Ed25519)")]
     NoKeys,
 }

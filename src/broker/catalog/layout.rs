@@ -12,7 +12,7 @@ use crate::wire::routing::Routing;
 pub struct Layout {
     pub generation: u64,
     pub nodes: BTreeSet<String>,
-    /// By [`ShardedSpec::title`].
+    /// Streams and caches, keyed by [`ShardedSpec::title`].
     pub names: BTreeMap<String, Shape>,
 }
 

@@ -1,6 +1,9 @@
-//! The catalog in a file and in etcd, and the routes built from it. `felix_uring::catalog` states its invariants.
+//! The catalog, without network I/O: parsing and reloading the file, the checks of a new version (`guard`,
+//! `transition`), the state machines for etcd (`engine`), and the route table. `felix_uring::catalog` states the
+//! invariants.
 
 mod assignments;
+mod changes;
 mod declared;
 mod document;
 mod draft;
@@ -21,6 +24,7 @@ mod section;
 pub mod transition;
 mod watch;
 
+pub(crate) use changes::describe_changes;
 pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
 pub use fault::{nearest, CatalogError, CatalogErrors, Faults};
 pub use fault::{MAX_ERRORS, MORE_ERRORS};

@@ -15,7 +15,7 @@ use super::routes::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
 
-/// A node's place in [`Catalog::nodes`].
+/// A node's index in [`Catalog::nodes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeIdx(pub u16);
 
@@ -143,7 +143,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// The spelling of the file.
+    /// The name used in the catalog file.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -152,16 +152,16 @@ impl Consistency {
     }
 }
 
-/// How long the shards of a stream keep records. Both are lower bounds: records go in whole stretches.
+/// How long the shards of a stream keep records. Both limits are lower bounds, since records are trimmed in blocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StreamRetention {
-    /// Bytes a shard keeps at least; 0: no bound. None: as the broker is set.
+    /// The bytes that a shard keeps at least. 0 is no limit; `None` uses the broker's setting.
     pub bytes: Option<u64>,
-    /// How long a shard keeps records at least; zero: for ever. None: as the broker is set.
+    /// How long a shard keeps records at least. Zero is for ever; `None` uses the broker's setting.
     pub age: Option<Duration>,
 }
 
-/// Who holds one shard.
+/// The replica set and generation of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
     /// Every node that holds the shard; the leader comes first.
@@ -239,7 +239,7 @@ pub struct Catalog {
     pub(super) node_index: HashMap<NodeId, NodeIdx>,
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
-    /// Only those that are not the default.
+    /// The tenant policies that differ from the default.
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,
@@ -250,7 +250,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// What a catalog on etcd was made from. Leaders' later reports are not in it.
+    /// The view of etcd that this catalog was built from. It lacks leaders' later reports.
     #[doc(hidden)]
     pub fn view(&self) -> Option<&View> {
         self.view.as_deref()
@@ -267,7 +267,7 @@ impl Catalog {
         self.cluster.as_deref()
     }
 
-    /// A fault of this file.
+    /// Builds an error that points into this catalog's file.
     #[doc(hidden)]
     pub fn error(&self, line: Option<u32>, cause: String, remedy: String) -> CatalogError {
         CatalogError {

@@ -1,4 +1,4 @@
-//! Names in a catalog file: where they are wrong, the line is reported.
+//! Validates the names in a catalog file, and reports the line of an invalid one.
 
 use crate::ids::NameError;
 
@@ -26,7 +26,7 @@ pub(super) fn named<T>(
     }
 }
 
-/// Names that meet in a permission string must not contain what separates or matches there.
+/// Whether the name is free of the separators and wildcards of permission strings.
 #[doc(hidden)]
 pub fn is_plain(name: &str) -> bool {
     !name.contains(|c: char| c == '/' || c == '*' || c.is_control())
@@ -53,7 +53,7 @@ pub(super) fn plain<T>(
     named(faults, text, make)
 }
 
-/// Such a name is valid, and hardly ever meant.
+/// A warning for a name with surrounding whitespace, which is valid but rarely intended.
 #[doc(hidden)]
 pub fn padding_warning(name: &str) -> Option<String> {
     (name != name.trim()).then(|| {

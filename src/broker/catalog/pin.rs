@@ -8,8 +8,9 @@ use super::layout::{Layout, Pinned, ShardChange};
 use super::model::Catalog;
 use crate::ids::ShardKind;
 
-/// `text`, which parses to `next`, with every shard pinned that would leave its place in `before` unasked.
-/// Lines are only added, so comments and order stay. A shard with a replica on a removed node is left alone.
+/// Adds assignments to `text`, which parses to `next`, for the shards that would otherwise move from their nodes in
+/// `before`. Lines are only added, so comments and order stay. A shard with a replica on a removed node is left
+/// alone.
 pub fn pin(before: &Layout, next: &Catalog, text: &str) -> String {
     let mut inserted = HashMap::new();
     let mut appended = String::new();

@@ -84,7 +84,7 @@ static NO_POLICY: TenantPolicy = TenantPolicy {
 
 #[doc(hidden)]
 impl Catalog {
-    /// The default for a tenant that has none or does not exist.
+    /// The tenant's policy; the default if it has none or does not exist.
     pub fn policy(&self, tenant: &str) -> &TenantPolicy {
         self.policies.get(tenant).unwrap_or(&NO_POLICY)
     }
@@ -231,7 +231,7 @@ mod tests {
             });
         }
         assert!(view.tenants.values().all(|it| it.unknown.is_empty()));
-        // Older commands compare this text to tell whether a tenant exists alike.
+        // Older commands compare this text to decide whether an identical tenant exists.
         assert!(view.tenants["plain"].text.ends_with("\"}]}"));
         let exported = parse_whole(&export::to_toml(&view).unwrap()).unwrap();
         for other in [view.catalog("etcd".into()), exported] {

@@ -121,7 +121,7 @@ impl<'a> Borrow<dyn FullName + 'a> for StoredName {
 #[derive(Debug, Default)]
 pub struct NameHasher(u64);
 
-/// A map by what the operator's file names.
+/// A map whose keys come from the catalog, and so need no collision-resistant hash.
 pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
 pub(crate) type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
 
@@ -139,7 +139,7 @@ impl Hasher for NameHasher {
         for word in words {
             self.word(u64::from_le_bytes(*word));
         }
-        // Copying the rest into a word would be a call, and a load that waits for its stores.
+        // Fold the last bytes one by one: copying them into a word would cost a call and a store-forwarding stall.
         let rest = rest.iter().rev();
         self.word(rest.fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
@@ -165,7 +165,7 @@ impl Hasher for NameHasher {
     }
 }
 
-/// A [`Catalog`] as one broker looks things up in it.
+/// A [`Catalog`] indexed for one broker's lookups.
 #[derive(Debug)]
 pub struct RouteTable {
     catalog: Arc<Catalog>,

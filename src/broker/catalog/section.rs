@@ -22,7 +22,7 @@ pub struct Located<T> {
 /// One table being read.
 #[derive(Debug)]
 pub struct Section<'t, 'i> {
-    /// What the operator calls it: `[[stream]]`.
+    /// The table's name in messages, such as `[[stream]]`.
     title: &'static str,
     /// The line the table starts on.
     pub line: u32,
@@ -230,7 +230,7 @@ impl<'t, 'i> Section<'t, 'i> {
         sections
     }
 
-    /// Ends the reading: every key nobody asked for is a mistake.
+    /// Reports every key that was not read as unknown.
     pub fn finish(mut self, faults: &mut Faults) {
         self.known.dedup();
         for key in self.table.keys() {

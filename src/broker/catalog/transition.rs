@@ -60,8 +60,8 @@ fn shape_fault(before: &Layout, spec: &ShardedSpec) -> Option<Fault> {
     })
 }
 
-/// A file that is being written, or was cut between two sections, is a good file with fewer streams: only
-/// its generation, which stands at its beginning, tells a removal that is meant.
+/// Refuses removals unless the file's generation was raised. A half-written file can be valid and merely lack
+/// streams; only the generation, at its top, shows that a removal is deliberate.
 fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
     let generation = before.generation;
     if next.generation.0 > generation {
@@ -81,7 +81,7 @@ fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
     .collect()
 }
 
-/// Every rule for one shard. `node` is the broker that judges, if one does.
+/// Checks the change of one shard. `node` is the broker that runs the check, if it is run by a broker.
 #[doc(hidden)]
 pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
     let ShardChange { was, is, .. } = change;

@@ -15,7 +15,7 @@ use super::model::Catalog;
 use super::parse::parse_catalog;
 use super::transition::check_transition;
 
-/// How often the file is looked at.
+/// How often the file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest catalog or key-set file: what is larger is surely the wrong file.
 const MAX_FILE_BYTES: u64 = 256 << 20;
@@ -72,7 +72,7 @@ fn read_and_parse(path: &Path) -> (Content, Result<Catalog, CatalogErrors>) {
 }
 
 impl Catalog {
-    /// What the file `path` would say if it held `text`.
+    /// Parses `text` as if it were the content of the file `path`.
     #[doc(hidden)]
     pub fn of_text(path: &Path, text: &str) -> Result<Self, CatalogErrors> {
         parse_catalog(path, text, &mut read_text)
@@ -119,7 +119,7 @@ impl CatalogFile {
 #[derive(Debug)]
 pub struct CatalogWatch {
     running: Arc<Catalog>,
-    /// The content that was judged last, good or bad: the same bytes are not judged twice.
+    /// The content that was last validated, whether accepted or not. The same bytes are not validated twice.
     seen: Content,
     due: Instant,
     /// The error already reported while the file cannot be read.
@@ -152,7 +152,7 @@ impl CatalogWatch {
         })
     }
 
-    /// Has the next poll judge the file even if it has not changed.
+    /// Makes the next poll validate the file even if it has not changed.
     #[cfg(feature = "runtime")]
     #[doc(hidden)]
     pub fn forget_seen(&mut self) {

@@ -16,3 +16,4 @@ pub mod core;
 #[cfg(feature = "runtime")]
 pub mod dial_sockets;
 pub mod quic;
+pub(crate) mod transport;

@@ -21,12 +21,14 @@ static QUEUE: OnceLock<Sender<Vec<u8>>> = OnceLock::new();
 static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// Takes one whole line a write.
+/// Takes one event a write, and keeps it on one line whatever text its fields hold.
 pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        write_line(line);
+        let text = String::from_utf8_lossy(line);
+        let text = super::one_line(text.strip_suffix('\n').unwrap_or(&text));
+        write_line(format!("{text}\n").as_bytes());
         Ok(line.len())
     }
 

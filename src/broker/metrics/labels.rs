@@ -174,6 +174,7 @@ labels! {
         PeerProtocolFault = "peer_protocol_fault",
         PeerRemoved = "peer_removed",
         PeerDraining = "peer_draining",
+        ClientAccessEnded = "client_access_ended",
     }
     /// Why a connection did not come up.
     HandshakeFault("reason") {
@@ -199,6 +200,7 @@ labels! {
         StreamDeleted = "stream_deleted",
         Storage = "storage",
         Draining = "draining",
+        AccessEnded = "access_ended",
     }
 }
 

@@ -1,7 +1,7 @@
 //! When a peer that could not be reached may be dialled again.
 //!
-//! Two schedules: a short one for passing faults, and a long one for a peer that refuses this
-//! broker's identity, where dialling again soon cannot help. Jitter comes from a seed, because
+//! There are two schedules: a short one for transient faults, and a long one for a peer that
+//! refuses this broker's identity, where redialling soon cannot help. Delays are jittered, because
 //! every broker notices the same restart at the same moment.
 //!
 //! Invariant: the failure count falls back to zero only after a link has stayed up for
@@ -83,7 +83,7 @@ impl Backoff {
                     self.refusals,
                 );
                 self.refusals = self.refusals.saturating_add(1);
-                // Half of it is certain: full jitter could redial at once.
+                // Wait at least half of the ceiling, because full jitter could redial at once.
                 now + ceiling / 2 + self.below(ceiling / 2)
             }
         }

@@ -6,7 +6,7 @@
 
 use super::forward::ForwardOp;
 use super::outcome::{IndeterminateCause, NotSentCause, PeerCode, Refused, UnknownCause};
-use super::ownership::{RouteRefusal, Serving};
+use super::ownership::{RouteRefusal, Serving, INVALID_CREDENTIAL};
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
@@ -74,6 +74,11 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 let message = format!("the owner is shedding load: {}", error.detail);
                 Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
             }
+            // The owner has the new catalog, or sees the token expire, before this broker does.
+            PeerCode::Unauthorized if &*error.detail == INVALID_CREDENTIAL => Refusal::new(
+                ErrorCode::Unauthenticated,
+                "the owner no longer accepts the token; get a new one",
+            ),
             PeerCode::Unauthorized => {
                 Refusal::new(ErrorCode::Forbidden, "the owner refused the credential")
             }
@@ -85,7 +90,8 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 Refusal::new(ErrorCode::Internal, "the owner speaks an older protocol")
                     .with_class(RetryClass::Fatal)
             }
-            // Not reported as a refusal by the forward machine; claims nothing.
+            // Forwarding never reports these codes as a refusal; the error makes no promise about
+            // the outcome.
             PeerCode::StorageFailed
             | PeerCode::LogGap
             | PeerCode::LogConflict

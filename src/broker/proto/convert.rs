@@ -1,6 +1,6 @@
 //! From the internal codec's messages to the machines' inputs, and back.
 //!
-//! Tables only: no decision is made here, and no bytes are seen.
+//! Tables only: no decision is made here.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use super::ownership::ForwardAdmission;
 use super::peer::Answer;
 use crate::ids::{CorrelationId, NodeId, Offset};
 use crate::wire::internal::{
-    self, CacheOpKind, DecodeError, EncodeError, Inbound, Kind, Message, Refusal, ReplicateRefusal,
-    Text,
+    self, AnswerFault, BodyError, CacheOpKind, DecodeError, EncodeError, Extension, ExtensionKind,
+    Frame, Inbound, Kind, Message, Refusal, ReplicateRefusal, Text,
 };
 
-/// What a success carries, whatever was asked.
+/// The payload of a peer's successful answer, for any kind of request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
@@ -66,40 +66,52 @@ pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)>
     Some((correlation, answer))
 }
 
-/// The next answer on a stream of a link; `None` until more bytes have come.
-pub(crate) fn next_answer(
-    reader: &mut internal::FrameReader,
-) -> Option<Result<(CorrelationId, Answer<PeerReply>), internal::AnswerFault>> {
-    let event = reader.next()?;
-    match reader.take_extension() {
-        Some(Ok(internal::Extension::StatusOk {
-            correlation,
-            status,
-        })) => {
-            let reply = PeerReply::Status(Box::new(status));
-            return Some(Ok((correlation, Answer::ReplicateOk(reply))));
+/// Why a frame on a link is no answer. The link is closed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BadAnswer {
+    #[error(transparent)]
+    Base(#[from] AnswerFault),
+    #[error("an answer cannot be read: {0:?} does not decode: {1}")]
+    Unreadable(ExtensionKind, BodyError),
+    #[error("the peer sent a request, {0:?}, where only answers belong")]
+    Request(ExtensionKind),
+}
+
+/// Decodes a frame that arrived on a stream of a link.
+pub(crate) fn decode_answer(frame: Frame) -> Result<(CorrelationId, Answer<PeerReply>), BadAnswer> {
+    match frame {
+        Frame::Base(event) => {
+            let message = internal::on_answer_event(event)?;
+            let kind = message.kind();
+            Ok(answer_of(message).ok_or(AnswerFault::Request { kind })?)
         }
-        Some(Ok(internal::Extension::SurveyOk {
-            correlation,
-            report,
-        })) => {
-            let reply = PeerReply::Cached(Some(report));
-            return Some(Ok((correlation, Answer::ReplicateOk(reply))));
-        }
-        Some(Ok(internal::Extension::ConditionalOk(ok))) => {
-            let reply = PeerReply::Versioned(Versioned {
-                applied: ok.applied,
-                version: ok.version,
-                value: ok.value,
-            });
-            return Some(Ok((ok.correlation, Answer::CacheOk(reply))));
-        }
-        Some(_) | None => {}
+        Frame::Extension { kind, body } => match Extension::decode(kind, body) {
+            Ok(Extension::StatusOk {
+                correlation,
+                status,
+            }) => {
+                let reply = PeerReply::Status(Box::new(status));
+                Ok((correlation, Answer::ReplicateOk(reply)))
+            }
+            Ok(Extension::SurveyOk {
+                correlation,
+                report,
+            }) => {
+                let reply = PeerReply::Cached(Some(report));
+                Ok((correlation, Answer::ReplicateOk(reply)))
+            }
+            Ok(Extension::ConditionalOk(ok)) => {
+                let reply = PeerReply::Versioned(Versioned {
+                    applied: ok.applied,
+                    version: ok.version,
+                    value: ok.value,
+                });
+                Ok((ok.correlation, Answer::CacheOk(reply)))
+            }
+            Ok(_) => Err(BadAnswer::Request(kind)),
+            Err(error) => Err(BadAnswer::Unreadable(kind, error)),
+        },
     }
-    Some(internal::on_answer_event(event).and_then(|message| {
-        let kind = message.kind();
-        answer_of(message).ok_or(internal::AnswerFault::Request { kind })
-    }))
 }
 
 fn redirect_of(redirect: &internal::NotLeader) -> Answer<PeerReply> {
@@ -209,8 +221,8 @@ pub fn forward_op_of(op: CacheOpKind) -> ForwardOp {
     }
 }
 
-/// The answer to a forward that is not served, in the shape of its kind. `owner_addr` finds where
-/// the named owner takes internal connections; `None` from the whole means: serve it.
+/// The answer that refuses a forwarded request of kind `request`; `None` if it is to be served. `owner_addr`
+/// looks up the owner's internal address.
 pub fn refusal_of(
     request: Kind,
     correlation: CorrelationId,

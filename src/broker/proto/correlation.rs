@@ -14,7 +14,7 @@ use super::outcome::PeerCode;
 use super::MonoTime;
 use crate::ids::CorrelationId;
 
-/// Slots a table can have at most; the slot's number takes this many values of an id.
+/// The most slots that a table can have. A slot's index is the low 16 bits of a correlation id.
 pub const MAX_SLOTS: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 16;
 const NIL: u32 = u32::MAX;
@@ -244,8 +244,8 @@ impl<C> Slots<C> {
         self.live(index).map(|live| &live.context)
     }
 
-    /// Takes out, oldest first, every request whose deadline is not after `now`. What the
-    /// iterator was not asked for stays in flight.
+    /// Removes, oldest first, every request whose deadline is not after `now`. Requests that the
+    /// caller does not consume from the iterator stay in flight.
     pub fn expire(&mut self, now: MonoTime) -> impl Iterator<Item = (CorrelationId, C)> + '_ {
         std::iter::from_fn(move || {
             if self.next_deadline()? > now {

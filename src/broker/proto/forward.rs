@@ -126,7 +126,7 @@ pub struct Forward {
     visited: Vec<Target>,
     /// Set once an attempt of a write may have been applied.
     doubt: Option<UnknownCause>,
-    /// What the request comes to if the budget ends while waiting.
+    /// The refusal to report if the attempts or the time run out during a wait.
     last: Option<Refused>,
     /// Until then a shard without a reachable leader is expected to get one.
     failover_until: MonoTime,
@@ -225,7 +225,7 @@ impl Forward {
             Phase::Waiting { until } if now < until => Step::WaitUntil(until),
             Phase::Waiting { .. } => {
                 if now > self.deadline {
-                    return self.give_up();
+                    return self.abandon();
                 }
                 if let Some(newer) = current {
                     if newer.generation > self.target.generation && !self.visited.contains(newer) {
@@ -249,14 +249,14 @@ impl Forward {
         }
     }
 
-    /// The attempt just asked for was not made, because a later request of the same client stream may have
-    /// been applied meanwhile: the refusal before it is the outcome.
+    /// Cancels the attempt that was just requested, because a later request of the same client stream may
+    /// have been applied meanwhile. The previous refusal becomes the outcome.
     pub fn on_overtaken<R>(&mut self) -> Step<R> {
         match self.phase {
             Phase::Sending => {
                 let redirect = Refused::RedirectsExhausted(self.target.clone());
                 self.last.get_or_insert(redirect);
-                self.give_up()
+                self.abandon()
             }
             Phase::Waiting { .. } | Phase::Finished => Step::Nothing,
         }
@@ -270,7 +270,7 @@ impl Forward {
             | NotSentCause::InFlightFull
             | NotSentCause::Draining
             | NotSentCause::UnknownPeer => self.wait(now, now),
-            NotSentCause::Unencodable => self.give_up(),
+            NotSentCause::Unencodable => self.abandon(),
         }
     }
 
@@ -281,11 +281,11 @@ impl Forward {
         }
         if self.visited.contains(&answer.owner) {
             self.last = Some(Refused::RedirectLoop(answer.owner));
-            return self.give_up();
+            return self.abandon();
         }
         if self.attempts >= self.limits.max_attempts || now > self.deadline {
             self.last = Some(Refused::RedirectsExhausted(answer.owner));
-            return self.give_up();
+            return self.abandon();
         }
         self.target = answer.owner;
         self.kind = ForwardKind::Authorized;
@@ -299,7 +299,7 @@ impl Forward {
             }
             PeerCode::Unauthorized | PeerCode::ProtocolVersion | PeerCode::Malformed => {
                 self.last = Some(Refused::Peer(error));
-                self.give_up()
+                self.abandon()
             }
             PeerCode::UnsupportedKind => self.after_unsupported(now, sent_as, error),
             PeerCode::StorageFailed => {
@@ -325,7 +325,7 @@ impl Forward {
             && now <= self.deadline;
         self.last = Some(Refused::Peer(error));
         if !may_fall_back {
-            return self.give_up();
+            return self.abandon();
         }
         self.legacy_tried = true;
         self.kind = ForwardKind::Legacy;
@@ -338,7 +338,7 @@ impl Forward {
         if self.op.is_resendable() {
             self.wait(now, now)
         } else {
-            self.give_up()
+            self.abandon()
         }
     }
 
@@ -360,14 +360,15 @@ impl Forward {
         let factor = 1u32.checked_shl(u32::from(self.waits)).unwrap_or(u32::MAX);
         let until = (now + self.limits.first_wait.saturating_mul(factor)).max(not_before);
         if self.attempts >= self.limits.max_attempts || until > self.deadline {
-            return self.give_up();
+            return self.abandon();
         }
         self.waits = self.waits.saturating_add(1);
         self.phase = Phase::Waiting { until };
         Step::WaitUntil(until)
     }
 
-    /// Overload is not waited out: that would only move the queue here.
+    /// Whether the last failure may be due to a failover. Overload is not waited out, which would only
+    /// move the queue here.
     fn lacks_leader(&self) -> bool {
         match &self.last {
             Some(Refused::NotSent(cause)) => *cause != NotSentCause::InFlightFull,
@@ -395,10 +396,11 @@ impl Forward {
     }
 
     /// Ends without success: refused when every attempt is known to have changed nothing.
-    fn give_up<R>(&mut self) -> Step<R> {
+    fn abandon<R>(&mut self) -> Step<R> {
         let doubt = match self.doubt {
             Some(cause) if self.op.is_write() => Some(cause),
-            // A read changed nothing: what the last answer said counts, a lost one otherwise.
+            // A read has no effect, so it reports the last refusal if there is one, and otherwise the lost
+            // answer.
             Some(cause) if self.last.is_none() => Some(cause),
             Some(_) | None => None,
         };

@@ -1,19 +1,18 @@
 //! The order of one client stream's forwarded publishes to one shard, kept across retries.
 //!
-//! The client protocol promises that the publishes of a stream are applied, per shard, in the order the
-//! stream carried them. Requests that travel on one peer stream are; a request that was refused and is
-//! sent again would be applied behind those that were sent after it. So a retry waits for what was sent
-//! after it, and is given up when any of that may have been applied; the client hears of the refusal and
-//! decides. What follows a retry waits for it.
+//! The client protocol promises that a stream's publishes are applied, per shard, in the order in which
+//! they were sent. One peer stream preserves that order, but a refused request that is resent would be
+//! applied after later ones. So a retry waits until the later requests in flight have ended, and is
+//! abandoned if any of them may have been applied; the client then gets the refusal. New requests wait for
+//! the retry.
 //!
 //! It does not send and does not count attempts: that is [`super::forward::Forward`].
 //!
 //! Invariants:
-//! * ORD-1: nothing is sent while an earlier request of the chain waits to be sent again.
-//! * ORD-2: nothing is sent again once a later request of the chain may have been applied, nor while one
-//!   is on its way.
-//! * ORD-3: what is on its way at once goes one way: to one broker, on one stream.
-//! * ORD-4: whatever is held is released or given up as soon as what it waits for has ended.
+//! * ORD-1: nothing is sent while an earlier request of the chain waits to be resent.
+//! * ORD-2: no request is resent while a later one is in flight, or may have been applied.
+//! * ORD-3: all requests in flight at once use one route: one broker and one stream.
+//! * ORD-4: a held request is sent or abandoned as soon as the requests it waits for have ended.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -24,7 +23,7 @@ pub enum Turn {
     Send,
     /// Keep it; [`OrderChain::next_release`] says when.
     Hold,
-    /// A later one may have been applied: end it with the refusal it has.
+    /// A later request may have been applied: fail this one with its last refusal.
     GiveUp,
 }
 
@@ -43,7 +42,7 @@ struct Entry {
     token: u64,
     /// Its place in the order of the stream; entries ascend.
     sequence: u64,
-    /// Where it goes, or went last.
+    /// The route (broker and stream) that the request uses, or used last.
     way: u64,
     state: State,
 }
@@ -77,7 +76,7 @@ impl OrderChain {
         !self.unsent.is_empty()
     }
 
-    /// Whether another request of the chain is on its way, so that `token` has to follow it.
+    /// Whether another request of the chain is in flight, so that `token` must use the same stream.
     pub fn follows_another(&mut self, token: u64) -> bool {
         let own = self.position(token);
         let is_sent = own.is_some_and(|at| self.entries[at].state == State::Sent);
@@ -87,7 +86,7 @@ impl OrderChain {
     /// A new request at the end of the chain: [`Turn::Send`] or [`Turn::Hold`]. `way` names the broker it
     /// would go to.
     pub fn begin(&mut self, token: u64, way: u64) -> Turn {
-        // All that are on their way go the same one.
+        // All requests in flight must use the same route.
         let goes_along = self.entries.back().is_none_or(|last| last.way == way);
         let (state, turn) = match self.unsent.is_empty() && goes_along {
             true => (State::Sent, Turn::Send),
@@ -107,8 +106,8 @@ impl OrderChain {
         turn
     }
 
-    /// Whether a request that is never retried may go `way` without joining the chain. If so, none of
-    /// those in flight is retried behind it.
+    /// Whether a request that is never retried may use route `way` without joining the chain. If so, the
+    /// requests in flight may no longer be retried.
     pub(crate) fn try_bypass(&mut self, way: u64) -> bool {
         let may = self.unsent.is_empty() && self.entries.back().is_none_or(|last| last.way == way);
         if may {
@@ -172,7 +171,7 @@ impl OrderChain {
             let held = overtaken.find(|entry| entry.state == State::Held)?;
             return Some((held.token, Turn::GiveUp));
         }
-        // Only the first that is not sent may be: the others wait for it.
+        // Only the first unsent request can be released, because the others wait for it.
         let at = self.index_of(*self.unsent.first()?)?;
         let may_go = self.entries[at].state == State::Held && self.turn_of(at) == Turn::Send;
         may_go.then(|| {
@@ -188,7 +187,8 @@ impl OrderChain {
         }
         let entry = &self.entries[at];
         let is_first_unsent = self.unsent.first() == Some(&entry.sequence);
-        // All earlier ones are sent then, one way, and whatever else is sent comes later.
+        // If this is the first unsent request, all earlier ones are in flight, so any further sent ones
+        // are later.
         let later_sent = self.sent() > at;
         let goes_along = at == 0 || self.entries[0].way == entry.way;
         match is_first_unsent && goes_along && !later_sent {
@@ -197,7 +197,7 @@ impl OrderChain {
         }
     }
 
-    /// Requests on their way.
+    /// How many requests are in flight.
     fn sent(&self) -> usize {
         self.entries.len() - self.unsent.len()
     }
@@ -262,7 +262,7 @@ mod tests {
         for token in 0..2 {
             chain.on_refused(token);
             assert_eq!(chain.on_retry(token, 0), Turn::Hold);
-            assert_eq!(chain.next_release(), None, "2 is on its way");
+            assert_eq!(chain.next_release(), None, "2 is in flight");
         }
         assert_eq!(chain.begin(3, 0), Turn::Hold);
         chain.on_refused(2);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_that_was_overtaken_is_given_up_and_frees_what_follows() {
+    fn an_overtaken_retry_is_abandoned_and_releases_later_batches() {
         for may_be_applied in [true, false] {
             let mut chain = OrderChain::default();
             chain.begin(0, 0);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_another_way_while_something_is_on_its_way() {
+    fn the_route_does_not_change_while_a_batch_is_in_flight() {
         let mut chain = OrderChain::default();
         assert_eq!(chain.begin(0, 7), Turn::Send);
         assert!(!chain.follows_another(0));
@@ -308,7 +308,7 @@ mod tests {
         assert!(chain.follows_another(2));
     }
 
-    /// The rules as they are told, without any index.
+    /// A naive model of the ordering rules, without indexes.
     #[derive(Default)]
     struct Plain {
         entries: Vec<(u64, u64, State, bool)>,

@@ -1,22 +1,22 @@
-//! Decisions without I/O, clocks or randomness.
+//! The broker's protocol logic, as state machines and pure functions without I/O.
 //!
-//! Every machine here takes typed inputs and the time, and returns what must be done; a driver
-//! does it and reports back. Nothing in this module reads a clock ([`MonoTime`] is passed in),
-//! draws a random number (seeds are passed in), touches a socket or a file, or reads a byte of
-//! either wire format. That makes each rule of the protocol a table that a test can walk.
+//! A machine takes typed inputs and the time ([`MonoTime`]), and returns actions; a driver carries them
+//! out and reports back. Nothing here reads a clock or touches a socket or a file, and jitter comes
+//! from seeds that are passed in, so tests and the simulator run the same code as the broker. Network
+//! frames are encoded by `wire`, which some modules here call. The formats of the records in cache,
+//! group and stream logs are defined here. Some input types come from `catalog` and the storage crate.
 //!
-//! * [`outcome`]: how a request can end, and what each end proves.
-//! * [`correlation`]: requests in flight on one connection.
-//! * [`handshake`]: the greeting, both sides.
-//! * [`backoff`], [`peer`]: the life of one link to one peer.
-//! * [`forward`]: the retry table of one forwarded request; [`forward_order`]: the order of a stream's.
-//! * [`ownership`]: what an owner answers before it touches a log.
-//! * [`replication`]: copies of a shard's logs on other brokers.
-//! * [`client_code`], [`client_session`]: what a client is told, and one client's streams.
-//! * [`subscription`]: a subscriber's place in a log.
-//! * [`cache`]: what the logs of a cache shard come to.
-//! * [`group`]: one consumer group of one stream shard.
-//! * [`convert`]: from the internal codec's messages to these machines' inputs.
+//! * [`outcome`], [`correlation`]: the outcomes of peer requests, and matching answers to requests.
+//! * [`handshake`], [`backoff`], [`peer`]: the connection to a peer, from Hello to redial.
+//! * [`forward`], [`forward_order`]: retries and ordering of forwarded requests.
+//! * [`ownership`]: whether this broker may serve a request for a shard.
+//! * [`replication`]: leaders, followers, commit offsets, in-sync replicas and leases.
+//! * [`client_code`], [`client_session`]: client errors, connections and streams.
+//! * [`subscription`], `replay_budget`: a subscriber's position, and the rate of replays.
+//! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
+//! * `agreement`: the time and retention limits that brokers agree on.
+//! * `quota`, `shares`: tenants' quotas, and their fair shares of a core.
+//! * [`convert`]: converts wire messages to these machines' inputs.
 
 pub(crate) mod agreement;
 pub mod backoff;
@@ -38,6 +38,5 @@ pub mod replication;
 pub(crate) mod shares;
 pub(crate) mod stream;
 pub mod subscription;
-mod time;
 
-pub use time::MonoTime;
+pub use crate::time::MonoTime;

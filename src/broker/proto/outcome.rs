@@ -139,7 +139,7 @@ impl Appended {
     }
 }
 
-/// What the one who asked may do about a failure: the client protocol's classes.
+/// How a client may retry after a failure, as the client protocol defines it.
 pub use crate::wire::client::RetryClass;
 
 /// Why a forwarded request surely was not applied.
@@ -156,7 +156,7 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// What the one who asked may do about it.
+    /// How the client may retry after this refusal.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             Self::Peer(error) => match error.code {
@@ -166,7 +166,7 @@ impl Refused {
                 | PeerCode::ProtocolVersion
                 | PeerCode::Malformed
                 | PeerCode::UnsupportedKind => RetryClass::Fatal,
-                // These never become a `Refused`; the class that claims nothing is the safe one.
+                // These codes never become a `Refused`; an unknown outcome is the safe answer.
                 PeerCode::StorageFailed
                 | PeerCode::LogGap
                 | PeerCode::LogConflict

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::MonoTime;
 
 const PERIOD: Duration = Duration::from_millis(10);
-/// Bytes of a period that no core can send.
+/// A budget for one period that is more than any core can send.
 const UNLIMITED: u64 = 64 << 20;
-/// Fewer bytes in a period are too little load to make way for.
+/// If fewer bytes arrive in a period, the load is too light to throttle replays for.
 const QUIET_BYTES: u64 = 16 << 10;
 const LEAST_SHARE: u64 = 16;
 /// What a record costs beyond its payload, in bytes: a small one is read with much of its block.

@@ -70,6 +70,26 @@ impl Pool {
         self.fits(tenant, 1, cap)
     }
 
+    /// [`Self::has_room`] for a limit that one item can overshoot. What other tenants hold beyond their shares is not
+    /// counted, so that they cannot shut this one out.
+    pub fn has_room_despite_overshoot(&self, tenant: Tenant, cap: Cap) -> bool {
+        let own = self.held_by(tenant);
+        let share = |free: usize| free - free.div_ceil(HELD_TO_FREE + 1);
+        self.has_room(tenant, cap) || {
+            let others = self
+                .by_tenant
+                .iter()
+                .enumerate()
+                .filter(|it| it.0 != tenant.0);
+            let mut others: Vec<usize> = others.map(|it| *it.1).filter(|it| *it > 0).collect();
+            others.sort_unstable();
+            let free = others
+                .iter()
+                .rfold(cap.max, |free, held| free - share(free).min(*held));
+            cap.admits(own, cap.max - free + own)
+        }
+    }
+
     /// Whether all of `amount` is within the tenant's share.
     pub fn fits(&self, tenant: Tenant, amount: usize, cap: Cap) -> bool {
         let rest = amount.saturating_sub(1);
@@ -129,17 +149,37 @@ impl<T> Queues<T> {
         self.len == 0
     }
 
+    /// The tenants that have something queued.
+    pub fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
+        self.waiting.iter().copied()
+    }
+
     pub fn holds(&self, Tenant(index): Tenant) -> bool {
         self.len > 0 && self.by_tenant.get(index).is_some_and(|it| !it.is_empty())
     }
 
     pub fn push(&mut self, tenant: Tenant, item: T) {
+        self.count_one_more(tenant).push_back(item);
+    }
+
+    pub fn retain(&mut self, keep: impl Fn(&T) -> bool) {
+        self.by_tenant.iter_mut().for_each(|it| it.retain(&keep));
+        self.waiting.retain(|it| !self.by_tenant[it.0].is_empty());
+        self.len = self.by_tenant.iter().map(VecDeque::len).sum();
+    }
+
+    /// Puts back an item that is not done.
+    pub fn push_front(&mut self, tenant: Tenant, item: T) {
+        self.count_one_more(tenant).push_front(item);
+    }
+
+    fn count_one_more(&mut self, tenant: Tenant) -> &mut VecDeque<T> {
         let queue = entry(&mut self.by_tenant, tenant);
         if queue.is_empty() {
             self.waiting.push_back(tenant);
         }
-        queue.push_back(item);
         self.len += 1;
+        queue
     }
 
     /// The oldest item of the next tenant that `may_go`.
@@ -244,7 +284,9 @@ impl Slices {
     pub fn stop(&mut self, now: Instant) {
         if let Some((tenant, activity, since)) = self.running.take() {
             let spent = &mut self.accounts[tenant.0].spent[activity as usize];
-            *spent = MAX_DEBT.min(*spent + now.saturating_duration_since(since));
+            if now > since {
+                *spent = MAX_DEBT.min(*spent + (now - since));
+            }
         }
     }
 }
@@ -273,6 +315,18 @@ mod tests {
         let taken = [1, 2, 3, 4].map(|it| fill(&mut pool, Tenant(it), cap(true)));
         assert_eq!(taken, [3072, 768, 192, 48]);
         assert_eq!(fill(&mut Pool::default(), A, cap(false)), 4096);
+    }
+
+    #[test]
+    fn an_overshoot_takes_nothing_from_the_next_tenants_share() {
+        let (max, is_shared) = (4096, true);
+        let (mut pool, cap) = (Pool::default(), Cap { max, is_shared });
+        pool.take(A, 5000);
+        assert!(!pool.has_room_despite_overshoot(A, cap));
+        while pool.has_room_despite_overshoot(B, cap) {
+            pool.take(B, 1);
+        }
+        assert_eq!(pool.held_by(B), 768);
     }
 
     #[test]

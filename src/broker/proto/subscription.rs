@@ -7,11 +7,10 @@
 //!
 //! Invariants:
 //! * SUB-1: offsets are delivered in order, each once, without a gap the client is not told of.
-//! * SUB-2: a batch is asked for only when a whole one fits under the bound of the bytes handed to
-//!   the transport and not yet taken by the client; so what is on its way passes the bound by what a
-//!   single record is larger than a batch, never by more.
-//! * SUB-3: nothing at or past the readable end is ever asked for.
-//! * SUB-4: exactly one end, and nothing after it.
+//! * SUB-2: a batch is fetched only when a whole one fits under the limit on bytes in flight. So the
+//!   limit is exceeded only by a single record that is larger than a batch.
+//! * SUB-3: nothing at or past the readable end is ever fetched.
+//! * SUB-4: a subscription ends exactly once, and nothing is sent afterwards.
 
 use std::ops::Range;
 
@@ -42,7 +41,8 @@ pub enum StartRefusal {
         requested: Offset,
         available: Offset,
     },
-    /// Held, and not known to be on a majority since this broker leads; in a moment it may be.
+    /// The offset is stored, but not yet known to be committed under this leader; a retry may
+    /// succeed.
     #[error("offset {requested} cannot be shown yet")]
     NotShownYet { requested: Offset },
 }
@@ -53,7 +53,7 @@ pub struct Readable {
     pub oldest: Offset,
     /// One past the newest.
     pub end: Offset,
-    /// One past the newest that is held, shown or not; at least `end`.
+    /// One past the newest stored record, committed or not; at least `end`.
     pub held_end: Offset,
 }
 
@@ -106,7 +106,7 @@ pub enum SubscriptionStep {
     AwaitRecords,
     /// The client has not taken what it was sent: wait for [`Subscription::on_taken`].
     AwaitRoom,
-    /// A fetch is under way.
+    /// A fetch is in flight.
     AwaitFetch,
     /// The end, reported once; write its frame, if it has one, and finish the event stream.
     Ended(Ended),
@@ -123,14 +123,14 @@ pub enum Delivery {
     Discard,
 }
 
-/// How much may be on its way to one subscriber.
+/// Limits on the bytes in flight to one subscriber.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubscriptionLimits {
     /// Bytes handed to the transport and not yet taken by the client.
     pub in_flight_bytes: usize,
     /// Bytes of one event batch.
     pub batch_bytes: usize,
-    /// Bytes of one event batch while others hold more than all may; then only one is on its way.
+    /// Bytes of one event batch while the subscriber is held back; then only one batch is in flight.
     pub held_back_batch_bytes: usize,
 }
 
@@ -169,10 +169,10 @@ pub struct Subscription {
     skipped: u64,
     readable_end: Offset,
     in_flight_bytes: usize,
-    /// Others hold more than all of them may have on their way.
+    /// The subscribers together exceed their shared limit on bytes in flight.
     held_back: bool,
     fetching: bool,
-    /// Whether the last records came from behind the newest ones.
+    /// Whether the subscriber is catching up on stored records.
     behind: bool,
     times_fallen_behind: u64,
     end: Option<EndReason>,
@@ -242,8 +242,8 @@ impl Subscription {
         self.times_fallen_behind
     }
 
-    /// What to do next. Asking again changes nothing, but for an end, which is reported once, and
-    /// a fetch, which is then under way.
+    /// What to do next. Polling is idempotent, except that an end is reported once and a fetch
+    /// counts as started.
     pub fn poll_step(&mut self) -> SubscriptionStep {
         if let Some(reason) = &self.end {
             if self.end_reported {
@@ -282,18 +282,19 @@ impl Subscription {
         }
     }
 
-    /// Whether another batch may be on its way. One may be in any case: a client that takes what it
-    /// is sent must not wait for others that do not.
+    /// Whether the subscription is ending or has ended.
     pub(crate) fn is_ending(&self) -> bool {
         self.end.is_some()
     }
 
+    /// Whether another batch may be sent. One always may, so that slow clients cannot starve this one.
     fn has_room(&self) -> bool {
         let fits = self.in_flight_bytes + self.limits.batch_bytes <= self.limits.in_flight_bytes;
         self.in_flight_bytes == 0 || fits && !self.held_back
     }
 
-    /// Whether others hold more than all may: then this one has one small batch on its way at most.
+    /// Set while the subscribers together exceed their limit on bytes in flight. This one then has
+    /// at most one small batch in flight.
     pub fn set_held_back(&mut self, held_back: bool) {
         self.held_back = held_back;
     }

@@ -1,8 +1,8 @@
 //! An operator's edits and mix-ups against the real catalog rules: one history for each seed.
 //!
-//! Catalogs are text that goes through the real parser, [`Guard`], pinning and route table. A log is reduced to
-//! its length at its leader, so what is checked is where records are looked for and how
-//! long they are kept (CAT-1 to CAT-4), and that the documented way out brings every shard back.
+//! Catalogs are text that goes through the real parser, [`Guard`], pinning and route table. A log is modelled only
+//! by its length at its leader. So the checks cover which broker serves a shard and which retention applies (CAT-1
+//! to CAT-4), and that the documented remedy for each mistake brings every shard back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,11 +18,11 @@ use crate::home::{expand_in, relative_data_dir};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::MonoTime;
 
-/// The random stream of this history; the cluster of the seed draws from others.
+/// Id of this module's random stream, so that it does not disturb the choices of the seed's cluster.
 const STREAM: u64 = 0xCA7;
 const ACTS: usize = 4;
 const MOST_STEPS: u64 = 8;
-/// Longer than any mistake stands: a step is a second.
+/// The retention grace period. A step takes a second, so every mistake is corrected before it ends.
 const GRACE: Duration = Duration::from_secs(3 * MOST_STEPS);
 const RETENTION_BYTES: u64 = 10_737_418_240;
 
@@ -35,9 +35,10 @@ enum Act {
     SwapDirectories,
     ForeignDirectory,
     HalfWriteRetention,
-    /// No mistake: nobody may be locked out by it.
+    /// A legitimate change, after which no broker may refuse to start.
     RotateKeyAndAuthority,
-    /// No mistake either, with a data directory that begins with `~` or was warned of.
+    /// Also legitimate: a start from another working directory. The data directory begins with `~`, or is a
+    /// relative path that the broker warned of.
     StartElsewhere,
 }
 
@@ -72,7 +73,7 @@ struct Broker {
 struct History {
     choices: Choices,
     now: MonoTime,
-    /// Tells the addresses and keys of two clusters apart.
+    /// Distinguishes the addresses and keys of two clusters.
     site: u64,
     rotations: u64,
     shards: u64,
@@ -148,7 +149,7 @@ impl History {
         self.text = text;
     }
 
-    /// Makes a mistake, lets it stand through reloads and restarts, then takes the way out.
+    /// Makes a mistake, leaves it in place through reloads and restarts, then applies its remedy.
     fn act(&mut self, act: Act, seed: u64) -> Verdict {
         let node = self.choices.index(self.brokers.len());
         match act {
@@ -204,11 +205,11 @@ impl History {
         };
         let mut setting = Path::new(*self.choices.pick(&["~/felix", "felix"]));
         let data = match self.choices.chance(300) {
-            // Made by a release that took `~` for a name.
+            // An older release took `~` literally and created a directory of that name.
             true => home.join(setting),
             false => home.join(expand(setting, &|_| false)),
         };
-        // The operator does what the warning says, but takes `~` for an absolute path.
+        // The operator makes the path absolute if the broker warns of it, and leaves a `~` path alone.
         if !setting.starts_with("~") && relative_data_dir(setting).is_some() {
             setting = &data;
         }
@@ -266,7 +267,7 @@ impl History {
         Ok(())
     }
 
-    /// With the right file and directories every broker runs, and every shard has its one leader.
+    /// Checks that, with the right file and directories, every broker starts and every shard has one leader.
     fn settle(&mut self) -> Verdict {
         for node in 0..self.brokers.len() {
             if let Some(why) = self.read_file(node) {
@@ -284,7 +285,7 @@ impl History {
         }
     }
 
-    /// A reload, or the start of a broker that is down; returns the refusal.
+    /// Reloads the catalog, or starts the broker if it is down. Returns the reason if the broker refuses the file.
     fn read_file(&mut self, node: usize) -> Option<String> {
         let Broker { directory, process } = &mut self.brokers[node];
         let was_up = process.is_some();
@@ -315,7 +316,7 @@ impl History {
         None
     }
 
-    /// The control thread: asks the peers that run, ends grace periods, stores the identity.
+    /// Models the control thread: confirms placement with running peers, ends grace periods, stores the identity.
     fn tick(&mut self, node: usize) {
         let Some(mut process) = self.brokers[node].process.take() else {
             return;
@@ -343,7 +344,7 @@ impl History {
         self.brokers[node].process = Some(process);
     }
 
-    /// One record to every shard that a broker believes it leads; returns how many there were.
+    /// Publishes one record to every shard that a broker believes it leads. Returns the number of records.
     fn publish(&mut self) -> Result<u64, String> {
         let mut served = 0;
         for (node, Broker { directory, process }) in self.brokers.iter_mut().enumerate() {

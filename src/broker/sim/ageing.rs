@@ -12,11 +12,11 @@ use bytes::Bytes;
 use super::disk::{Change, Journal, LogKey, SimLog};
 use super::env::{CoreAt, Env, Fault};
 use super::random::Choices;
-use crate::driver::core::SharedAgreement;
+use crate::shared::SharedAgreement;
 
 const SWEEP_PERIOD_US: u64 = 200_000;
 const ODD_AGE_US: u64 = 100_000;
-/// A broker that takes its time from a peer errs by half a round trip.
+/// Tolerated clock error: a broker that takes its time from a peer can be off by half a round trip.
 const SLACK_US: u64 = 600_000;
 
 #[derive(Debug)]
@@ -27,9 +27,9 @@ pub(super) struct Ageing {
     odd_broker: Option<usize>,
     bad_clock: Option<usize>,
     processes: BTreeMap<usize, Process>,
-    /// When each record of a stream was first appended; `None` if no broker could know the time then.
+    /// True time of each stream record's first append; `None` if its leader's clock was still wrong then.
     appended_us: BTreeMap<(usize, Bytes), Option<u64>>,
-    /// The highest base that a leader of each stream has had.
+    /// The highest log start offset that a leader of each stream has had.
     leaders_base: BTreeMap<usize, u64>,
     swept_us: BTreeMap<(usize, usize), u64>,
 }
@@ -40,12 +40,12 @@ struct Process {
     agreement: Arc<SharedAgreement>,
     epoch: Instant,
     started_wrong: bool,
-    /// It started with a wrong clock, and no peer had corrected it when this turn began.
+    /// The process started with a wrong clock, and no peer had corrected it when this turn began.
     is_misled: bool,
 }
 
 impl Ageing {
-    /// No limits, and right clocks at every start.
+    /// The default: no age limits, and every broker starts with the right time.
     pub fn new(seed: u64) -> Self {
         Self {
             choices: Choices::new(seed, 40),
@@ -83,7 +83,8 @@ impl Env {
         }
     }
 
-    /// What the cores of a process share. The first one to start finds the clock set.
+    /// Returns the state that the cores of a process share. The first core to start sets the wall clock, perhaps
+    /// wrongly.
     pub(super) fn process_of(&mut self, at: CoreAt) -> (Arc<SharedAgreement>, Instant) {
         let ageing = &mut self.ageing;
         let known = ageing.processes.get(&at.node);
@@ -126,7 +127,7 @@ impl Env {
         }
     }
 
-    /// Does what the storage's timer does on a real broker. True if it has queued a trim.
+    /// Trims expired records, as the storage's timer does on a real broker. Returns true if it queued a trim.
     pub(super) fn sweep(&mut self, at: CoreAt, journal: &mut Journal, led: &[usize]) -> bool {
         let stream = |shard| LogKey {
             shard,
@@ -180,7 +181,7 @@ impl Env {
         }
     }
 
-    /// A cache goes by this time, to answer a request or to delete entries.
+    /// I67: checks the time by which a cache answers a request or deletes expired entries against the true time.
     pub(super) fn check_ttl_clock(&mut self, node: usize, now_ms: u64, is_deleting: bool) {
         let true_us = self
             .wall_us(node)
@@ -196,7 +197,7 @@ impl Env {
         }
     }
 
-    /// A monotonic clock may run a quarter too fast.
+    /// The tolerated clock error, plus the lead of the fastest monotonic clock, which may run 25 % too fast.
     fn slack_us(&self) -> u64 {
         let fastest = (0..self.plan.nodes).map(|node| self.clock_us(node)).max();
         SLACK_US + fastest.unwrap_or(0).saturating_sub(self.now_us)

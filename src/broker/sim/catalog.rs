@@ -1,8 +1,7 @@
 //! The catalog of a simulated cluster: shards, assignments, and the files brokers read them from.
 //!
-//! File semantics: each version is one whole file; the operator writes a version to every broker,
-//! which gets it and reads it at its own time, in order or not at all. A generation of a shard has
-//! one leader for all time.
+//! Each version is one whole file. The operator writes it to every broker, and each broker reads it
+//! after its own delay, or skips it. A generation of a shard has one leader for all time.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +16,7 @@ use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::replication::ReplicaView;
 use crate::wire::internal::{ShardRef, Text};
 
-/// Number of the first file that no operator meant.
+/// Version numbers from here on belong to wrong files, which an operator installed by mistake.
 const WRONG: usize = 1 << 32;
 
 /// Who leads and who follows, at one generation.
@@ -29,7 +28,7 @@ pub struct Assignment {
     pub replicas: Vec<usize>,
 }
 
-/// What a `Quorum` or `Leader` publish waits for.
+/// A shard's consistency: whether a publish waits for the leader's disk or for a majority's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledge {
     Leader,
@@ -48,7 +47,7 @@ impl Shard {
         self.id.kind == ShardKind::Cache
     }
 
-    /// The log that acknowledgements are about.
+    /// The log that holds the shard's records or values, as opposed to its companion logs.
     pub fn main_log(&self) -> SimLog {
         match self.id.kind {
             ShardKind::Stream => SimLog::Stream,
@@ -63,7 +62,7 @@ pub struct SimCatalog {
     pub nodes: Vec<NodeId>,
     pub shards: Vec<Shard>,
     versions: Vec<Vec<Assignment>>,
-    /// Files an operator never meant; numbered from [`WRONG`] on.
+    /// Files installed by mistake, numbered from [`WRONG`] on.
     wrong: Vec<Vec<Assignment>>,
     leaders: Vec<BTreeMap<u64, usize>>,
     parsed: BTreeMap<usize, Arc<Catalog>>,
@@ -96,7 +95,7 @@ impl SimCatalog {
         &self.file(version)[shard]
     }
 
-    /// What a file says of all shards.
+    /// The assignments of all shards in a version.
     pub fn file(&self, version: usize) -> &[Assignment] {
         match version.checked_sub(WRONG) {
             None => &self.versions[version],
@@ -104,12 +103,12 @@ impl SimCatalog {
         }
     }
 
-    /// Whether no operator meant that file.
+    /// Whether the version is a file that was installed by mistake.
     pub fn is_wrong(&self, version: usize) -> bool {
         version >= WRONG
     }
 
-    /// Adds a file that is none of the operator's versions.
+    /// Adds a file that is installed by mistake, and returns its version number.
     pub fn add_wrong(&mut self, file: Vec<Assignment>) -> usize {
         self.wrong.push(file);
         WRONG + self.wrong.len() - 1
@@ -158,12 +157,13 @@ impl SimCatalog {
         }
     }
 
-    /// The one leader a generation ever has.
+    /// The leader of a generation, if that generation has been assigned.
     pub fn leader_of(&self, shard: usize, generation: u64) -> Option<usize> {
         self.leaders[shard].get(&generation).copied()
     }
 
-    /// Writes a new version in which one shard has moved on by one generation.
+    /// Adds a version that gives one shard a new assignment at its next generation. Returns the
+    /// version number.
     pub fn assign(&mut self, shard: usize, leader: usize, replicas: Vec<usize>) -> usize {
         let mut next = self.versions[self.newest()].clone();
         let generation = next[shard].generation + 1;
@@ -224,14 +224,14 @@ pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> Shard
     let mut on_core = (0..)
         .map(named)
         .filter(|id| usize::from(core_of(id, cores as u16).0) == index % cores);
-    // Counted from the same names, so that the cache often shares one with a stream.
+    // Streams and caches draw from the same names, so that a cache often has the name of a stream.
     let nth = usize::from(kind == ShardKind::Stream) * (index / cores);
     on_core.nth(nth).expect("names without end")
 }
 
 /// The `index`-th shard of a stream and a cache that share their name.
 pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
-    // The literals are names by construction.
+    // These literals are valid names.
     let ok = "a literal that is a name";
     ShardId {
         kind,

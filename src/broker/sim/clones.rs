@@ -1,7 +1,7 @@
 //! A leader's disk is copied, and the copy started beside it under the same node id.
 //!
-//! A world has one process a node, so this runs beside it: two leader machines and two follower
-//! machines, with requests, answers and writes interleaved by the seed.
+//! A `World` has one process for each node, so this simulation runs separately: two leader and two
+//! follower state machines, whose requests, answers and writes the seed interleaves.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::wire::internal::Payloads;
 
 const GENERATION: Generation = Generation(1);
 const LOG: ReplicaLog = ReplicaLog::Stream;
-/// Time stands still: both followers answer before any wait for them ends.
+/// Time does not advance, so no wait for a follower times out.
 const NOW: MonoTime = MonoTime::ZERO;
 
 struct AnySlot;
@@ -119,7 +119,8 @@ impl Leader {
         Ok(())
     }
 
-    /// One request or one answer arrives; what is committed by then must extend `acked`.
+    /// Delivers one request or one answer, and checks that the committed records agree with
+    /// `acked`.
     fn step(
         &mut self,
         followers: &mut [Follower],
@@ -213,7 +214,8 @@ impl Follower {
     }
 }
 
-/// No offset is acknowledged with two records, and in the end one of the two says why it is closed.
+/// Checks that no offset is acknowledged with two different records, and that one of the two
+/// leaders detects the other and closes.
 pub(super) fn run(seed: u64) -> Result<(), String> {
     let mut choices = Choices::new(seed, 41);
     let [_, followers @ ..] = nodes();

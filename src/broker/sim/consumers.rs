@@ -1,7 +1,7 @@
-//! What the members of consumer groups do: poll, ack, nack, give up, redrive, discard.
+//! The members of consumer groups, which poll, ack, nack, dead-letter, redrive and discard.
 //!
-//! Members are clients of whichever broker owns their shard, as the protocol has it. Once a run
-//! has healed they ack what they are given and poll on until nothing is left.
+//! Members connect to their shard's leader, as the protocol requires. Once faults have stopped,
+//! they ack what they get and poll until nothing is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub fn group_name(group: usize) -> &'static str {
     GROUPS[group]
 }
 
-/// What the members of one group know.
+/// The offsets that the members of one group have claimed, and the dead letters that they know of.
 #[derive(Debug, Default)]
 struct Members {
     held: BTreeSet<u64>,
@@ -88,7 +88,7 @@ fn poll(max_records: usize, wait_ms: u64) -> GroupOp {
 }
 
 impl World {
-    /// The next request of some member of some group.
+    /// Sends a random request to a random group.
     pub(super) fn ask_a_group(&mut self) {
         let streams = self.env.streams_with_groups();
         if streams.is_empty() {
@@ -146,7 +146,7 @@ impl Env {
         self.to_core(1, owner, CoreInput::Group { at, ticket, op });
     }
 
-    /// A member is answered.
+    /// Handles the answer to a member's request.
     pub fn hear_group(
         &mut self,
         owner: CoreAt,
@@ -204,12 +204,12 @@ impl Env {
         }
     }
 
-    /// The run has healed: what was given is acked, and more is asked for.
+    /// After faults have stopped: settles the delivered records and polls for more.
     fn drain_on(&mut self, owner: CoreAt, at: GroupAt, offsets: Vec<u64>) {
         if offsets.is_empty() {
             return;
         }
-        // One of them goes the long way, so that all three logs of the shard get last words.
+        // Dead-letter the first record, so that all three logs of the shard get a final write.
         for (nth, offset) in offsets.into_iter().enumerate() {
             let op = match nth {
                 0 => GroupOp::DeadLetter { offset },

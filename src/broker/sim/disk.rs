@@ -1,6 +1,6 @@
-//! One core's disk: the real storage machine, and what its logs should hold.
+//! One core's disk: the real storage state machine, and a model of what its logs should hold.
 //!
-//! Every change goes to the machine (`SimStorage`) and to a plain image of its log. The checkers read the
+//! Every change goes to the machine (`SimStorage`) and to a plain in-memory image of its log. The checkers read the
 //! images; whatever the machine reads or recovers is compared with them here.
 
 mod machine;
@@ -22,7 +22,7 @@ pub(crate) use machine::SimStorage;
 /// Token of the changes that retention makes; the event loop gets no completion for them.
 pub(crate) const TRIM_TOKEN: u64 = u64::MAX;
 
-/// Log, offset, most bytes and ticket of each.
+/// Pending reads: the log, offset, byte limit and ticket of each.
 pub(super) type Reads = Vec<(storage_uring::LogRef, u64, usize, u64)>;
 
 #[derive(Debug, Clone)]
@@ -30,9 +30,9 @@ struct Operation {
     key: LogKey,
     change: Change,
     token: u64,
-    /// Of an append by the event loop.
+    /// The timestamp, if this is an append by the event loop.
     time_us: Option<u64>,
-    /// Of an append: the index of a record, and its label. The images hold none.
+    /// An append's record labels, by index of the record. The images do not model labels.
     labels: Vec<(usize, Vec<u8>)>,
 }
 
@@ -49,7 +49,7 @@ impl Operation {
     }
 }
 
-/// An operation that is over.
+/// An operation that has completed or failed.
 #[derive(Debug)]
 pub struct Done {
     pub key: LogKey,
@@ -58,35 +58,35 @@ pub struct Done {
     pub is_ok: bool,
 }
 
-/// Why an operation was not taken.
+/// Why the storage refused an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// A write or sync failed since the process started.
     Failed,
     DiskFull,
-    /// The log is damaged and takes nothing but its new beginning.
+    /// The log is damaged and accepts only a `Change::Place`, which starts its rebuild.
     Damaged,
 }
 
-/// How the commit group under way will end.
+/// How the commit group in flight will end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupEnd {
     Synced,
-    /// The write or its sync failed; what reached the disk is anybody's guess.
+    /// The write or its sync failed; any part of it may have reached the disk.
     Failed,
 }
 
-/// One core's journal.
+/// One core's storage, with images of its logs as they are on disk and as the process sees them.
 #[derive(Debug, Default)]
 pub struct Journal {
     storage: SimStorage,
     disk: BTreeMap<LogKey, LogImage>,
-    /// What the process sees; missing entries fall back to the disk. Gone with the process.
+    /// The logs including pending changes; a missing entry equals the one in `disk`. Cleared by a restart.
     seen: BTreeMap<LogKey, LogImage>,
     pending: VecDeque<Operation>,
     /// Operations that failed; the next recovery may find some of them.
     failed: Vec<Operation>,
-    /// Logs whose bytes have rotted.
+    /// Logs whose bytes on disk were corrupted.
     damaged: BTreeSet<LogKey>,
 }
 
@@ -108,17 +108,17 @@ impl Journal {
         }
     }
 
-    /// One past the last record this process may call durable.
+    /// The end offset of the durable records, lowered by any pending truncation or rebuild.
     pub fn durable_tail(&self, key: LogKey) -> u64 {
         let tail = self.disk.get(&key).map_or(0, LogImage::tail);
         let of_log = self.pending.iter().filter(|o| o.key == key);
         of_log.map(|o| lowest_kept(&o.change)).fold(tail, u64::min)
     }
 
-    /// A log is replaced while nobody runs.
+    /// Replaces a log while the broker is stopped, as a restore from a backup does.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
-        // Written again, a log loses the generations that end at its base.
+        // Rewriting a log drops the history entries that end at its start offset, so the images must too.
         for image in self.disk.values_mut().filter(|image| image.exists) {
             image.apply(&Change::RaiseBase { base: image.base });
         }
@@ -130,24 +130,24 @@ impl Journal {
         self.recover(|| false);
     }
 
-    /// The bytes of a log rot while nobody runs.
+    /// Corrupts a record of a log while the broker is stopped.
     pub fn damage(&mut self, key: LogKey) {
         self.damaged.insert(key);
         self.storage.disk().corrupt(key);
         self.recover(|| false);
     }
 
-    /// The same for these very bytes of it.
+    /// Corrupts a log while the broker is stopped, by flipping a bit where `bytes` occur on the disk.
     pub(super) fn damage_bytes(&mut self, key: LogKey, bytes: &[u8]) {
         self.damaged.insert(key);
         self.storage.disk().flip_bit(bytes);
         self.recover(|| false);
     }
 
-    /// Whether recovery refused the log and nothing has made it begin anew since.
+    /// Whether recovery found the log damaged and no rebuild has started since.
     pub fn is_damaged(&self, key: LogKey) -> bool {
-        let begins_anew = |o: &Operation| o.key == key && matches!(o.change, Change::Place { .. });
-        self.damaged.contains(&key) && !self.pending.iter().any(begins_anew)
+        let is_rebuild = |o: &Operation| o.key == key && matches!(o.change, Change::Place { .. });
+        self.damaged.contains(&key) && !self.pending.iter().any(is_rebuild)
     }
 
     pub fn has_failed(&self) -> bool {
@@ -156,7 +156,7 @@ impl Journal {
 
     /// Whether a change of this log has failed since the process started.
     pub fn has_failed_log(&self, key: LogKey) -> bool {
-        // A trim promises nothing to anybody.
+        // A failed trim does not affect any acknowledgement.
         let mut of_log = self.failed.iter().filter(|o| o.key == key);
         of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
     }
@@ -166,15 +166,17 @@ impl Journal {
         self.pending.iter().any(|operation| operation.key == key)
     }
 
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn group_is_under_way(&self) -> bool {
         self.storage.disk().is_writing
     }
 
-    /// Takes a change; its end comes with a commit group.
+    /// Queues a change, which completes with a later commit group.
     pub fn submit(
         &mut self,
         key: LogKey,
@@ -201,7 +203,7 @@ impl Journal {
         self.storage.disk().start_writes()
     }
 
-    /// The group in flight has ended.
+    /// Ends the commit group in flight, and returns its operations.
     pub fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
         match end {
             GroupEnd::Synced => self.storage.disk().finish_writes(choices.chance(20)),
@@ -236,17 +238,17 @@ impl Journal {
         self.storage.disk().is_full = is_full;
     }
 
-    /// The offset from which the event loop forbids retention to trim.
+    /// The offset at which the event loop stops retention from trimming.
     pub(crate) fn retention_bound(&self, key: LogKey) -> u64 {
         self.storage.disk().retention_bound(key)
     }
 
-    /// How far the age limit lets a log go, by the time that the event loop has given the storage.
+    /// The offset below which records exceed the age limit, by the time that the event loop has given the storage.
     pub(crate) fn expired_below(&mut self, key: LogKey) -> u64 {
         self.storage.disk().expired_below(key)
     }
 
-    /// The limits let the records below `end` go; the event loop may still hold them back.
+    /// Notes that the retention limits allow a trim to `end`. The event loop may still hold the records back.
     pub(crate) fn note_due(&mut self, key: LogKey, end: u64) {
         self.storage.disk().note_due(key, end);
     }
@@ -303,7 +305,8 @@ impl Journal {
             })
     }
 
-    /// Brings the images up to date with the machine, or only up to and including that change.
+    /// Applies the machine's queued and completed operations to the images. With `one_change`, stops after the
+    /// first queued one.
     pub(super) fn replay(&mut self, one_change: bool) -> Vec<Done> {
         let mut ended = Vec::new();
         let storage = self.storage.clone();
@@ -426,7 +429,7 @@ impl Journal {
                     format_args!("{key:?} is recovered as {found:?}, not {image:?}"),
                 );
             };
-            // The first change that a damaged log takes is the one that rebuilds it.
+            // The first change that a damaged log accepts is the one that rebuilds it.
             self.damaged.remove(&key);
             self.disk.entry(key).or_default().apply(&change);
         }
@@ -445,7 +448,7 @@ fn state_difference(found: &LogImage, expected: &LogImage) -> Option<u8> {
         .find_map(|(invariant, differs)| differs.then_some(invariant))
 }
 
-/// One past the last old record a change leaves in place.
+/// The offset from which a change removes existing records; `u64::MAX` if it removes none from the end.
 fn lowest_kept(change: &Change) -> u64 {
     match change {
         Change::Truncate { to } => *to,
@@ -457,7 +460,7 @@ fn lowest_kept(change: &Change) -> u64 {
     }
 }
 
-/// A log as its process sees it; one that was never made reads as empty from 0.
+/// A log as its process sees it. A log that does not exist reads as empty at offset 0.
 #[derive(Debug, Clone, Copy)]
 pub struct LogImageRef<'a>(Option<&'a LogImage>);
 
@@ -563,7 +566,7 @@ mod tests {
         assert_eq!(journal.submit(KEY, place.clone(), 2, false), Ok(()));
         assert!(!journal.is_damaged(KEY));
         journal.crash(&mut choices);
-        assert!(journal.is_damaged(KEY), "nothing of it was under way");
+        assert!(journal.is_damaged(KEY), "nothing of it was in flight");
         assert_eq!(journal.submit(KEY, place, 3, false), Ok(()));
         assert_eq!(journal.submit(KEY, accept, 4, false), Ok(()));
         journal.start_group(8);

@@ -1,4 +1,5 @@
-//! What all simulated brokers share: time, chance, the network, the catalog, the judge.
+//! The state that all simulated brokers share: time, randomness, the network, the catalog and the
+//! checker.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +16,16 @@ use super::reports::{Draft, Reports};
 use super::subscribers::SubscriberEvent;
 use super::trace::Trace;
 
-/// One core of one life of a broker.
+/// Identifies one core of one process of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CoreAt {
     pub node: usize,
     pub core: usize,
-    /// Grows with each start of the process; events of an earlier life mean nothing.
+    /// Rises with each start of the process. Events for an earlier incarnation are dropped.
     pub incarnation: u32,
 }
 
-/// What happens next.
+/// An event in the simulator's queue.
 #[derive(Debug)]
 pub enum Event {
     Network(NetworkEvent),
@@ -32,19 +33,19 @@ pub enum Event {
         at: CoreAt,
         input: CoreInput,
     },
-    /// A new catalog file lies on a broker's disk.
+    /// A new catalog file arrives on a broker's disk.
     FileArrives {
         node: usize,
         version: usize,
     },
-    /// A broker looks at its catalog file.
+    /// A broker reads its catalog file.
     ReadFile {
         node: usize,
         incarnation: u32,
     },
     /// A client sends its next request.
     Request,
-    /// A member of a consumer group does.
+    /// A member of a consumer group sends its next request.
     GroupRequest,
     Subscriber(SubscriberEvent),
     /// The next fault of the plan.
@@ -55,7 +56,7 @@ pub enum Event {
     Resume {
         node: usize,
     },
-    /// A broker's speed and space come back.
+    /// A broker's slow network, slow disk or full disk returns to normal.
     Mend {
         node: usize,
     },
@@ -64,17 +65,17 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// A leader's report is before the engine.
+    /// A leader's report reaches the catalog engine.
     Report {
         at: CoreAt,
         shard: usize,
         draft: Draft,
     },
-    /// A catalog file that must not be followed lies on a broker's disk for a moment.
+    /// An invalid catalog file is on a broker's disk for a moment.
     WrongFile {
         node: usize,
     },
-    /// The next step of an arranged row of leaders.
+    /// The next step of the scripted leader changes in `figure_eight`.
     FigureEight,
     Promote(Replacement),
     /// The operator restarts a broker whose disk has failed.
@@ -84,14 +85,14 @@ pub enum Event {
     },
     /// One more write to every log of every replicated shard, so that idle copies settle.
     LastWords,
-    /// From here on nothing is injected any more.
+    /// Fault injection stops.
     Heal,
-    /// The operator looks at what is halted, and a disk may be lost.
+    /// The operator deals with halted replicas, and a disk may be lost.
     Incident,
     Etcd(super::etcd::EtcdEvent),
 }
 
-/// Faults, as they are counted.
+/// The kinds of fault and operator action that a run counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
     DialFailed,
@@ -131,7 +132,7 @@ pub enum Fault {
     GenerationRaised,
     RaisedBase,
     FigureEight,
-    /// The last look at the logs of such a row of leaders.
+    /// The last promotion of a figure-eight sequence was reached.
     FigureEightEnded,
     DamagedCopy,
     WrongFile,
@@ -242,7 +243,7 @@ pub struct Plan {
     pub bad_credential_per_mille: u64,
     pub stale_view_per_mille: u64,
     pub lane_capacity: usize,
-    /// Brokers from before the authorized kinds.
+    /// Which brokers model an old release, without the message kinds that carry a credential.
     pub legacy_nodes: Vec<bool>,
     pub sync_us: u64,
 }
@@ -264,27 +265,28 @@ pub struct Env {
     pub(super) wiretap: super::scenarios::Wiretap,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
-    /// The life each broker is in; `None` while it is down.
+    /// The current incarnation of each broker; `None` while it is down.
     pub incarnation: Vec<Option<u32>>,
-    /// 1 for a broker of usual speed.
+    /// Factor on each broker's network latency; normally 1.
     pub slow_factor: Vec<u64>,
     pub disk_factor: Vec<u64>,
     pub disk_is_full: Vec<bool>,
-    /// The next commit group of a broker fails.
+    /// The fault with which each broker's next commit group fails, if any.
     pub next_group_fails: Vec<Option<Fault>>,
-    /// A broker dies at its disk after so many commit groups.
+    /// For each broker, a planned crash: after how many commit groups, and at which point of the
+    /// write.
     pub disk_crash: Vec<Option<(u64, DiskCrash)>>,
-    /// Processes each broker has had.
+    /// How often each broker has been started.
     pub lives: Vec<u32>,
-    /// Messages on the lane from one core of a broker to another.
+    /// Messages in each cross-core queue, by (node, sending core, receiving core).
     pub lane_load: BTreeMap<(usize, usize, usize), usize>,
-    /// When the last message on a lane arrives.
+    /// When the last message in each of those queues arrives.
     pub lane_ready_us: BTreeMap<(usize, usize, usize), u64>,
     /// Steps of each broker's wall clock so far, microseconds.
     pub wall_offset_us: Vec<i64>,
-    /// False once the run heals.
+    /// False once faults have stopped.
     pub may_inject: bool,
-    /// A disk event asked for a crash of this broker.
+    /// The broker that crashes after the current input, because of a planned crash at its disk.
     pub crash_wanted: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! What goes wrong, when, and how it is mended again.
+//! Chooses, injects and ends faults.
 
 use super::catalog::Acknowledge;
 use super::core::logs_of_shard;
@@ -12,12 +12,12 @@ use super::world::World;
 /// Longest span a fault lasts; longer than every timeout of a link.
 const LONGEST_US: u64 = 6_000_000;
 
-/// How a broker's process is to die at its disk.
+/// The point of a disk write at which a broker crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskCrash {
-    /// With the commit group under way.
+    /// While the commit group is being written.
     AtWrite,
-    /// With the group synced and nobody told.
+    /// After the sync, before any completion is delivered.
     AtSync,
 }
 
@@ -65,7 +65,7 @@ impl Env {
         true
     }
 
-    /// While a companion log is compacted, its leader is lost, or a follower's disk is full for a moment.
+    /// During a compaction of a companion log, sometimes loses the leader, or fills a follower's disk for a moment.
     pub(super) fn disturb_compaction(&mut self, leader: usize, key: LogKey) {
         if self.catalog.is_replicated(key.shard) && self.random.heirs.chance(100) {
             self.maybe_lose_the_leader(leader, key);
@@ -114,7 +114,7 @@ impl Env {
 }
 
 impl World {
-    /// One fault, drawn.
+    /// Injects one random fault.
     pub fn strike(&mut self) {
         let nodes = self.env.plan.nodes;
         let node = self.env.random.faults.index(nodes);
@@ -188,8 +188,8 @@ impl World {
         }
     }
 
-    /// Retention on one member of a replicated stream: never past what a majority is known to hold
-    /// where that is what acknowledgements mean.
+    /// Trims the stream on one random replica. A `Quorum` shard is trimmed only as far as a majority is known to
+    /// hold it.
     pub(super) fn trim_a_log(&mut self, shard: usize) {
         if self.env.catalog.shards[shard].is_cache() || !self.env.catalog.is_replicated(shard) {
             return;
@@ -217,7 +217,7 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // No broker can know that much; safe all the same, and further than brokers go in large sets.
+            // The checker's commit offset is safe too, and goes further than a follower in a large set can know.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self
@@ -234,8 +234,8 @@ impl World {
         self.core_input(at, CoreInput::Trim { key, base });
     }
 
-    /// A broker that starts finds one copy of a shard damaged. Of each shard one at a time, and never its leader's:
-    /// more is the loss of a majority's disks.
+    /// Sometimes corrupts a log of a broker that is starting. It picks only followers, and one replica of a shard
+    /// at a time, because more could lose a majority.
     pub fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
         if !self.env.may_inject || !self.env.random.faults.chance(80) {
             return;
@@ -262,7 +262,7 @@ impl World {
         self.mending.insert(shard, (node, key, counted_for));
     }
 
-    /// Whether no copy of the shard is less than what it was counted for.
+    /// Whether every damaged or restored replica of the shard again holds all that it had confirmed.
     pub fn mended(&mut self, shard: usize) -> bool {
         if (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node)) {
             return false;
@@ -298,7 +298,7 @@ impl World {
         self.env.queue.push(at_us, Event::Mend { node });
     }
 
-    /// Speed and space come back.
+    /// Ends a broker's slow network, slow disk and full disk.
     pub fn mend(&mut self, node: usize) {
         self.env.disk_factor[node] = 1;
         self.env.slow_factor[node] = 1;

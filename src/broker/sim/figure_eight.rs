@@ -1,24 +1,29 @@
-//! Three leaders in a row, of which the middle one leaves a record that nobody else has (scenario N1).
+//! Scripts figure 8 of the Raft paper: three leaders in a row, of which the second writes a record that no other
+//! replica gets.
 //!
-//! Chance alone hardly ever comes to it: it takes five members, a first leader whose record one other holds,
-//! a second leader who lacks it and writes another in its place, a third who inherited the first record,
-//! brings it to a majority and writes nothing, and a fourth look at the logs that meets the second's and, of
-//! that majority, only the member that had held the first record already and so labelled nothing anew.
-//! The operator keeps its rule all the time; only which logs can be reached is arranged.
+//! Random faults hardly ever produce it. It takes five replicas and these steps:
+//!
+//! 1. The first leader writes a record that only one follower gets.
+//! 2. The second leader lacks that record, and writes another at its offset.
+//! 3. The third leader has the first record, ships it to a majority, and writes nothing.
+//! 4. The operator then reaches the second leader and, of that majority, only the replica that had the record
+//!    already and so has no history entry for the third generation.
+//!
+//! The operator follows the documented rule throughout. The script only chooses which replicas it can reach.
 
 use super::core::CoreInput;
 use super::env::{Event, Fault};
 use super::operator::Replacement;
 use super::world::World;
 
-/// Members it takes: two for the first record, two beside whom the second is written, one to spare.
+/// Replicas needed: two that hold the first record, and a majority without them for the second leader.
 pub const MEMBERS: usize = 5;
-/// How long cuts last: longer than the step they are for.
+/// Duration of a partition; longer than the step that needs it.
 const CUT_US: u64 = 4_000_000;
-/// How often a step is looked at before the scenario is given up.
+/// How often a step is polled before the script is abandoned.
 const MOST_LOOKS: u32 = 250;
 
-/// The scenario under way.
+/// The state of the running script.
 #[derive(Debug, Clone)]
 pub struct FigureEight {
     shard: usize,
@@ -28,13 +33,13 @@ pub struct FigureEight {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The first leader and one other are cut off and take a write.
+    /// The first leader and one follower are partitioned from the rest, and take a write.
     Apart { first: usize, with: usize },
-    /// The second leader, none of the two, is to open.
+    /// Waiting for the second leader, which is neither of those two, to open.
     Second { apart: [usize; 2], second: usize },
-    /// It is alone and takes writes.
+    /// The second leader is isolated and takes writes.
     Alone { apart: [usize; 2], second: usize },
-    /// The third leader, one of the two, is to open; of it these never hear.
+    /// Waiting for the third leader, one of the first two, to open. The `unaware` replicas are cut off from it.
     Third {
         third: usize,
         other: usize,
@@ -43,7 +48,7 @@ enum Step {
 }
 
 impl World {
-    /// Begins it, if the cluster is whole and nothing else is under way with the shard.
+    /// Starts the script if all five replicas are up and no move or repair of the shard is in progress.
     pub fn begin_figure_eight(&mut self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard).clone();
         let is_whole = current
@@ -65,7 +70,7 @@ impl World {
         true
     }
 
-    /// The next step.
+    /// Advances the script by one step, or polls again.
     pub fn on_figure_eight(&mut self) {
         let Some(FigureEight { shard, step, looks }) = self.figure_eight.take() else {
             return;
@@ -87,7 +92,7 @@ impl World {
                     return self.look_again(shard, step, looks);
                 }
                 self.part(shard, &[second]);
-                // More than the first leader wrote, mostly: a shorter log is not promoted.
+                // Usually write more than the first leader did, because a shorter log is not promoted.
                 self.write_at(shard, second);
                 self.write_at(shard, second);
                 self.go_on(shard, Step::Alone { apart, second }, 150_000);
@@ -110,12 +115,13 @@ impl World {
                 self.env.count_fault(Fault::FigureEightEnded);
                 self.replace_seeing(shard, third, &[second, late, other]);
             }
-            // Somebody else has replaced the leader meanwhile.
+            // Another fault has replaced the leader meanwhile, which ends the script.
             Step::Apart { .. } | Step::Second { .. } | Step::Alone { .. } | Step::Third { .. } => {}
         }
     }
 
-    /// One of the two that hold the first record leads third, and meets all but the second leader and one more.
+    /// Promotes one of the two holders of the first record, and cuts it off from the second leader and one more
+    /// replica.
     fn third_leader(&mut self, shard: usize, apart: [usize; 2], second: usize) {
         let seen = self.others(shard, &[second]);
         let Some(third) = self.replace_seeing(shard, second, &seen) else {
@@ -153,13 +159,13 @@ impl World {
         }
     }
 
-    /// Holders of the shard but these.
+    /// The shard's replicas, except those in `but`.
     fn others(&self, shard: usize, but: &[usize]) -> Vec<usize> {
         let holders = self.env.catalog.current(shard).replicas.iter().copied();
         holders.filter(|node| !but.contains(node)).collect()
     }
 
-    /// For a while, the only cut is between these and all others.
+    /// Replaces all cuts by a temporary partition between `group` and the other replicas.
     fn part(&mut self, shard: usize, group: &[usize]) {
         self.env.heal_cuts();
         for outside in self.others(shard, group) {
@@ -170,7 +176,7 @@ impl World {
         }
     }
 
-    /// Somebody writes to the shard at its leader.
+    /// Sends writes for the shard to the broker `node`.
     fn write_at(&mut self, shard: usize, node: usize) {
         let Some(at) = self.core_at(node, 0).filter(|_| self.has_bursts) else {
             return;
@@ -181,7 +187,7 @@ impl World {
         }
     }
 
-    /// Takes the leader down and replaces it by what these logs say; the new one, if there is one.
+    /// Stops the leader and promotes a replica by comparing the logs of `seen`. Returns the new leader, if any.
     fn replace_seeing(&mut self, shard: usize, old: usize, seen: &[usize]) -> Option<usize> {
         if self.held[old] {
             return None;

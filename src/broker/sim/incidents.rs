@@ -1,7 +1,7 @@
-//! Disks that are lost or restored from a backup, leaders that are named without a look at their
-//! logs, and the operator who then does what `/replication/halted` says.
+//! Lost disks, disks restored from a backup, and leaders that are named without comparing the replicas. The
+//! operator then applies the remedies that `/replication/halted` lists.
 //!
-//! One incident of a shard at a time: more is the loss of a majority's disks.
+//! A shard has one incident at a time, because more could lose a majority's disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,9 +21,9 @@ const LOOK_GAP_US: u64 = 700_000;
 pub(super) struct Incidents {
     choices: Choices,
     is_on: bool,
-    /// The logs of a shard on a broker, some time ago.
+    /// Earlier images of a shard's logs, by (shard, node).
     backups: BTreeMap<(usize, usize), Vec<LogImage>>,
-    /// Shards that have not opened since their leader became doubtful.
+    /// Shards that have not opened since their leader lost records or was named without a comparison.
     pub unsettled: BTreeSet<usize>,
     /// The replica of each shard that was last damaged or restored.
     pub spoiled: BTreeMap<usize, usize>,
@@ -106,8 +106,8 @@ impl World {
             .collect()
     }
 
-    /// A broker comes back with `left` of a shard. Each of the others holds more, so that no
-    /// majority is without a witness: without one nobody could know.
+    /// Restarts a broker with only the logs `left` of a shard. Does nothing unless every replica now holds more
+    /// than that, because a loss that no reachable replica can witness is undetectable.
     fn lose(&mut self, shard: usize, node: usize, left: Vec<LogImage>, fault: Fault) {
         let current = self.env.catalog.current(shard).clone();
         let is_witness = |other: &usize| {
@@ -161,14 +161,14 @@ impl World {
         self.distribute(version);
     }
 
-    /// `log delete`.
+    /// Deletes a broker's replica of a shard, as `felix-uring log delete` does.
     fn delete_replica(&mut self, shard: usize, node: usize) {
         self.env.judge.count("replicas_deleted", 1);
         let nothing = vec![LogImage::default(); self.images(shard, node).len()];
         self.replace_logs(shard, node, nothing);
     }
 
-    /// Does what the leaders' lists of halted replicas say. True when there was something to do.
+    /// Applies the remedies for the replicas that leaders list as halted. Returns true if there was one to apply.
     pub(super) fn follow_remedies(&mut self) -> bool {
         let mut has_acted = false;
         for shard in 0..self.env.catalog.shards.len() {
@@ -179,7 +179,8 @@ impl World {
             let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
             halts.retain(|halt| halt.generation.0 == current.generation);
             if self.env.etcd.is_on {
-                // Only a conflict within a generation needs the operator there, and only faulty peers have one.
+                // With etcd the operator is needed only for a conflict within a generation, which takes a faulty
+                // peer.
                 let has_lied = self.env.faults.contains_key(&Fault::FalseConflict);
                 halts.retain(|halt| has_lied && halt.reason == HaltReason::Diverged);
             }
@@ -189,19 +190,36 @@ impl World {
                 let keys = logs_of_shard(&world.env, shard);
                 !keys.iter().any(|key| journal.is_damaged(*key))
             };
-            // A broker refuses to lead with a damaged log, and its status says to let a replica lead.
+            // A broker refuses to lead with a damaged log, and its status advises naming another replica.
             let is_stuck = !self.env.may_inject
                 && !self.env.etcd.is_on
                 && !is_whole(self, current.leader)
                 && current.replicas.iter().any(|node| is_whole(self, *node));
             if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
-                // When leader after leader is refused, the damaged or restored replica has to go.
+                // When every replica is refused as leader in turn, delete the damaged or restored one.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
-                if self.incidents.refusals > 8 {
-                    if let Some(node) = self.incidents.spoiled.remove(&shard) {
-                        self.delete_replica(shard, node);
-                    }
+                // The best of the others must lead by then: a lagging one could open with the emptied replica as its
+                // majority.
+                let merit = |node| (is_whole(self, node), self.images(shard, node)[0].rank());
+                let may_delete = |spoiled: &usize| {
+                    let mut others = current.replicas.iter().filter(|node| *node != spoiled);
+                    self.incidents.refusals > 7
+                        && *spoiled != current.leader
+                        && others.all(|node| merit(*node) <= merit(current.leader))
+                };
+                has_acted = true;
+                if let Some(node) = self
+                    .incidents
+                    .spoiled
+                    .get(&shard)
+                    .copied()
+                    .filter(may_delete)
+                {
+                    self.incidents.spoiled.remove(&shard);
+                    self.delete_replica(shard, node);
+                    self.name_leader(shard, current.leader);
+                    continue;
                 }
                 let rank = |node: &&usize| {
                     let main = &self.images(shard, **node)[0];
@@ -218,11 +236,11 @@ impl World {
                 };
                 let best = current.replicas.iter().max_by_key(rank);
                 let best = *best.unwrap_or(&current.leader);
-                // A leader that opens after all would refill an empty replica.
+                // While faults go on, do not name an empty replica: the current leader may still open and refill
+                // it.
                 if !self.env.may_inject || !self.images(shard, best)[0].records.is_empty() {
                     self.name_leader(shard, best);
                 }
-                has_acted = true;
             } else if let Some(halt) =
                 with(HaltReason::Diverged).filter(|_| self.has_looked_again())
             {

@@ -4,18 +4,18 @@ use bytes::Bytes;
 
 use crate::wire::internal::ReplicaLog;
 
-/// Entries a history may have; the oldest go first.
+/// The most entries in a generation history; the oldest are dropped first.
 pub const HISTORY_BOUND: usize = 1024;
 
 /// One log of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogKey {
-    /// The shard's place in the simulated catalog.
+    /// The shard's index in the simulated catalog.
     pub shard: usize,
     pub log: SimLog,
 }
 
-/// [`ReplicaLog`] with an order, for maps whose order is the same in every run.
+/// [`ReplicaLog`] with `Ord`, so that maps keyed by it iterate in the same order in every run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SimLog {
     Stream,
@@ -36,7 +36,7 @@ impl SimLog {
         }
     }
 
-    /// Whether acknowledgements of the shard are about this log.
+    /// Whether this is a shard's main log, and not a companion log.
     pub fn is_main(self) -> bool {
         matches!(self, Self::Stream | Self::Cache)
     }
@@ -52,25 +52,25 @@ impl SimLog {
     }
 }
 
-/// One leadership in a log's history.
+/// An entry of a log's generation history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Began {
     pub generation: u64,
     pub start: u64,
-    /// The leader's place in the simulated catalog.
+    /// The leader's index in the simulated catalog.
     pub leader: usize,
 }
 
 /// A log's records and state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogImage {
-    /// Whether anything ever made it exist.
+    /// Whether any change has ever been applied to the log.
     pub exists: bool,
     pub base: u64,
     pub records: Vec<Bytes>,
-    /// The generation each record was appended under, as its process said.
+    /// The generation with which each record was appended.
     pub generations: Vec<u64>,
-    /// A: never falls.
+    /// The highest accepted generation, which never falls.
     pub accepted: u64,
     pub history: Vec<Began>,
 }
@@ -84,13 +84,13 @@ impl LogImage {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
-    /// Greatest history generation and tail: what an operator compares.
+    /// The newest generation in the history, and the end offset. An operator compares these to choose a leader.
     pub fn rank(&self) -> (u64, u64) {
         let generation = self.history.last().map_or(0, |entry| entry.generation);
         (generation, self.tail())
     }
 
-    /// The changes that make this image out of nothing.
+    /// The changes that build this image from an empty log.
     pub(super) fn changes(&self) -> Vec<Change> {
         let oldest = self
             .history
@@ -120,7 +120,6 @@ impl LogImage {
         changes
     }
 
-    /// Makes the change.
     pub fn apply(&mut self, change: &Change) {
         self.exists = true;
         match change {
@@ -204,7 +203,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The parts of a change that reach the disk whole or not at all: a batch may be torn between two records.
+    /// Splits a change into the parts that reach the disk atomically: a crash may tear a batch between two records.
     pub(super) fn steps(&self) -> Vec<Self> {
         let Self::Append {
             generation,

@@ -1,8 +1,7 @@
-//! Catalog files that must not be followed: an operator's mistakes, and what a running broker makes of them.
+//! Invalid catalog files that an operator installs by mistake, and which a running broker must refuse.
 //!
-//! The decision is the real one: both files are written as a broker reads them, parsed, and compared by
-//! [`check_transition`] and [`check_accepted`]. A broker that follows one tells its cores, and the judge sees
-//! what they are told.
+//! The real code decides: both files are written as TOML, parsed, and compared by [`check_transition`] and
+//! [`check_accepted`]. If a broker accepts the file, its cores get it and the checker reports a violation.
 
 use super::catalog::Assignment;
 use super::core::{logs_of_shard, CoreInput};
@@ -11,10 +10,10 @@ use super::world::World;
 use crate::catalog::{check_accepted, check_transition};
 use crate::ids::{Generation, ShardId};
 
-/// The runs with such files, in 1000, and how many each has at most.
+/// The share of runs with such files, in thousandths, and the most files in one run.
 const RUNS_PER_MILLE: u64 = 250;
 const MOST: u64 = 3;
-/// When the last of them may come.
+/// The latest time at which such a file arrives.
 const LATEST_US: u64 = 6_000_000;
 
 /// What is wrong with a file.
@@ -22,9 +21,9 @@ const LATEST_US: u64 = 6_000_000;
 enum Mistake {
     /// A shard has another leader, at the same generation.
     AnotherLeader,
-    /// A shard has other holders, at the same generation.
+    /// A shard has another replica set, at the same generation.
     OtherHolders,
-    /// A file of some time ago is put back.
+    /// An older version of the file is put back.
     Older,
 }
 
@@ -42,7 +41,7 @@ impl World {
         }
     }
 
-    /// A wrong file is put where a running broker reads it. Its right one comes back before it looks again.
+    /// Gives a running broker an invalid file for one reload. The right file is back before its next one.
     pub fn put_wrong_file(&mut self, node: usize) {
         let view = self.nodes[node].first().and_then(|core| core.view);
         let Some(running) = view.filter(|_| self.is_up(node) && self.env.may_inject) else {
@@ -105,7 +104,7 @@ impl World {
         Some(shards)
     }
 
-    /// What the real rules say.
+    /// Whether the real transition rules let the broker go from version `running` to `version`.
     fn would_follow(&mut self, node: usize, running: usize, version: usize) -> bool {
         let (running, next) = (
             self.env.catalog.parsed(running),

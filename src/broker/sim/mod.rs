@@ -1,47 +1,72 @@
 //! Deterministic simulation of a cluster: the broker's own event loop on virtual time.
 //!
-//! One thread, one seed, one sequence of events: the same seed gives the same run, byte for byte.
-//! A seed draws a cluster, a workload and faults; checkers look at every step and at the disks in
-//! the end. `docs/simulation.md` says how to use it, what it injects, and what it checks.
+//! A run uses one thread, and the same seed gives the same events, byte for byte. The seed chooses a cluster, a
+//! workload and faults. Checkers look at every step, and at the disks in the end. `docs/simulation.md` says how to use
+//! it, what it injects, and what it checks. Its parts are internal:
 //!
-//! * [`world`], [`mod@env`], [`queue`], [`random`], [`trace`]: time, chance, what happened.
-//! * [`network`], [`disk`], [`log`], [`catalog`]: what surrounds a broker.
-//! * [`core`]: hosts the event loop of one core.
-//! * [`workload`], [`consumers`], [`subscribers`], [`faults`], [`operator`], [`moves`], [`figure_eight`],
-//!   [`reports`], [`mistakes`]: what is asked, what goes wrong, who leads next.
-//! * [`check`]: the invariants. [`storage`]: those of what lies below a record.
-//! * `etcd`: runs with failover. `scenarios`: scripted runs.
-//! * [`applications`]: producers, locks, commits and a watcher, with the check of their history.
+//! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.
+//! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
+//! * `core`: hosts the event loop of one core.
+//! * `workload`, `consumers`, `subscribers`: the clients.
+//! * `faults`, `mistakes`: injected faults and wrong catalog files.
+//! * `operator`, `moves`, `figure_eight`: changes of leader with a catalog file.
+//! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
+//! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
+//! * `applications`: producers, locks, commits and a watcher, with the check of their history.
 //! * `administration`: an operator's edits and mix-ups against the real catalog rules.
 
 mod administration;
 mod ageing;
+#[doc(hidden)]
 pub mod applications;
+#[doc(hidden)]
 pub mod catalog;
+#[doc(hidden)]
 pub mod check;
 mod clones;
+#[doc(hidden)]
 pub mod consumers;
+#[doc(hidden)]
 pub mod core;
+#[doc(hidden)]
 pub mod disk;
+#[doc(hidden)]
 pub mod env;
 mod etcd;
+#[doc(hidden)]
 pub mod faults;
+#[doc(hidden)]
 pub mod figure_eight;
 mod incidents;
+#[doc(hidden)]
+pub mod linearizability;
+#[doc(hidden)]
 pub mod log;
+#[doc(hidden)]
 pub mod mistakes;
+#[doc(hidden)]
 pub mod moves;
+#[doc(hidden)]
 pub mod network;
+#[doc(hidden)]
 pub mod operator;
+#[doc(hidden)]
 pub mod queue;
+#[doc(hidden)]
 pub mod random;
+#[doc(hidden)]
 pub mod reports;
 mod scenarios;
 pub mod seeds;
+#[doc(hidden)]
 pub mod storage;
+#[doc(hidden)]
 pub mod subscribers;
+#[doc(hidden)]
 pub mod trace;
+#[doc(hidden)]
 pub mod workload;
+#[doc(hidden)]
 pub mod world;
 
 use std::any::Any;
@@ -49,12 +74,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{catch_unwind, AssertUnwindSafe};
 
-use check::readings::ReadingCounts;
-use env::Fault;
+#[doc(inline)]
+pub use check::readings::ReadingCounts;
+#[doc(inline)]
+pub use env::Fault;
 use storage_uring::sim::HistoryCounts;
 use world::World;
 
-/// What one seed came to.
+/// The result of one seed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SeedReport {
     pub seed: u64,
@@ -76,7 +103,7 @@ pub struct SeedReport {
     pub replication: ReplicationCounts,
     pub readings: ReadingCounts,
     pub storage: HistoryCounts,
-    /// A hash of everything subscribers were handed, in order.
+    /// A hash of all deliveries to subscribers, in order.
     pub handed_hash: u64,
 }
 
@@ -89,7 +116,7 @@ pub struct ReplicationCounts {
     pub conflicts: u64,
     pub bootstraps: u64,
     pub rebuilds: u64,
-    /// Requests that copies at rest had to refuse before anything of them counted.
+    /// Requests that an idle follower had to refuse, and that were checked to have no effect.
     pub refused_requests: u64,
 }
 
@@ -97,7 +124,7 @@ thread_local! {
     static PANICKED_AT: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Makes panics silent and keeps their place for the report: in a run they are findings.
+/// Installs a panic hook that prints nothing and saves the panic's location for the seed's report.
 pub fn keep_panics_for_reports() {
     std::panic::set_hook(Box::new(|info| {
         let place = info
@@ -126,7 +153,7 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     report
 }
 
-/// Runs one seed under an operator who goes by the newest generation in a history alone.
+/// Runs one seed with an operator who promotes by the newest generation alone, which is unsafe.
 pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
     let mut world = World::new(seed, is_shown);
     world.unsafe_promotion = true;
@@ -140,13 +167,18 @@ pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
 
 /// The names of the scripted runs.
 pub fn scenario_names() -> impl Iterator<Item = &'static str> {
-    scenarios::all().map(|(name, ..)| *name)
+    scenarios::all().map(|it| it.name)
+}
+
+/// Earlier names of scripted runs, which [`run_scenario`] also accepts.
+pub fn scenario_aliases() -> impl Iterator<Item = &'static str> {
+    scenarios::all().flat_map(|it| it.aliases).copied()
 }
 
 /// Runs a script; `None` if there is none of that name.
 pub fn run_scenario(name: &str, seed: u64, is_shown: bool) -> Option<SeedReport> {
-    let (_, world, script) = scenarios::all().find(|it| it.0 == name)?;
-    Some(run_world(world(seed, is_shown), seed, *script))
+    let found = scenarios::all().find(|it| it.name == name || it.aliases.contains(&name))?;
+    Some(run_world((found.world)(seed, is_shown), seed, found.script))
 }
 
 fn run_world(mut world: World, seed: u64, run: fn(&mut World)) -> SeedReport {

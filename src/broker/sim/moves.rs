@@ -1,59 +1,65 @@
 //! Planned moves: a shard gets another leader while the old one lives and takes writes.
 //!
-//! The documented way: narrow the set to the old and the new leader, so that nothing is acknowledged that
-//! the new one lacks; wait until all that the old one held by then is on both, in the companion logs as well,
-//! of which no mark tells; name the new one; widen the set again. Whenever the set has changed, its former holders count in a replacement until a
-//! majority of the new set holds what its leader did at the change.
+//! It follows the documented procedure:
+//!
+//! 1. Narrow the replica set to the old and the new leader, so that every acknowledged write is on both.
+//! 2. Wait until the new leader holds all that the old one had by then. That includes the companion logs, which the
+//!    commit offset does not cover.
+//! 3. Name the new leader.
+//! 4. Widen the set again.
+//!
+//! If a leader is lost after a change of the set, the operator also compares the former replicas, until a majority of
+//! the new set holds what the leader had at the change.
 
 use super::core::logs_of_shard;
 use super::env::{Event, Fault};
 use super::log::LogKey;
 use super::world::World;
 
-/// How often the operator looks before giving a step up.
+/// How often the operator polls a step before abandoning the move.
 const MOST_LOOKS: u32 = 40;
 
-/// A change of a shard's holders under way.
+/// The state of a planned move.
 #[derive(Debug, Clone)]
 pub struct PlannedMove {
     step: Step,
-    /// Who is to lead.
+    /// The new leader.
     to: usize,
-    /// Who held the shard before and will again.
+    /// The replica set before and after the move.
     all: Vec<usize>,
-    /// Who held it before the step, while that matters.
+    /// The replica set before the current step, while a failover must still compare it.
     former: Vec<usize>,
-    /// The generation looked at, and how far its leader reached when it was first seen open.
+    /// The generation last polled, and in `held` its leader's end offset when it was first seen open.
     generation: u64,
     held: Option<u64>,
-    /// Whether nothing was lacking of any log at some look since.
-    was_level: bool,
+    /// Whether some poll at this generation found the followers caught up in every log.
+    was_caught_up: bool,
     looks: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Two holders, the old leader first.
+    /// The set is the old and the new leader, and the old one leads.
     Narrowed,
-    /// The same two, the new leader first.
+    /// The same set, and the new one leads.
     Switched,
-    /// All of them.
+    /// The full set is restored.
     Widened,
 }
 
 impl PlannedMove {
-    /// The sets whose majorities a replacement must meet, the one it gives the shard last.
+    /// The replica sets that a failover must compare: it needs a log from every majority of each.
     pub fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
         let mut sets = vec![self.former.clone(), current.to_vec(), self.all.clone()];
         sets.retain(|set| !set.is_empty());
         if self.step == Step::Switched {
-            // Nothing was acknowledged by others that is not on both.
+            // Every acknowledged write is on both replicas, so the full set need not be compared.
             sets.pop();
         }
         sets
     }
 
-    /// The leader was replaced, and all hold the shard again.
+    /// Notes that a failover has interrupted the move and restored the full replica set.
     pub fn after_replacement(&mut self, narrowed: &[usize]) {
         if self.step != Step::Widened {
             self.former = narrowed.to_vec();
@@ -67,7 +73,7 @@ impl PlannedMove {
 }
 
 impl World {
-    /// Narrows the set.
+    /// Starts a move by narrowing the replica set to the leader and one random follower.
     pub fn begin_move(&mut self, shard: usize) {
         let current = self.env.catalog.current(shard).clone();
         if self.moves.contains_key(&shard) || self.held[current.leader] || !self.mended(shard) {
@@ -84,7 +90,7 @@ impl World {
             all: current.replicas,
             generation: 0,
             held: None,
-            was_level: false,
+            was_caught_up: false,
             looks: 0,
         };
         self.write_step(shard, vec![current.leader, to], planned);
@@ -105,29 +111,29 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    /// The operator looks at where the move is.
+    /// Polls the move, and takes its next step if the current one is complete.
     pub fn move_on(&mut self, shard: usize) {
         let current = self.env.catalog.current(shard).clone();
         let Some(mut planned) = self.moves.get(&shard).cloned() else {
             return;
         };
         if !self.env.may_inject {
-            // Whoever is being replaced still is; nothing else begins any more.
+            // Once faults have stopped, the operator starts no further step.
             return;
         }
         if planned.generation != current.generation {
             (planned.generation, planned.held, planned.looks) = (current.generation, None, 0);
-            planned.was_level = false;
+            planned.was_caught_up = false;
         }
         planned.looks += 1;
         let is_open = self.leads_openly(shard);
         let is_held = is_open && self.is_held_by_a_majority(shard, &mut planned);
-        planned.was_level |= is_open && self.is_level(shard);
-        let gives_up = planned.looks > MOST_LOOKS;
+        planned.was_caught_up |= is_open && self.is_caught_up(shard);
+        let has_timed_out = planned.looks > MOST_LOOKS;
         self.moves.insert(shard, planned.clone());
         let leader = current.leader;
         match planned.step {
-            Step::Narrowed if is_held && planned.was_level => {
+            Step::Narrowed if is_held && planned.was_caught_up => {
                 self.env.count_fault(Fault::MoveSwitched);
                 self.judge_switch(shard, planned.to);
                 let holders = vec![planned.to, leader];
@@ -140,7 +146,7 @@ impl World {
                 self.write_step(shard, holders, planned);
             }
             Step::Switched if is_open => self.widen(shard, leader, planned, &current.replicas),
-            Step::Narrowed | Step::Switched if gives_up => {
+            Step::Narrowed | Step::Switched if has_timed_out => {
                 self.widen(shard, leader, planned, &current.replicas);
             }
             Step::Widened if is_held => return drop(self.moves.remove(&shard)),
@@ -170,7 +176,7 @@ impl World {
         self.is_up(current.leader) && owner.leads_openly(shard, current.generation)
     }
 
-    /// Whether the mark has passed what the open leader held when it was first seen so.
+    /// Whether the commit offset has reached the end offset that the leader had when it was first seen open.
     fn is_held_by_a_majority(&mut self, shard: usize, planned: &mut PlannedMove) -> bool {
         let leader = self.env.catalog.current(shard).leader;
         let owner = &self.nodes[leader][shard % self.env.plan.cores];
@@ -184,14 +190,14 @@ impl World {
         owner.mark(shard) >= Some(held)
     }
 
-    /// Whether the other holders lack nothing of any log, companions among them. The mark says nothing of those.
-    pub(super) fn is_level(&self, shard: usize) -> bool {
+    /// Whether every follower has caught up in every log. The commit offset does not cover companion logs.
+    pub(super) fn is_caught_up(&self, shard: usize) -> bool {
         let leader = self.env.catalog.current(shard).leader;
         let owner = &self.nodes[leader][shard % self.env.plan.cores];
         owner.lag(shard) == Some(0) && !owner.journal.has_completions()
     }
 
-    /// The successor holds what the leader held, and all that is committed.
+    /// Checks that the successor holds the leader's records from the narrowing, and all committed ones.
     fn judge_switch(&mut self, shard: usize, to: usize) {
         let generation = self.env.catalog.current(shard).generation + 1;
         let journal = &self.nodes[to][shard % self.env.plan.cores].journal;

@@ -1,9 +1,9 @@
 //! The network between brokers: connections with ordered streams, over links that fail.
 //!
-//! What a QUIC connection gives is kept: the bytes of one stream and direction arrive in order and
-//! undamaged, or not at all; streams overtake each other; the two ends learn of a connection's end
-//! at different times, and until an end has learnt of it, it may still receive what was under way.
-//! It does not look into the bytes.
+//! It keeps QUIC's guarantees. The bytes of one stream and direction arrive in order and undamaged,
+//! or not at all. Streams may overtake each other. The two ends learn of a close at different
+//! times, and until then each may still receive bytes in flight. The network does not parse the
+//! bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,9 +12,9 @@ use bytes::Bytes;
 use super::env::{CoreAt, Env, Event, Fault};
 use crate::proto::handshake::CloseCause;
 
-/// How long an end hears nothing before it gives a connection up.
+/// An end closes its connection after this long without a packet.
 pub const IDLE_TIMEOUT_US: u64 = 2_000_000;
-/// How long a dial is tried by the transport itself.
+/// How long the transport retries a dial.
 const DIAL_PATIENCE_US: u64 = 3_000_000;
 const DIAL_RETRY_US: u64 = 300_000;
 
@@ -54,14 +54,14 @@ struct End {
 #[derive(Debug, Default)]
 struct Flow {
     chunks: VecDeque<Bytes>,
-    /// When the last chunk given to the network arrives; later ones do not come before it.
+    /// Arrival time of the last chunk sent. Later chunks do not arrive before it.
     last_us: u64,
 }
 
 #[derive(Debug)]
 struct Conn {
     ends: [End; 2],
-    /// Nothing given to it from now on arrives.
+    /// If set, bytes sent from now on are lost.
     is_broken: bool,
     flows: BTreeMap<(u8, Side), Flow>,
 }
@@ -69,7 +69,7 @@ struct Conn {
 /// What reaches one end of a connection.
 #[derive(Debug)]
 pub enum Arrival {
-    /// The dialler's connection is there.
+    /// The dialler's handshake is complete.
     Connected,
     /// A peer has connected.
     Accepted,
@@ -79,7 +79,7 @@ pub enum Arrival {
     Closed(CloseCause),
 }
 
-/// Things the network does later.
+/// A scheduled event of the network.
 #[derive(Debug)]
 pub enum NetworkEvent {
     DialAttempt {
@@ -92,7 +92,8 @@ pub enum NetworkEvent {
         to: Side,
         stream: u8,
     },
-    /// The same for one that a cut kept away: its sender has to be there still.
+    /// The retransmission of a chunk that a cut blocked. It arrives only if its sender is still
+    /// open.
     SentAgain {
         conn: ConnId,
         to: Side,
@@ -107,7 +108,7 @@ pub enum NetworkEvent {
     Established {
         conn: ConnId,
     },
-    /// Looks whether `from` still does not reach `to`, long enough for connections to die.
+    /// Times out the connections between two nodes if the cut that began at `since_us` still lasts.
     Silence {
         from: usize,
         to: usize,
@@ -173,7 +174,7 @@ impl Network {
             && !self.is_cut(to, from, now_us)
     }
 
-    /// Connections with both ends open, for a fault that wants one.
+    /// The connections with both ends open, from which a fault can pick one.
     pub fn open_conns(&self) -> Vec<ConnId> {
         let open = |conn: &Conn| conn.ends.iter().all(|end| end.state == EndState::Open);
         (0..self.conns.len())
@@ -216,7 +217,7 @@ impl Env {
         id
     }
 
-    /// Gives bytes of a stream to the network. False when this end is closed.
+    /// Sends bytes on a stream. Returns false if this end is not open.
     pub fn send(&mut self, id: ConnId, from: Side, stream: u8, bytes: Bytes) -> bool {
         let to = from.other();
         if self.network.end(id, from).state != EndState::Open {
@@ -258,7 +259,7 @@ impl Env {
         vec![bytes.slice(..at), bytes.slice(at..)]
     }
 
-    /// One end closes in order; the other hears of it unless the link is cut.
+    /// Closes one end. The other end is notified, or times out if the link is cut.
     pub fn close(&mut self, id: ConnId, side: Side) {
         let end = self.network.end(id, side);
         if end.state == EndState::Closed {
@@ -283,7 +284,7 @@ impl Env {
             .push(self.now_us + after_us, Event::Network(event));
     }
 
-    /// A process is gone: its ends are closed without a word, its peers time out.
+    /// Drops the connections of a dead process without a close frame, so its peers time out.
     pub fn drop_ends_of(&mut self, node: usize) {
         for index in 0..self.network.conns.len() {
             let id = ConnId(index as u32);
@@ -321,7 +322,8 @@ impl Env {
         }
     }
 
-    /// Connections between two nodes die, `to` noticing first because it hears nothing.
+    /// Times out the connections between two nodes. `to` notices first, because it receives
+    /// nothing.
     pub fn silence(&mut self, from: usize, to: usize) {
         for index in 0..self.network.conns.len() {
             let id = ConnId(index as u32);
@@ -339,7 +341,7 @@ impl Env {
         }
     }
 
-    /// A connection breaks; its ends notice at their own time.
+    /// Breaks a connection. Each end notices after its own random delay.
     pub fn drop_connection(&mut self, id: ConnId) {
         for side in [Side::Dialler, Side::Listener] {
             let most_us = *self.random.network.pick(&[5_000, 500_000]);
@@ -348,7 +350,7 @@ impl Env {
         }
     }
 
-    /// A broker stands still for longer than its connections live.
+    /// Times out all connections of a broker that is paused for longer than the idle timeout.
     pub fn silence_node_later(&mut self, node: usize) {
         for index in 0..self.network.conns.len() {
             let id = ConnId(index as u32);
@@ -363,7 +365,8 @@ impl Env {
         }
     }
 
-    /// A stream breaks inside a frame: part of what is under way arrives, then both ends close.
+    /// Breaks a connection inside a frame: part of the bytes in flight arrive, then both ends
+    /// close.
     pub fn reset_inside_frame(&mut self, id: ConnId) {
         self.count_fault(Fault::ResetMidFrame);
         let cut = self.random.network.number();
@@ -381,7 +384,7 @@ impl Env {
         }
     }
 
-    /// A network event; what reaches a core comes out, for the core.
+    /// Handles a network event. Returns what it delivers to a core, if anything.
     pub fn on_network(&mut self, event: NetworkEvent) -> Option<(CoreAt, ConnId, Side, Arrival)> {
         match event {
             NetworkEvent::DialAttempt { conn, until_us } => self.on_dial(conn, until_us),
@@ -461,7 +464,7 @@ impl Env {
         let source = self.network.place(conn, to.other());
         let cut_until_us = self.network.cut_until_us[source.node][target.node];
         if is_sent_again && self.network.end(conn, to.other()).state == EndState::Closed {
-            // What a cut kept away has to be sent again, and there is nobody to do it.
+            // The sender has closed, so nobody retransmits the bytes that the cut blocked.
             let flow = self.network.conn(conn).flows.get_mut(&(stream, to))?;
             flow.chunks.clear();
             return None;

@@ -1,8 +1,8 @@
 //! The operator of a cluster whose catalog is a file: replaces leaders by the documented rule.
 //!
-//! Stop the old leader, look at the logs of as many other members as every majority must meet,
-//! promote one whose log can lack nothing that was acknowledged, write the new generation to every
-//! broker, the stopped one first. When no log qualifies, nothing is promoted.
+//! The operator stops the old leader, and reads enough replicas' logs to overlap every majority. It promotes one
+//! that must hold every acknowledged write, and gives the new generation to every broker, the stopped one first. If
+//! no log qualifies, nobody is promoted.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use super::env::{Event, Fault};
 use super::figure_eight::MEMBERS;
 use super::world::World;
 
-/// What the operator read from one member's disk: the newest generation in its history, and its
-/// tail.
+/// What the operator read from one replica's disk: its node, the newest generation in its history, and its end
+/// offset.
 type Seen = (usize, (u64, u64));
 
 /// A leader being replaced.
@@ -24,12 +24,12 @@ pub struct Replacement {
 }
 
 impl World {
-    /// One act: a replicated shard gets a new generation, an unreplicated one another broker.
+    /// One random operator action: a replicated shard gets a new generation, an unreplicated one another broker.
     pub fn operate_once(&mut self) {
         let shards = self.env.catalog.shards.len();
         let drawn = self.env.random.schedule.index(shards);
         let drawn = self.env.preferred_shard(drawn);
-        // Often one shard again and again: what one leader leaves behind meets the next but one.
+        // Often pick the same shard again, so that one leader's uncommitted records meet a much later leader.
         let is_same = self.env.random.schedule.chance(500);
         let shard = self.last_moved.filter(|_| is_same).unwrap_or(drawn);
         self.last_moved = Some(shard);
@@ -65,17 +65,14 @@ impl World {
             return self.begin_move(shard);
         }
         let old = current.leader;
-        if self.promote_by_report(shard) {
-            return;
-        }
         match self.env.random.schedule.chance(400) {
             true => self.isolate(shard, old, &current.replicas),
             false => self.stop_leader(Replacement { shard, old }),
         }
     }
 
-    /// Followers accept the next generation and no records; then their leader is replaced, with a suffix
-    /// that spans two generations.
+    /// Fills the followers' disks, so that they accept the next generation but no records. Their leader is then
+    /// replaced, and has an uncommitted suffix that spans two generations.
     fn starve_followers(&mut self, shard: usize, old: usize) {
         let at_us = self.env.now_us + 1_500_000;
         for node in (0..self.env.plan.nodes).filter(|node| *node != old) {
@@ -87,8 +84,8 @@ impl World {
             .push(at_us, Event::StopLeader(Replacement { shard, old }));
     }
 
-    /// A leader about to be replaced is cut off first, alone or with some of its followers, and goes on
-    /// taking writes: a suffix no majority will hold.
+    /// Partitions a leader, alone or with some followers, before it is replaced. It keeps taking writes, which
+    /// leaves it with an uncommitted suffix.
     fn isolate(&mut self, shard: usize, old: usize, replicas: &[usize]) {
         self.env.count_fault(Fault::LeaderIsolated);
         let for_us = self.env.random.faults.between(20_000, 800_000);
@@ -116,7 +113,7 @@ impl World {
         self.env.queue.push(self.env.now_us + for_us, event);
     }
 
-    /// Takes the leader down; what comes next is decided when its disk and others can be looked at.
+    /// Stops the leader, and schedules the choice of its replacement.
     pub fn stop_leader(&mut self, replacement: Replacement) {
         let Replacement { shard, old } = replacement;
         if self.held[old] || !self.env.may_inject {
@@ -135,12 +132,12 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    /// The old leader stands still and cannot come back by itself: somebody else leads, or nobody.
-    /// `reached` are the logs that can be looked at; otherwise chance decides.
+    /// Promotes a replica in place of the stopped leader, if one qualifies, and then lets the old leader restart.
+    /// `reached` lists the replicas whose logs the operator can read; `None` picks them at random.
     pub fn promote(&mut self, replacement: Replacement, reached: Option<&[usize]>) {
         let Replacement { shard, old } = replacement;
         let current = self.env.catalog.current(shard).clone();
-        // While the holders change, those before count, too.
+        // During a move, the former replica sets must be compared too.
         let moving = self.moves.get(&shard);
         let sets = moving.map(|planned| planned.sets(&current.replicas));
         let sets = sets.unwrap_or_else(|| vec![current.replicas.clone()]);
@@ -169,7 +166,8 @@ impl World {
         self.env.queue.push(at_us, Event::Restart { node: old });
     }
 
-    /// Who holds the shard under the leader that replaces its own, `narrowed` being who held it last.
+    /// The replica set for a new leader: the full set if this interrupts a move, otherwise the current set
+    /// `narrowed`.
     pub fn holders_after_replacement(&mut self, shard: usize, narrowed: &[usize]) -> Vec<usize> {
         let Some(planned) = self.moves.get_mut(&shard) else {
             return narrowed.to_vec();
@@ -178,7 +176,7 @@ impl World {
         planned.holders()
     }
 
-    /// Nobody is promoted who lacks something committed.
+    /// I35: a promoted replica holds every committed record.
     pub fn judge_promotion(&mut self, shard: usize, leader: usize) {
         let log = self.env.catalog.shards[shard].main_log();
         let key = LogKey { shard, log };
@@ -188,7 +186,7 @@ impl World {
             .holds_committed(35, leader, key, journal.on_disk(key));
     }
 
-    /// What the disks say that can be reached.
+    /// Reads the generation and end offset of each replica that the operator can reach.
     fn inspect(
         &mut self,
         shard: usize,
@@ -206,7 +204,7 @@ impl World {
                 Some(reached) => reached.contains(&node),
                 None => self.env.random.schedule.chance(reached_per_mille),
             };
-            // A copy that is being made anew is no log to go by.
+            // A replica that is being rebuilt does not count.
             let is_mending =
                 !self.mended(shard) && self.mending.get(&shard).is_some_and(|it| it.0 == node);
             if !is_reached || is_mending || self.is_refilling(shard, node) {
@@ -222,12 +220,11 @@ impl World {
     }
 }
 
-/// Who may lead next, if anybody.
+/// Chooses the next leader, or `None` if no replica is known to be safe.
 ///
-/// Enough logs must have been seen that every majority of each set meets one of them. The newest generation in
-/// a history alone does not decide: a follower that was still catching up labels what it inherited
-/// with its leader's generation and may be shorter than a log of an older one. So the log must be
-/// the longest seen as well.
+/// The logs seen must overlap every majority of each set. The newest generation alone does not decide: a follower
+/// that was still catching up has its leader's generation in its history, yet may be shorter than a log of an older
+/// generation. So the chosen log must also be the longest one seen.
 fn choose(seen: &[Seen], sets: &[Vec<usize>], by_generation_alone: bool) -> Option<usize> {
     let is_met = |set: &Vec<usize>| {
         let majority = set.len() / 2 + 1;

@@ -1,8 +1,9 @@
-//! Virtual time: events in the order of their time, equal times in the order of their making.
+//! The event queue of virtual time. Events are ordered by time, and by insertion where times are
+//! equal.
 
 use std::collections::BTreeMap;
 
-/// Events to come.
+/// The scheduled events.
 #[derive(Debug)]
 pub struct Queue<E> {
     events: BTreeMap<(u64, u64), E>,
@@ -30,7 +31,7 @@ impl<E> Queue<E> {
         self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 
-    /// The same, unless it is later than `end_us`.
+    /// Like `pop`, but leaves an event that is later than `end_us` in the queue.
     pub(super) fn pop_until(&mut self, end_us: u64) -> Option<(u64, E)> {
         let next = self
             .events

@@ -1,4 +1,4 @@
-//! Seeded choices, one independent stream for each thing that is left to chance.
+//! Seeded randomness, with an independent stream for each part of the simulation.
 //!
 //! Separate streams keep a seed comparable while the code changes: one more draw by the disk does
 //! not shift what the network does.
@@ -49,7 +49,7 @@ impl Choices {
         self.below(1000) < per_mille
     }
 
-    /// One of several.
+    /// A random element of `from`, which must not be empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }
@@ -63,15 +63,15 @@ pub struct Random {
     pub schedule: Choices,
     pub workload: Choices,
     pub faults: Choices,
-    /// What brokers do of their own accord, and consumer groups.
+    /// For consumer groups, and for the choice of runs that favour the cache.
     pub upkeep: Choices,
-    /// What becomes of those who may lead next while a companion is written anew.
+    /// For faults that are injected during a compaction.
     pub heirs: Choices,
-    /// The engine that stores reports.
+    /// For the catalog engine that stores reports.
     pub reports: Choices,
-    /// Catalog files that must not be followed.
+    /// For invalid catalog files.
     pub mistakes: Choices,
-    /// What subscribers do, who change nothing for anybody else.
+    /// For subscribers.
     pub subscribers: Choices,
 }
 
@@ -85,7 +85,8 @@ impl Random {
             faults: Choices::new(seed, 5),
             upkeep: Choices::new(seed, 6),
             heirs: Choices::new(seed, 7),
-            // Numbers with which the kept seeds stay the runs they were.
+            // These stream numbers are fixed: others would change the runs of the seeds in
+            // `seeds.txt`.
             reports: Choices::new(seed, 16),
             mistakes: Choices::new(seed, 25),
             subscribers: Choices::new(seed, 9),
@@ -108,7 +109,7 @@ mod tests {
         assert_ne!(draw(1, 1), draw(2, 1));
     }
 
-    /// The algorithm is part of every recorded seed: another one would make them mean nothing.
+    /// Recorded seeds reproduce their failures only with this very generator.
     #[test]
     fn the_sequence_is_the_recorded_one() {
         let mut choices = Choices::new(7, 3);

@@ -1,8 +1,4 @@
-//! A catalog engine that stores reports: what gates a leader's mark in some runs, and tells who may lead next.
-//!
-//! The rules are those of a catalog with transactions: a report is stored only while the assignment is the one
-//! its sender leads by and its sender's process lives, and a leader may be replaced, without stopping it, by whoever the report names that is
-//! stored at that moment. Messages to the engine take their time, fail, and their answers get lost.
+//! A model of a catalog that stores leaders' reports. No run uses it; it remains because its items are public.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,10 +10,10 @@ use super::env::{CoreAt, Env, Event, Fault};
 use super::world::World;
 use crate::proto::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
-/// The runs with an engine, in 1000.
+/// The share of runs with an engine, in thousandths.
 const RUNS_PER_MILLE: u64 = 300;
-/// Members from which on a shard goes on without one of them: with fewer, a copy that a stored report names
-/// can neither be made anew nor be left out of the next report.
+/// The smallest replica set that keeps a majority without one follower. In a smaller one, a follower that the stored
+/// report names could never be left out of the next report, and so never be rebuilt.
 const LEAST_MEMBERS: usize = 3;
 
 /// A report as its leader sends it.
@@ -26,11 +22,11 @@ pub struct Draft {
     pub id: ReportId,
     pub generation: u64,
     pub mark: u64,
-    /// Brokers that may be promoted on it.
+    /// The in-sync replicas, which may be promoted.
     pub named: Vec<usize>,
 }
 
-/// What a leader has told the engine and does not know to be replaced.
+/// A leader's reports that are unsent, or that may be the stored one.
 #[derive(Debug, Default)]
 pub struct Desk {
     last_id: u64,
@@ -39,7 +35,7 @@ pub struct Desk {
     perhaps_stored: BTreeMap<ReportId, Vec<usize>>,
 }
 
-/// The gate of one led shard; a clone is the same gate.
+/// Decides when a leader's report counts as stored. Clones share their state.
 #[derive(Debug, Clone)]
 pub enum SimGate {
     /// The catalog is a file: nothing is stored.
@@ -51,16 +47,9 @@ pub enum SimGate {
 }
 
 impl SimGate {
-    /// The gate of a leader that begins: it reads what an earlier life of it has stored at its generation.
+    /// The gate for a new leader. It starts from any report that an earlier process stored at this generation.
     pub fn new(env: &Env, (shard, generation): (usize, u64), followers: &[usize]) -> Self {
-        Self::over(&env.reports, (shard, generation), followers)
-    }
-
-    pub(super) fn over(
-        reports: &Reports,
-        (shard, generation): (usize, u64),
-        followers: &[usize],
-    ) -> Self {
+        let reports = &env.reports;
         if !reports.is_on {
             return Self::MajorityAlone;
         }
@@ -83,7 +72,7 @@ impl SimGate {
         }
     }
 
-    /// What became of a report. One that is not known to be stored may be.
+    /// Handles the outcome of a report. A report that is not confirmed may still have been stored.
     pub fn on_answer(&self, id: ReportId, is_stored: bool) {
         if let Self::Engine { desk, .. } = self {
             if is_stored {
@@ -143,7 +132,9 @@ impl Reports {
 }
 
 impl Env {
-    /// A leader's report goes to the engine.
+    /// Sends a leader's report to the engine, with a random delay.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn send_report(&mut self, at: CoreAt, shard: usize, draft: Draft) {
         let chance = &mut self.random.reports;
         let after_us = match chance.chance(50) {
@@ -154,7 +145,7 @@ impl Env {
         self.queue.push(self.now_us + after_us, event);
     }
 
-    /// The engine has a report before it.
+    /// Handles a report that reaches the engine, and schedules the answer.
     pub fn store_report(&mut self, at: CoreAt, shard: usize, draft: Draft) {
         let (id, generation) = (draft.id, draft.generation);
         let current = self.catalog.current(shard);
@@ -183,7 +174,7 @@ impl Env {
             id,
             is_stored: is_stored && !is_lost,
         };
-        // Whoever is refused waits a little.
+        // Delay a refusal, so that the leader does not retry in a tight loop.
         let after_us = match is_stored {
             true => self.random.reports.between(100, 5_000),
             false => 50_000,
@@ -194,6 +185,8 @@ impl Env {
 
 impl World {
     /// Draws whether this run has an engine.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn plan_reports(&mut self) {
         let shards = 0..self.env.catalog.shards.len();
         let is_large = |shard| self.env.catalog.current(shard).replicas.len() >= LEAST_MEMBERS;
@@ -201,15 +194,17 @@ impl World {
         self.env.reports.is_on = self.env.random.reports.chance(RUNS_PER_MILLE) && all_are_large;
     }
 
-    /// Replaces a leader by whom its report names, and leaves it running. False when no report names anybody
-    /// who is up.
+    /// Promotes a follower that the stored report names, and leaves the old leader running. Returns false if it
+    /// promotes nobody.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn promote_by_report(&mut self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard).clone();
         let is_quorum = self.env.catalog.shards[shard].acknowledge == Acknowledge::Quorum;
         if !self.env.reports.is_on || !is_quorum || !self.env.random.reports.chance(600) {
             return false;
         }
-        // A copy that is being made anew is none that a report could name.
+        // While a replica is being repaired, the report may name one that has lost its records.
         let is_whole = self.mended(shard);
         let stored = self.env.reports.of(shard, current.generation);
         let named = stored.map_or(&[][..], |draft| &draft.named[..]);

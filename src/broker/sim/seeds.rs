@@ -10,7 +10,7 @@ pub struct KeptSeed {
     pub reason: &'static str,
 }
 
-/// The kept seeds, in the order of the file. `Err` names a line that is not one.
+/// The regression seeds, in the order of the file. `Err` names a malformed line.
 pub fn kept_seeds() -> Result<Vec<KeptSeed>, String> {
     parse(FILE)
 }

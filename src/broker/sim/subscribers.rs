@@ -1,5 +1,5 @@
-//! Subscribers of the streams. One connects to any core, mostly of its shard's leader; some are slow.
-//! One whose subscription ends goes on elsewhere. Once a run has healed, all read to the end.
+//! Subscribers of the streams. Each connects to a random core, usually of its shard's leader, and some are slow.
+//! When a subscription ends, the subscriber reconnects. Once faults have stopped, all read to the end.
 
 use super::check::subscribers::{Handed, Subscribed};
 use super::core::stream_of;
@@ -13,11 +13,11 @@ use crate::wire::client::{Answer, ToClient};
 /// Something that happens to a subscriber.
 #[derive(Debug, Clone, Copy)]
 pub enum SubscriberEvent {
-    /// It subscribes, or leaves.
+    /// The subscriber subscribes if it is not connected, and otherwise may disconnect.
     Turn { number: usize },
-    /// It looks at its stream and takes nothing.
+    /// Has no effect.
     Read { number: usize, life: u64 },
-    /// It takes so much of what it was sent.
+    /// The subscriber reads `bytes` of the events that were sent on its connection number `life`.
     Taken {
         number: usize,
         life: u64,
@@ -40,7 +40,7 @@ struct Subscriber {
 pub struct Subscribers {
     all: Vec<Subscriber>,
     connections: u32,
-    /// What came on the connections of a script.
+    /// Frames that arrived on connections which a script opened.
     unclaimed: Vec<(u32, ToClient)>,
 }
 
@@ -96,7 +96,7 @@ impl World {
         };
         let owner = &self.nodes[node][shard % env.plan.cores];
         let anywhere = choices.below(owner.journal.durable_tail(stream_of(shard)) + 2);
-        let anew = *choices.pick(&[
+        let fresh_start = *choices.pick(&[
             StartAt::Earliest,
             StartAt::Latest,
             StartAt::Offset(anywhere),
@@ -111,7 +111,7 @@ impl World {
                 env,
                 conn,
                 shard,
-                subscriber.next.map_or(anew, StartAt::Offset),
+                subscriber.next.map_or(fresh_start, StartAt::Offset),
             );
         }
     }
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// The number of a connection for a script, in a world without subscribers.
+    /// Allocates a connection number for a script. Scripted runs have no subscribers.
     pub(super) fn new_connection(&mut self) -> u32 {
         self.subscribers.connections += 1;
         self.subscribers.connections
@@ -241,7 +241,7 @@ impl World {
         }
     }
 
-    /// All is quiet: every subscriber has everything.
+    /// Checks at the end of a run that every subscriber has received every readable record.
     pub(super) fn subscribers_at_the_end(&mut self) {
         for (number, it) in self.subscribers.all.iter().enumerate() {
             let who = self.subscribed(number, self.env.catalog.current(it.shard).leader);

@@ -1,4 +1,5 @@
-//! What happened, as a hash that two runs of one seed must share, and as text when asked for.
+//! The trace of a run: a hash that two runs of one seed must share, and optionally a printed log of
+//! events.
 
 /// The trace of one run.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl Trace {
         }
     }
 
-    /// Prints a line when the trace is shown; `line` is not made otherwise.
+    /// Prints a line if the trace is shown, and otherwise does not call `line`.
     pub fn note(&self, now_us: u64, line: impl FnOnce() -> String) {
         if self.is_shown {
             eprintln!("{:>10.3} ms  {}", now_us as f64 / 1000.0, line());

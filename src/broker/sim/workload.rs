@@ -1,5 +1,4 @@
-//! What clients ask for. Every record carries the number of its request, so that a checker can
-//! tell whose it is wherever it turns up.
+//! The clients' requests. Every record contains the id of its request, so that a checker can identify it in any log.
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
@@ -18,7 +17,7 @@ use crate::wire::internal::{Credential, Payloads};
 
 pub const GOOD_CREDENTIAL: &str = "good";
 const BAD_CREDENTIAL: &str = "bad";
-/// Keys of the cache workload: few, so that operations meet.
+/// The number of cache keys. Small, so that operations often touch the same key.
 const KEYS: u64 = 4;
 
 pub(super) fn signing_key() -> SigningKey {
@@ -72,7 +71,7 @@ impl Request {
     }
 }
 
-/// Whose record this is: request, place in its batch, shard it was meant for.
+/// The header of a workload record: its request, its index in the batch, and the shard that it was sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordMark {
     pub request: u64,
@@ -92,7 +91,7 @@ impl RecordMark {
         Bytes::from(out)
     }
 
-    /// `None` for a record that carries none: an empty value, a short record or a commit.
+    /// `None` for a record without this header: an empty value, a short record or a commit.
     pub fn read(record: &[u8]) -> Option<Self> {
         if record.first() == Some(&COMMIT_VERSION) {
             return None;
@@ -108,7 +107,7 @@ impl RecordMark {
     }
 }
 
-/// The delta of an add: unlike any other, so that the log tells whose it is.
+/// The delta of a counter add. It is unique, so that the record in the log identifies its request.
 pub fn delta_of(id: u64) -> i64 {
     id as i64 + 1
 }
@@ -142,7 +141,7 @@ impl Env {
 }
 
 impl Env {
-    /// A client has its answer.
+    /// Reports the end of a request to the checkers.
     pub(super) fn end_request(&mut self, request: &Request, ended: super::check::Ended) {
         self.judge.on_end(request.id, self.now_us, ended);
         self.judge
@@ -151,7 +150,7 @@ impl Env {
             .check_answer(request.id, self.catalog.needs_majority(request.shard));
     }
 
-    /// The cache, more often than not, in runs that are about it; otherwise what was drawn.
+    /// In runs that favour the cache, usually returns the cache's shard; otherwise returns `drawn`.
     pub fn preferred_shard(&mut self, drawn: usize) -> usize {
         let cache = self.catalog.shards.iter().position(Shard::is_cache);
         match cache.filter(|_| self.plan.prefers_cache && self.random.upkeep.chance(600)) {
@@ -160,7 +159,7 @@ impl Env {
         }
     }
 
-    /// A write to each log of a shard, numbered from `id` on.
+    /// One write for each log that clients write directly (stream, cache, counters), with ids from `id` on.
     pub fn last_requests(&mut self, id: u64, shard: usize) -> Vec<Arc<Request>> {
         let mark = RecordMark {
             request: id,

@@ -14,6 +14,8 @@
 //! * A certificate that fails a check never replaces one that works.
 //! * The authority file is read once; new trust roots need a restart.
 
+#[doc(hidden)]
+pub mod admin;
 mod check;
 mod client_chain;
 mod client_listener;

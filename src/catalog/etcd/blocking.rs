@@ -1,4 +1,4 @@
-//! The client for commands.
+//! A blocking etcd client, for the `cluster` commands.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::catalog::engine::store::{Body, Entry, Health, Request, Response, Revi
 use crate::catalog::engine::view::View;
 use crate::catalog::HostPort;
 
-/// Outlasts an election in etcd.
+/// How long a request is retried: longer than an election in etcd.
 const PATIENCE: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -33,7 +33,7 @@ impl BlockingClient {
         })
     }
 
-    /// A write is sent once. All else is tried on every endpoint, and for a few seconds.
+    /// Sends a write once. Other requests are retried on every endpoint, for a few seconds.
     pub fn call(&self, request: Request) -> Result<Response, StoreError> {
         if matches!(request, Request::Write { .. }) {
             if !self.client.is_connected() {

@@ -1,4 +1,4 @@
-//! The engine's requests as calls of etcd, on one endpoint until it fails.
+//! Executes the catalog engine's requests as etcd calls. It stays with one endpoint until that fails.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,12 +27,12 @@ pub(crate) struct Client {
 struct Rotation {
     index: usize,
     connection: Option<Arc<Connection>>,
-    /// By endpoint.
+    /// For each endpoint, until when it is avoided because it hung.
     avoided_until: Vec<Instant>,
 }
 
 impl Rotation {
-    /// To the next endpoint that is not avoided, or else to the one that hung longest ago.
+    /// Switches to the next endpoint that is not avoided, or else to the one that hung longest ago.
     fn advance(&mut self, now: Instant) {
         let count = self.avoided_until.len();
         let others = (1..count).map(|step| (self.index + step) % count);
@@ -40,8 +40,8 @@ impl Rotation {
         (self.index, self.connection) = (next.unwrap_or(self.index), None);
     }
 
-    /// An avoided endpoint is in use only as the last resort. It gets the request's whole timeout, so that
-    /// members that are all slow are still reached.
+    /// Whether a call may fail early on an unanswered liveness probe. An avoided endpoint is used only as the last
+    /// resort, and gets the request's whole timeout, so that etcd is still reached when all members are slow.
     fn may_probe(&self, now: Instant) -> bool {
         self.avoided_until.len() > 1 && self.avoided_until[self.index] <= now
     }
@@ -92,7 +92,7 @@ impl Client {
         Ok(Arc::clone(rotation.connection.insert(Arc::new(connection))))
     }
 
-    /// Calls that fail together move on by one endpoint.
+    /// Switches to the next endpoint, but only once for all calls that failed on the same connection.
     fn on_error(&self, used: &Arc<Connection>, error: &StoreError) {
         let mut rotation = self.rotation();
         let is_current = rotation
@@ -114,7 +114,7 @@ impl Client {
         self.call_current(request, may_probe).await
     }
 
-    /// For a request that will not be repeated, so that failing early gains nothing.
+    /// Waits for the whole timeout. For a request that will not be retried, failing early gains nothing.
     pub(super) async fn call_without_probe(
         &self,
         request: &Request,
@@ -137,7 +137,7 @@ impl Client {
             }
         };
         match &result {
-            // It may need rights that brokers lack.
+            // The health check may need permissions that brokers lack.
             Err(StoreError::Denied(_)) if *request == Request::Health => {}
             Err(error) => self.on_error(&connection, error),
             Ok(_) => {}

@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcd hashes the password, which takes seconds with a high bcrypt cost or on a busy member.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Shared by the connections of a client, because every member accepts the token.
+/// The authentication token. A client's connections share it, because every etcd member accepts it.
 #[derive(Default)]
 pub(super) struct Login {
     token: Mutex<Option<AsciiMetadataValue>>,
@@ -96,7 +96,7 @@ impl Connection {
         messages: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<Streaming<Bytes>, Status> {
         let mut request = tonic::Request::new(messages);
-        // A member that is cut off from its cluster then refuses calls and ends watches.
+        // Require an etcd leader, so that a member that is cut off from its cluster refuses calls and ends watches.
         request
             .metadata_mut()
             .insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -121,7 +121,7 @@ impl Connection {
             .send(call.method, token, tokio_stream::once(call.message))
             .await?;
         let response = responses.message().await?;
-        // A stream that is dropped before its end is reset.
+        // Read to the end, since dropping the stream earlier would reset it.
         responses.trailers().await?;
         response.ok_or_else(|| Status::unavailable("the call ended without an answer"))
     }
@@ -159,7 +159,7 @@ impl Connection {
         result.map_err(|status| self.error(&status))
     }
 
-    /// Ends when the member hangs. A refusal of the probe is an answer too, so it needs no token.
+    /// Returns when the etcd member hangs. A refused probe also proves it alive, so the probe needs no token.
     pub async fn monitor(&self, probe: Call) {
         let send = || self.exchange(probe.clone(), None);
         self.liveness.monitor(send).await;
@@ -259,7 +259,7 @@ fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
-/// Some of these come as `InvalidArgument`, and in a watch as text alone.
+/// Whether an error is about authentication. Some come as `InvalidArgument`, and in a watch only as text.
 fn is_about_credentials(status: &Status) -> bool {
     let texts = [
         "user name is empty",
@@ -278,7 +278,7 @@ fn lacks_permission(status: &Status) -> bool {
         || texts.iter().any(|text| status.message().contains(text))
 }
 
-/// etcd looks up the user's permissions at each call, so a new token would be denied as well.
+/// Whether a new login could help. It cannot for missing permissions, which etcd looks up at each call.
 fn needs_login(status: &Status, has_token: bool) -> bool {
     is_about_credentials(status) && !(has_token && lacks_permission(status))
 }
@@ -298,7 +298,7 @@ fn classify(endpoint: &HostPort, status: &Status) -> StoreError {
         Code::ResourceExhausted if says("database space exceeded") => StoreError::Full,
         Code::ResourceExhausted if says("larger than max") => StoreError::Invalid(text),
         Code::NotFound if says("lease not found") => StoreError::LeaseExpired,
-        // Also a revision that a restored store has not reached: the remedy is the same.
+        // etcd also gives this code for a future revision, as after a restore. Both cases need a full reload.
         Code::OutOfRange => StoreError::Compacted,
         _ => StoreError::Unavailable(text),
     }

@@ -1,4 +1,4 @@
-//! Telling a member that hangs, such as one on a lost host, from one that waits for its cluster.
+//! Distinguishes an etcd member that hangs, as on a lost host, from one that is waiting for its cluster.
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,12 +10,12 @@ use tokio::time::sleep;
 /// How long a call is pending before its member is probed.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// A distant member gets this many round trips for a probe.
+/// The probe timeout for a distant member, in round trips.
 const PROBE_ROUND_TRIPS: u32 = 4;
 /// The timeout passes in steps, so that a stall of this thread uses up only one of them.
 const TIMEOUT_STEPS: u32 = 4;
 
-/// Of one connection.
+/// The liveness state of one connection.
 #[derive(Default)]
 pub(super) struct Liveness {
     answers: Mutex<Option<Answers>>,
@@ -35,7 +35,8 @@ impl Liveness {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The estimate falls at once and rises slowly, because calls also wait for disks and elections.
+    /// Updates the round-trip estimate. It falls at once and rises slowly, because calls also wait for disks and
+    /// elections.
     pub fn on_answer(&self, took: Duration) {
         let mut answers = self.answers();
         let usual = answers.map_or(took, |it| it.round_trip);

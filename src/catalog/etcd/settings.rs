@@ -19,7 +19,7 @@ pub(crate) struct Url {
 }
 
 impl Url {
-    /// `None` for what is not meant as such a URL. The error is the broken rule.
+    /// Returns `None` if `text` has neither scheme. The error names the rule that a malformed URL breaks.
     pub fn parse(text: &str) -> Option<Result<Self, String>> {
         match text.trim().split_once("://")? {
             ("etcd", rest) => Some(Self::after_scheme(false, rest)),
@@ -66,11 +66,11 @@ impl fmt::Display for Url {
     }
 }
 
-/// The files are read again for each connection.
+/// How to connect to etcd. The credential files are read again for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Settings {
     pub url: Url,
-    /// Set exactly if the URL asks for TLS.
+    /// The CA file; set exactly if the URL asks for TLS.
     pub ca: Option<PathBuf>,
     pub cert_and_key: Option<[PathBuf; 2]>,
     pub user_and_password_file: Option<(String, PathBuf)>,

@@ -57,7 +57,7 @@ fn puts(keys: std::ops::Range<usize>, read_at: u64, generation: u64) -> Request 
 }
 
 #[test]
-fn n61_of_100_writes_one_has_moved() {
+fn one_conflict_among_100_writes_fails_only_that_write() {
     with_etcd(|_, client| {
         let read_at = client.call(puts(0..100, 0, 1)).unwrap().revision;
         let moved_at = client.call(puts(17..18, read_at, 2)).unwrap().revision;

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
+use std::sync::{Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::admin::AdminClient;
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::member::Trouble;
 use crate::catalog::engine::rebalance::Sizes;
@@ -16,6 +18,17 @@ use crate::catalog::engine::view::View;
 use crate::ids::{NodeId, ShardId};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A process runs one command, which asks all brokers with the same credentials.
+static CLIENT: OnceLock<AdminClient> = OnceLock::new();
+
+pub(super) fn use_client(client: AdminClient) {
+    CLIENT.get_or_init(|| client);
+}
+
+pub(super) fn client() -> &'static AdminClient {
+    CLIENT.get_or_init(AdminClient::default)
+}
 
 #[derive(Debug, Args)]
 pub(super) struct Admins {
@@ -29,11 +42,18 @@ fn ask<T: DeserializeOwned>(
     path: &str,
     timeout: Duration,
 ) -> Result<T, Box<dyn std::error::Error>> {
-    let host = address.trim_start_matches("http://").trim_end_matches('/');
+    let host = client().host_of(address)?;
     let addr = host.to_socket_addrs()?.next().ok_or("it has no address")?;
     let deadline = Instant::now() + timeout;
     loop {
-        let answer = crate::admin::get(addr, path, timeout)?;
+        let answer = client().get(host, addr, path, timeout)?;
+        if let Some(why) = answer.refusal() {
+            // Some callers pass over a broker that does not answer, but this one would if it were asked rightly.
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!("{host} refuses, so this command cannot check it: {why}")
+            });
+        }
         match answer.status {
             200 => return Ok(serde_json::from_str(&answer.body)?),
             202 if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),

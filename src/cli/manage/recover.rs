@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
-use super::brokers::Admins;
+use super::brokers::{client, Admins};
 use super::moves::count;
 use super::session::{
     cluster_of, expect_state, listing, names, refuse_any, shard_id, state_of, Consent, Plan,
@@ -222,6 +222,10 @@ impl Recover {
             refuse_any(Exit::WouldLoseData, "these shards may have had a newer leader; start the missing brokers, or add --accept-loss:", &doubts)?;
         }
         plan.details.splice(..0, doubts);
+        if !client().has_tls() {
+            let keys = view.tenants.values().map(|it| it.keys.len()).sum::<usize>();
+            plan.details.push(format!("{keys} token keys come from admin ports that were asked without TLS; check them with `felix-uring cluster list`, or use --admin-ca"));
+        }
         view.cluster = None;
         for entry in view.snapshot().entries {
             let put = entry.value.map(|value| Change::Put {

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{json, Value};
 
-use super::brokers::{behind, has_gone_back, statuses};
+use super::brokers::{behind, has_gone_back, statuses, use_client};
 use super::Result;
+use crate::admin::AdminClient;
 pub(super) use crate::catalog::engine::health::names;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::member::Trouble;
@@ -21,6 +22,7 @@ use crate::catalog::engine::view::{Versioned, View};
 use crate::catalog::etcd;
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::ids::ShardId;
+use crate::logging::one_line;
 
 /// Plans made before a command gives up on keys that keep changing.
 const ATTEMPTS: usize = 10;
@@ -105,7 +107,9 @@ pub(super) fn listing(heading: &str, lines: &[String]) -> String {
         .iter()
         .take(LISTED)
         .chain(&more)
-        .fold(heading.to_owned(), |text, line| text + "\n  " + line)
+        .fold(heading.to_owned(), |text, line| {
+            text + "\n  " + &one_line(line)
+        })
 }
 
 /// Fails with the list, unless it is empty.
@@ -319,7 +323,8 @@ impl Store {
 
 impl Access {
     pub(super) fn open(&self) -> Result<Store> {
-        let settings = self.catalog.settings().map_err(CommandError::usage)?;
+        let (settings, admin) = self.catalog.settings().map_err(CommandError::usage)?;
+        use_client(AdminClient::new(&admin).map_err(CommandError::usage)?);
         etcd::BlockingClient::new(settings)
             .map(|client| Store {
                 client,

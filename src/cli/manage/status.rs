@@ -1,6 +1,7 @@
 //! `status` and `plan`: the cluster as etcd has it.
 
 use std::io::Write;
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{json, Value};
@@ -17,7 +18,7 @@ use crate::catalog::engine::store::StoreError;
 use crate::catalog::engine::values::{Intent, Node};
 use crate::catalog::engine::view::View;
 use crate::cli::exit::Exit;
-use crate::cli::status::table;
+use crate::cli::status::{await_fresh_reports, table};
 use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, Args)]
@@ -114,22 +115,30 @@ fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
 impl Status {
     pub fn run(&self, out: &mut dyn Write) -> Result<Exit> {
         let store = self.access.open()?;
-        // What is left is reported below.
+        let patience_s = match self.wait {
+            true => Some(self.timeout),
+            false => self.check.then_some(REPORTS_CLEAR_S),
+        };
         if self.wait {
-            let _ = store.wait(self.timeout, |view| attention(view).len());
-        } else if self.check {
-            let passing = |view: &View| match view.attention().is_empty() {
-                true => attention(view).len(),
-                false => 0,
-            };
-            let _ = store.wait(REPORTS_CLEAR_S, passing);
+            await_fresh_reports(Duration::from_secs(self.timeout));
         }
-        let view = store.load()?;
+        // `--check` does not wait for what the catalog shows.
+        let pending = |view: &View| match self.wait || view.attention().is_empty() {
+            true => attention(view).len(),
+            false => 0,
+        };
+        let settled = patience_s.and_then(|it| store.wait(it, pending).ok());
+        // A second look could show a passing problem, and fail the wait long before its timeout.
+        let is_healthy = settled.as_ref().is_some_and(|it| it.attention().is_empty());
+        let view = settled.map_or_else(|| store.load(), Ok)?;
         let cluster = cluster_of(&view)?;
         if let Some(id) = &self.shard {
             return self.shard(&view, id, out).map(|()| Exit::Done);
         }
-        let mut attention = attention(&view);
+        let mut attention = match is_healthy {
+            true => Vec::new(),
+            false => attention(&view),
+        };
         let etcd = etcd(&store, &mut attention);
         let brokers: Vec<_> = view
             .nodes

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::admin::health::problems;
 use crate::catalog::engine::key::Name;
+use crate::logging::one_line;
 
 /// Followers named on the page; `--lag` has all.
 const MAX_FOLLOWERS: usize = 10;
@@ -15,7 +16,7 @@ pub(super) fn ready_text(addr: SocketAddr, ready: bool, value: &Value) -> String
     let list = |key: &str| -> String {
         let lines = value[key].as_array().into_iter().flatten();
         let lines: Vec<&str> = lines.filter_map(Value::as_str).collect();
-        lines.join("; ")
+        one_line(&lines.join("; ")).into_owned()
     };
     match (ready, list("log_failures")) {
         (false, _) => format!("{addr}: not ready: {}", list("reasons")),
@@ -26,7 +27,8 @@ pub(super) fn ready_text(addr: SocketAddr, ready: bool, value: &Value) -> String
 
 fn text(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        // Clients and peers choose some of these.
+        Value::String(text) => one_line(text).into_owned(),
         Value::Null => "-".into(),
         other => other.to_string(),
     }
@@ -61,7 +63,7 @@ pub(super) fn status_text(status: &Value) -> String {
     let mut page = String::new();
     // Writing to a String cannot fail.
     let mut line = |name: &str, value: String| {
-        let _ = writeln!(page, "{name:<12}{value}");
+        let _ = writeln!(page, "{name:<12}{}", one_line(&value));
     };
     let list = |key: &str| status[key].as_array().into_iter().flatten();
     let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
@@ -147,8 +149,7 @@ pub(super) fn status_text(status: &Value) -> String {
 pub(in crate::cli) fn table(fields: &[&str], rows: &[Value]) -> String {
     let mut lines = vec![String::new(); rows.len() + 1];
     for field in fields {
-        // Clients choose some of these names.
-        let cell = |row: &Value| self::field(row, field).replace(char::is_control, "?");
+        let cell = |row: &Value| one_line(&self::field(row, field)).into_owned();
         let cells: Vec<_> = [field.to_uppercase()]
             .into_iter()
             .chain(rows.iter().map(cell))

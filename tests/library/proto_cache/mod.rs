@@ -18,7 +18,7 @@ use proptest::prelude::*;
 
 const BASE: u64 = 7;
 
-/// How many histories a test tries: ten times as many beside the long tests.
+/// How many histories a test tries: ten times as many when the long tests run too.
 fn histories() -> u32 {
     match std::env::args().any(|arg| arg == "--include-ignored") {
         true => 10_000,

@@ -1,8 +1,8 @@
-//! Times to live, and what the index takes.
+//! TTLs, and the memory of the cache index.
 
 use super::*;
 
-/// An owner with a wall clock of its own; the log is what survives it.
+/// A cache's owner with its own wall clock. Only its log survives a restart.
 struct Owner {
     index: CacheIndex,
     clock: OwnerClock,
@@ -82,7 +82,7 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     owner.put(T, "k", b"v", Some(2_000));
     assert_eq!(owner.get(T + 2_500, "k"), None);
     assert_eq!(owner.get(T - 3_600_000, "k"), None, "within the process");
-    // The sweep makes it last: after its delete no clock brings the value back.
+    // The sweep writes a delete, after which setting the clock back cannot revive the value.
     assert_eq!(owner.sweep(T - 3_600_000), 1);
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);

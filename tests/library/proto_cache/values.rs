@@ -16,7 +16,7 @@ enum Step {
     Complete {
         writes: usize,
     },
-    /// Everything on its way is undone.
+    /// All writes in flight fail and are undone.
     Fail,
     Sweep {
         most: usize,
@@ -24,7 +24,7 @@ enum Step {
     Evict {
         bytes: usize,
     },
-    /// Reads of values that left memory, taken back in.
+    /// Evicted values are read from the log and cached again.
     Readmit {
         key: u8,
     },
@@ -61,7 +61,7 @@ fn model_get(model: &Model, key: &str, now_ms: u64) -> Option<Bytes> {
     is_live.then(|| value.clone())
 }
 
-/// What is on its way, in the model's words.
+/// A write in flight, as the model sees it.
 #[derive(Clone)]
 enum Wanted {
     Put(Bytes, Option<u128>),
@@ -218,7 +218,7 @@ fn run_values(steps: &[Step]) {
         check_all(&world, &index, world.model(), now_ms);
         assert_eq!(index.staged(), world.staged.len());
     }
-    // A crash anywhere: what was durable, and any part of what was submitted behind it.
+    // A crash keeps the durable records and any prefix of those in flight.
     let now_ms = clock.at_wall_us(wall_ms * 1000);
     while !world.staged.is_empty() {
         world.complete(&mut index, now_ms);
@@ -231,7 +231,7 @@ fn run_values(steps: &[Step]) {
         check_all(&world, &rebuilt, model, now_ms);
         assert_eq!(rebuilt.next_offset(), BASE + prefix as u64);
     }
-    // Everything goes once its time has come, and its memory with it.
+    // Every entry with a TTL eventually expires, and frees its memory.
     for write in index.stage_expired(u64::MAX, usize::MAX) {
         let key = write.key();
         world.staged.push_back((write, key, Wanted::Expire));

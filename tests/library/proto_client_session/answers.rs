@@ -150,7 +150,7 @@ fn the_end_of_a_subscribe_stream_loses_no_answer() {
 }
 
 #[test]
-fn a_flush_waits_for_what_is_owed_unacked_publishes_included() {
+fn a_flush_waits_for_pending_publishes_including_unacked_ones() {
     let mut session = open();
     let acked = publish(&mut session, BINARY);
     let silent = publish(&mut session, PublishReply::Silent);
@@ -182,7 +182,7 @@ fn a_publish_without_outcome_is_answered_in_time_and_only_once() {
 }
 
 #[test]
-fn what_is_owed_is_bounded_by_not_reading() {
+fn pending_answers_are_bounded_by_not_reading() {
     let mut session = StreamSession::new(
         StreamDirection::Bidirectional,
         StreamLimits {

@@ -1,4 +1,4 @@
-//! What a frame is taken for.
+//! How incoming frames are classified.
 
 use super::*;
 

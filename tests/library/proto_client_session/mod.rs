@@ -1,8 +1,8 @@
-//! A client's streams: what is owed, where refusals go, what the client may be sent.
+//! A client's streams: pending answers, refusals, and the negotiated form of each answer.
 
 mod answers;
+mod authentication;
 mod frames;
-mod greeting;
 mod random;
 
 use std::collections::HashMap;

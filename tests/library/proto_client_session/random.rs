@@ -63,7 +63,7 @@ proptest! {
                     }
                 }
                 Step::Settle(index, ok) if index < pending.len() => {
-                    // Sometimes kept, so that it is settled twice.
+                    // Sometimes keep the id, so that the publish is completed twice.
                     let id = if ok { pending.remove(index) } else { pending[index] };
                     session.settle(id, if ok { written(1) } else { Err(client_code::draining()) });
                 }

@@ -1,4 +1,4 @@
-//! What a group answers and writes, held against what it was asked.
+//! Checks a group's answers and writes against the requests that it got.
 
 use super::*;
 
@@ -20,7 +20,7 @@ impl World {
             asked: BTreeMap::new(),
             next_ticket: 1,
             acked: BTreeSet::new(),
-            buried: BTreeSet::new(),
+            dead_lettered: BTreeSet::new(),
             redriven: BTreeSet::new(),
             claims: BTreeMap::new(),
             attempts: BTreeMap::new(),
@@ -62,13 +62,13 @@ impl World {
         assert!(self.group.held() <= most);
     }
 
-    /// GRP-1 and GRP-2: what a position passes is acked, durably buried, or trimmed.
+    /// GRP-1 and GRP-2: the position passes only records that are acked, durably dead-lettered, or trimmed.
     pub fn check_position(&self, position: u64) {
         assert!(position <= self.tail);
         for offset in self.base..position {
             assert!(
                 self.acked.contains(&offset)
-                    || self.buried.contains(&offset)
+                    || self.dead_lettered.contains(&offset)
                     || self.disk.entries.contains_key(&offset),
                 "position {position} passes {offset}"
             );
@@ -96,7 +96,7 @@ impl World {
             }
             (Asked::DeadLetter(offset), Ok(GroupReply::Settled)) => {
                 assert!(
-                    self.buried.contains(&offset),
+                    self.dead_lettered.contains(&offset),
                     "told before its entry is durable"
                 );
                 self.claims.remove(&offset);
@@ -127,8 +127,7 @@ impl World {
                 assert!(self.disk.entries.is_empty());
                 self.redriven.clear();
             }
-            // The record is owed again: its member had given it up, or finished it, and that was not
-            // written.
+            // The ack or dead letter could not be written, so the record must be delivered again.
             (Asked::DeadLetter(offset) | Asked::Ack(offset), Err(GroupRefusal::Log(_))) => {
                 self.claims.remove(&offset);
             }

@@ -1,5 +1,5 @@
-//! Consumer groups against a plain model: random histories of polls, acks, nacks, lapses, redrives,
-//! seeks, trims and failed writes, cut by crashes that keep a random prefix of what was on its way.
+//! Consumer groups against a plain model: random histories of polls, acks, nacks, expired claims, redrives, seeks,
+//! trims and failed writes, cut by crashes that keep a random prefix of the writes in flight.
 //!
 //! `FELIX_GROUP_HISTORIES` is the number of histories (400 unless set), `FELIX_GROUP_SEED` the
 //! first seed. A failure names its seed.
@@ -65,7 +65,7 @@ impl Rng {
     }
 }
 
-/// A write on its way, in the order of the core's log.
+/// A write in flight, in the order of the core's log.
 #[derive(Debug, Clone, Copy)]
 enum Write {
     Cursor(Option<u64>),
@@ -112,7 +112,7 @@ enum Asked {
     Delete,
 }
 
-/// The world around one group.
+/// One group, with its simulated disk and the model that checks it.
 struct World {
     rng: Rng,
     now: MonoTime,
@@ -124,13 +124,13 @@ struct World {
     read: Option<(u64, usize)>,
     asked: BTreeMap<u64, Asked>,
     next_ticket: u64,
-    /// Records a member asked to finish since the last seek or delete that went below them.
+    /// Records that a member has acked, unless a later seek or delete went below them.
     acked: BTreeSet<u64>,
-    /// Records whose entry was durable at some time, and those discarded.
-    buried: BTreeSet<u64>,
+    /// Records that were ever durably dead-lettered, including discarded ones.
+    dead_lettered: BTreeSet<u64>,
     /// The redrives answered and not finished since.
     redriven: BTreeSet<u64>,
-    /// Claims that stand: until when, and in which delivery.
+    /// The active claims, with their expiry and delivery attempt.
     claims: BTreeMap<u64, (MonoTime, u32)>,
     /// Deliveries since the counts were last reset.
     attempts: BTreeMap<u64, u32>,
@@ -151,7 +151,7 @@ fn count(name: &str, default: u64) -> u64 {
 fn no_history_loses_a_record_or_breaks_a_bound() {
     let first = count("FELIX_GROUP_SEED", 1);
     let histories = count("FELIX_GROUP_HISTORIES", 400);
-    let (mut crashes, mut answers, mut buried) = (0, 0, 0);
+    let (mut crashes, mut answers, mut dead_lettered) = (0, 0, 0);
     for seed in first..first + histories {
         let run = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);
@@ -159,17 +159,20 @@ fn no_history_loses_a_record_or_breaks_a_bound() {
                 world.step();
             }
             world.heal();
-            (world.crashes, world.answers, world.buried.len())
+            (world.crashes, world.answers, world.dead_lettered.len())
         });
         let Ok(done) = run else {
             panic!("seed {seed}: run again with FELIX_GROUP_SEED={seed} FELIX_GROUP_HISTORIES=1");
         };
         crashes += done.0;
         answers += done.1;
-        buried += done.2;
+        dead_lettered += done.2;
     }
-    // The histories reach what they are about.
+    // Check that the random histories really exercise these cases.
     assert!(u64::from(crashes) > histories / 2, "{crashes} crashes");
     assert!(answers > 10 * histories, "{answers} answers");
-    assert!(buried as u64 > histories / 4, "{buried} dead letters");
+    assert!(
+        dead_lettered as u64 > histories / 4,
+        "{dead_lettered} dead letters"
+    );
 }

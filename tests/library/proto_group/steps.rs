@@ -1,9 +1,9 @@
-//! What happens to a group: requests, disk work that ends, crashes, time, and healing.
+//! The steps of a history: requests, disk completions, crashes, passing time, and the final run without faults.
 
 use super::*;
 
 impl World {
-    /// The oldest write is done, or all are undone, as a log does it.
+    /// Completes the oldest write, or fails all writes in flight, as the storage does.
     pub fn finish_write(&mut self, ok: bool) {
         if ok {
             let Some(write) = self.writes.pop_front() else {
@@ -23,7 +23,7 @@ impl World {
             Write::Cursor(_) => self.group.on_cursor_written(self.now, result),
             Write::Entry(offset, entry) => {
                 if result.is_ok() && entry == Some(DeadEntry::Dead) {
-                    self.buried.insert(offset);
+                    self.dead_lettered.insert(offset);
                     self.redriven.remove(&offset);
                 }
                 self.group.on_entry_written(self.now, offset, result);
@@ -55,7 +55,7 @@ impl World {
         self.drain();
     }
 
-    /// The process dies: some of what was on its way is on disk, in order; memory is gone.
+    /// Simulates a crash: a prefix of the writes in flight is durable, and memory is lost.
     pub fn crash(&mut self) {
         self.crashes += 1;
         for _ in 0..self.rng.below(self.writes.len() as u64 + 1) {
@@ -63,10 +63,10 @@ impl World {
                 self.disk.apply(write);
                 match write {
                     Write::Entry(offset, Some(DeadEntry::Dead)) => {
-                        self.buried.insert(offset);
+                        self.dead_lettered.insert(offset);
                         self.redriven.remove(&offset);
                     }
-                    // Finished, though nobody was told.
+                    // The dead letter's removal is durable, although no client got the answer.
                     Write::Entry(offset, None) => {
                         self.redriven.remove(&offset);
                     }
@@ -105,7 +105,7 @@ impl World {
                 }
             }
             45..=46 => {
-                // A guess: never handed out, or finished long ago.
+                // A random offset, which may never have been delivered or be long finished.
                 let offset = self.rng.below(self.tail + 2);
                 if !self.claims.contains_key(&offset) {
                     let op = GroupOp::Ack { offset };
@@ -178,7 +178,7 @@ impl World {
         self.drain();
     }
 
-    /// A seek or a delete of a group that nothing else is done to.
+    /// Seeks or deletes the group, while no other request is pending.
     pub fn administer(&mut self) {
         if !self.writes.is_empty() || self.read.is_some() {
             return;
@@ -191,7 +191,7 @@ impl World {
                 self.finish_write(true);
             }
             self.acked.clear();
-            self.buried.clear();
+            self.dead_lettered.clear();
             self.attempts.clear();
             return;
         }
@@ -199,7 +199,7 @@ impl World {
         self.acked.retain(|at| *at < to);
         self.acked.extend(self.base..to);
         let entries = &self.disk.entries;
-        self.buried
+        self.dead_lettered
             .retain(|at| entries.get(at) == Some(&DeadEntry::Dead));
         let seek = GroupOp::Seek {
             to: SeekTo::Offset(to),
@@ -210,12 +210,12 @@ impl World {
         assert_eq!(self.disk.position, Some(to));
     }
 
-    /// Whether an ack of a record without a standing claim finished it: it was owed again.
+    /// Whether an ack without an active claim finishes the record, which it does if the record awaits redelivery.
     pub fn late_ack_counts(&self, offset: u64) -> bool {
         self.attempts.contains_key(&offset)
     }
 
-    /// Everything heals: every record that is not finished must come, and come to an end.
+    /// Runs without faults: every unfinished record must be delivered and then finished.
     pub fn heal(&mut self) {
         for _ in 0..400 {
             while !self.writes.is_empty() || self.read.is_some() {
@@ -228,7 +228,7 @@ impl World {
                 self.ask(Asked::Ack(offset), GroupOp::Ack { offset });
                 self.finish_write(true);
             }
-            // Makes room on a full list.
+            // Makes room on a full dead-letter list.
             let dead = self.disk.entries.iter();
             let listed: Vec<u64> = dead
                 .filter(|(_, entry)| **entry == DeadEntry::Dead)
@@ -262,7 +262,7 @@ impl World {
             self.redriven
         );
         let lost: Vec<u64> = (self.base..self.tail)
-            .filter(|at| !self.acked.contains(at) && !self.buried.contains(at))
+            .filter(|at| !self.acked.contains(at) && !self.dead_lettered.contains(at))
             .collect();
         assert!(lost.is_empty(), "lost: {lost:?}");
     }

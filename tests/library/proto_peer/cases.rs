@@ -1,4 +1,4 @@
-//! The cases that matter in the field, one by one.
+//! Individual cases of a link's life that occur in production.
 
 use super::*;
 

@@ -1,5 +1,4 @@
-//! A link to a peer: every short sequence of events against the invariants, and the cases that
-//! matter in the field one by one.
+//! A link to a peer: every short sequence of events against the invariants, and individual cases.
 
 mod cases;
 mod sequences;
@@ -23,13 +22,13 @@ use proptest::prelude::*;
 
 type Reply = u32;
 
-/// A link with a driver that remembers what it was told.
+/// A link, with a mock driver that records its actions.
 struct Pair {
     link: PeerLink<u32, Reply>,
     now: MonoTime,
     epoch: ConnectionEpoch,
     next_token: u32,
-    /// Token to correlation of everything transmitted and not done.
+    /// The token and correlation id of each request in flight.
     sent: Vec<(u32, CorrelationId)>,
     results: HashMap<u32, SendResult<Reply>>,
     closes: Vec<LinkClose>,

@@ -1,4 +1,4 @@
-//! Kernels that refuse what they had offered, and full send buffers.
+//! Sends that fail although the kernel advertised the feature, and full send buffers.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use super::support::{Pair, CLIENT, SERVER};
 
-/// Sends 1 MiB within a time no retransmission timer fits into, and says how long it took.
+/// Sends 1 MiB in less than a retransmission timeout, and returns the time taken.
 fn quick_transfer(pair: &mut Pair) -> Duration {
     const TOTAL: usize = 1 << 20;
     let (client, server) = pair.connect();
@@ -168,7 +168,7 @@ fn garbage_makes_no_connection_and_little_answer() {
         let mut data = vec![0; rng.random_range(1..1500)];
         rng.fill_bytes(&mut data);
         if n % 4 == 0 && data.len() > 30 {
-            // The look of an Initial or a Handshake packet of version 1.
+            // Imitate the first byte of an Initial or a Handshake packet of version 1.
             data[0] = if n % 8 == 0 { 0xc0 } else { 0xe0 };
             data[1..6].copy_from_slice(&[0, 0, 0, 1, 8]);
         }

@@ -1,4 +1,4 @@
-//! Who gets a connection and who is told why not.
+//! Which handshakes succeed, and how refusals are reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -156,7 +156,7 @@ fn a_missing_client_certificate_is_reported_on_both_sides() {
 }
 
 #[test]
-fn a_dead_address_is_given_up() {
+fn dialling_a_dead_address_times_out() {
     let mut pair = Pair::new(1);
     pair.world.net.0.borrow_mut().loss = 1.0;
     pair.dial(&[]);
@@ -231,6 +231,6 @@ fn newcomers_beyond_the_limit_are_refused_and_counted() {
         .count();
     assert_eq!((served, refused), (20, 10));
     assert_eq!(pair.world.pumps[SERVER].counters().refused_at_limit, 10);
-    // The side that refuses hears of it as well, and can count and say it.
+    // The refusing side gets an event too, so that it can count and log the refusal.
     assert_eq!(refusals(SERVER), 10);
 }

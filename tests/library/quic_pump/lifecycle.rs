@@ -49,8 +49,8 @@ fn a_close_carries_its_code_and_is_reported_once_on_each_side() {
     }
 }
 
-/// Congestion control must not hold for a close: the acknowledgements that would open the window are not
-/// counted any more.
+/// A close must bypass congestion control, since a closing connection ignores the acknowledgements that would open the
+/// window.
 #[test]
 fn a_close_behind_a_full_congestion_window_arrives() {
     for side in [CLIENT, SERVER] {
@@ -58,7 +58,7 @@ fn a_close_behind_a_full_congestion_window_arrives() {
         let (client, server) = pair.connect();
         let (own, other) = (side, CLIENT + SERVER - side);
         let id = [client, server][side];
-        // Far away: nothing of what is sent now is acknowledged before the close.
+        // With this delay, nothing sent now is acknowledged before the close.
         pair.world.net.0.borrow_mut().delay = Duration::from_millis(400);
         let stream = pair.world.pumps[own].open_bi(id).expect("a stream");
         let data = Bytes::from(vec![7; 1 << 20]);
@@ -91,7 +91,7 @@ fn a_close_behind_a_full_congestion_window_arrives() {
 fn a_close_that_never_leaves_is_counted() {
     let mut pair = Pair::new(1);
     let (client, _) = pair.connect();
-    // The socket takes nothing any more, and something else waits for it already.
+    // The socket blocks, and another datagram is already waiting for it.
     pair.client_faults.borrow_mut().would_block = usize::MAX;
     let stream = pair.world.pumps[CLIENT].open_bi(client).expect("a stream");
     pair.world.pumps[CLIENT]
@@ -101,7 +101,7 @@ fn a_close_that_never_leaves_is_counted() {
     let now = pair.world.now;
     pair.world.pumps[CLIENT].close(client, 7, b"enough", now);
     pair.world.pass(Duration::from_secs(20));
-    // It is let go all the same.
+    // The connection is released all the same.
     assert!(pair.world.pumps[CLIENT].is_drained());
     assert_eq!(pair.world.pumps[CLIENT].counters().closes_unsent, 1);
     assert_eq!(closed(&pair.world.events[SERVER]), [&CloseReason::TimedOut]);

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// What a socket's sends meet.
+/// Faults to inject into a socket's sends.
 #[derive(Default)]
 pub struct SendFaults {
     /// Fail every send of several datagrams with this error number.
@@ -262,7 +262,7 @@ impl World {
         done
     }
 
-    /// Turns until `act` says true; false when virtual `limit` passed first.
+    /// Runs turns until `act` returns true. Returns false if `limit` of virtual time passes first.
     pub fn run(&mut self, limit: Duration, mut act: impl FnMut(&mut World) -> bool) -> bool {
         let end = self.now + limit;
         loop {

@@ -1,4 +1,4 @@
-//! Bytes: order, bounds, loss, narrow paths, ends of streams.
+//! Data transfer: order, buffer limits, loss, small MTUs, and ends of streams.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ fn bulk(
     pair.world.pumps[CLIENT].conn_stats(ids.0).expect("stats")
 }
 
-/// Connects and lets the search for the largest packet of a 1500-byte path end.
+/// Connects, and waits until MTU discovery has finished on a 1500-byte path.
 fn connect_and_discover(pair: &mut Pair) -> (ConnId, ConnId) {
     let ids = pair.connect();
     for side in [(CLIENT, ids.0), (SERVER, ids.1)] {

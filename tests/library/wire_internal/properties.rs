@@ -5,8 +5,8 @@ use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
     decode_frame, encode, AckMode, Bootstrap, CacheOk, CacheOp, CacheOpKind, Credential, ErrorCode,
-    ForwardPublish, FrameReader, Handling, Hello, Message, NotLeader, Payloads, ReadEvent, Rebuild,
-    Records, Refusal, ReplicaLog, ReplicateRefusal, ShardRef, Text,
+    ForwardPublish, FrameReader, Handling, Hello, Message, NotLeader, Payloads, Rebuild, Records,
+    Refusal, ReplicaLog, ReplicateRefusal, ShardRef, Text,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -286,7 +286,10 @@ impl Seeded {
 
 #[test]
 fn fuzz_body_decode_on_seeded_input() {
-    let samples = samples();
+    let mut samples = samples();
+    let later = lines("internal-valid-later.jsonl");
+    let later = later.map(|vector| frame_of(&vector));
+    samples.extend(later.filter(|frame| frame.len() < 512));
     let mut seeded = Seeded(0x5EED_0001);
     for _ in 0..4000 {
         fuzz_bodies::decode_one_frame(&seeded.bytes(80));
@@ -340,7 +343,7 @@ proptest! {
     #[test]
     fn any_chunking_gives_the_same_events(
         messages in vec(message(), 0..6),
-        unknown_kind in 25u16..,
+        later_kind in prop_oneof![25u16..48, 48u16..],
         tail in vec(any::<u8>(), 0..30),
         cuts in vec(1usize..200, 1..40),
     ) {
@@ -349,25 +352,25 @@ proptest! {
             let start = stream.len();
             stream.extend_from_slice(&encode(message).expect("within bounds"));
             if index % 3 == 1 {
-                stream[start + 6..start + 8].copy_from_slice(&unknown_kind.to_be_bytes());
+                stream[start + 6..start + 8].copy_from_slice(&later_kind.to_be_bytes());
             }
         }
         stream.extend_from_slice(&tail);
-        let (expected, at_boundary) = fuzz_bodies::plain_events(&stream, u32::MAX);
+        let (expected, at_boundary) = fuzz_bodies::plain_frames(&stream, u32::MAX);
 
         let mut reader = FrameReader::new();
-        let mut events: Vec<ReadEvent> = Vec::new();
+        let mut events = Vec::new();
         let (mut rest, mut cut) = (&stream[..], 0);
         while !rest.is_empty() {
             let (chunk, behind) = rest.split_at(rest.len().min(cuts[cut % cuts.len()]));
             reader.push(Bytes::copy_from_slice(chunk));
             // Every other time the chunk waits for its successor.
             if cut % 2 == 0 {
-                events.extend(reader.by_ref());
+                events.extend(std::iter::from_fn(|| reader.next_frame()));
             }
             (rest, cut) = (behind, cut + 1);
         }
-        events.extend(reader.by_ref());
+        events.extend(std::iter::from_fn(|| reader.next_frame()));
         prop_assert_eq!(events, expected);
         prop_assert_eq!(reader.finish().is_ok(), at_boundary);
     }

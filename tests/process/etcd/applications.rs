@@ -27,7 +27,7 @@ async fn next(answers: &mut Answers) -> Option<Answer> {
     }
 }
 
-/// Runs a program on one connection. Returns the broker that it was sent on to.
+/// Runs a program on one connection. Returns the broker that it was redirected to.
 async fn converse(way: &Way, programs: &Mutex<Applications>, number: usize) -> Option<String> {
     let (client, mut stream) = timeout(Duration::from_secs(1), way.stream()).await.ok()??;
     loop {

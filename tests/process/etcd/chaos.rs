@@ -57,7 +57,7 @@ const FAULTS: [Fault; 14] = [
     Compact,
     KillAll,
 ];
-/// Those that need nothing to be running, and so can come on top of another.
+/// Faults that need no process to be running, and so can be combined with another fault.
 const SECOND_FAULTS: &[Fault] = FAULTS.split_at(11).0;
 
 struct Chaos<'a> {
@@ -78,7 +78,7 @@ impl Chaos<'_> {
             Freeze => broker.sigstop().unwrap(),
             Stop => {
                 let exit = broker.stop().unwrap();
-                // 1: work was cut at the deadline.
+                // Exit status 1 means that requests were abandoned at the shutdown deadline.
                 assert!(
                     exit.status
                         .is_none_or(|it| matches!(it.code(), Some(0 | 1))),
@@ -166,7 +166,7 @@ impl Chaos<'_> {
                 self.strike(*fault, pair, etcd_leader);
                 std::thread::sleep(random.span(0, 2_500));
             }
-            // Some outlast a lease.
+            // Some faults last longer than a lease.
             let longest_ms = random.pick(&[2_000, 6_000, 15_000]);
             std::thread::sleep(random.span(longest_ms / 2, longest_ms));
             let undone = Instant::now();

@@ -20,7 +20,7 @@ fn with_cache(spec: &mut ClusterSpec) {
     spec.caches = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
 }
 
-/// A busy test machine must not pass for a partition.
+/// Lengthens the timeouts, so that a busy test machine is not mistaken for a failure.
 fn patient(spec: &mut ClusterSpec) {
     spec.extra_args.push("--suspect-after-ms=2000".into());
 }
@@ -52,7 +52,7 @@ fn put(key: &str, value: &str) -> Value {
     json!({"type": "cache_put", "key": key, "value": value, "request_id": 1})
 }
 
-/// The answer, and the event stream behind its hello.
+/// Starts a watch. Returns the answer, and the event stream after its first message.
 async fn watch(client: &Client, token: &str, from: Option<u64>) -> (Value, Answers) {
     let request = json!({"type": "cache_watch", "key": "k", "from_offset": from});
     let started = ask(client, token, request).await;

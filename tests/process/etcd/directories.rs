@@ -25,7 +25,7 @@ fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     let before = brokers.shard("s0");
     loss(brokers.cluster.node(before.in_sync[0]).data_dir());
     (1..3).for_each(|node| brokers.start_node(node));
-    // A lease, and the planner's wait.
+    // Wait out a lease and the planner's delay.
     sleep_s(7);
     assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();
@@ -33,7 +33,7 @@ fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
 }
 
 #[test]
-fn n49_an_in_sync_replica_has_an_empty_disk() {
+fn an_in_sync_replica_with_an_empty_disk_is_not_promoted() {
     is_not_promoted_after(|dir| std::fs::remove_dir_all(dir).unwrap());
 }
 
@@ -61,7 +61,7 @@ fn disowning_changes_the_storage_id_of_a_stopped_broker() {
 }
 
 #[test]
-fn n52_a_broker_is_cloned() {
+fn a_clone_of_a_running_broker_refuses_to_start() {
     let Some(mut brokers) = start(1, |_| {}) else {
         return;
     };
@@ -96,7 +96,7 @@ fn n52_a_broker_is_cloned() {
 }
 
 #[test]
-fn n70_a_broker_is_pointed_at_another_cluster() {
+fn a_broker_refuses_the_catalog_of_another_cluster() {
     let Some((mut ours, theirs)) = start(1, |_| {}).zip(prepare(1, |_| {})) else {
         return;
     };
@@ -110,7 +110,7 @@ fn n70_a_broker_is_pointed_at_another_cluster() {
         ids.iter().all(|id| said.contains(id.as_str().unwrap())),
         "{said}"
     );
-    // As a directory that has only known a file.
+    // Make it look like a directory that has only been used with a catalog file.
     std::fs::remove_file(node.data_dir().join("catalog.json")).unwrap();
     node.set_flag("--catalog", theirs.etcd().url() + "/mistyped");
     assert!(refused_start(node.command_mut()).contains("there is no cluster"));

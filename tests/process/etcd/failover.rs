@@ -9,8 +9,8 @@ use super::load::Load;
 use crate::support::faults::WallClock;
 
 #[test]
-fn n35_a_leader_is_killed() {
-    // So long that only its peers can have noticed.
+fn a_killed_leader_is_replaced_before_its_registration_expires() {
+    // The lease is so long that only the leader's peers can have detected its death.
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args.push("--catalog-lease-s=60".into())
     }) else {
@@ -50,7 +50,7 @@ fn a_broker_hands_over_before_it_stops() {
 }
 
 #[test]
-fn n56_the_leader_of_etcd_changes_as_a_broker_dies() {
+fn failover_works_while_etcd_elects_a_leader() {
     let Some(mut brokers) = start(3, |spec| spec.etcd = Some(EtcdSpec::new(3))) else {
         return;
     };
@@ -68,7 +68,7 @@ fn n56_the_leader_of_etcd_changes_as_a_broker_dies() {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n68_the_wall_clock_steps_by_a_day() {
+fn a_clock_step_of_a_day_changes_no_lease_and_no_leader() {
     let Some((mut brokers, clock)) = prepare(3, |_| {}).zip(WallClock::or_skip()) else {
         return;
     };
@@ -104,7 +104,7 @@ fn n68_the_wall_clock_steps_by_a_day() {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n75_all_brokers_stop_at_once_and_start_in_any_order() {
+fn all_brokers_stop_at_once_and_start_in_any_order() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
     };

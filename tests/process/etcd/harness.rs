@@ -69,7 +69,7 @@ pub fn sleep_s(seconds: u64) {
     std::thread::sleep(Duration::from_secs(seconds));
 }
 
-/// Runs a broker that must end with status 2; returns what it said.
+/// Runs a broker that must end with status 2; returns its output.
 pub fn refused_start(spec: &ChildSpec) -> String {
     let ran = run(felix(&spec.args).envs(spec.env.clone()), LATER);
     assert_eq!(ran.code(), 2, "{}", ran.text());
@@ -139,12 +139,12 @@ impl Brokers {
     }
 
     pub fn compact(&self) {
-        // A revision can be compacted once.
+        // etcd refuses to compact a revision twice, so create a new one.
         self.etcdctl("put compacted now");
         self.etcdctl(&format!("compact --physical {}", self.revision()));
     }
 
-    /// All members must run.
+    /// The index of etcd's own leader. All members must be running.
     pub fn etcd_leader(&self) -> usize {
         let leads = |it: &Value| it["Status"]["leader"] == it["Status"]["header"]["member_id"];
         let mut leader = None;

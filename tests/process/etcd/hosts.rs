@@ -27,7 +27,7 @@ fn a_member_that_hangs_is_left_before_requests_time_out() {
         });
     }
     eventually("another leader", || brokers.shard("s0").leader != 0);
-    // Each look at the catalog meets the hung member too.
+    // The test's own reads of the catalog are delayed by the hung member too.
     assert!(
         lost.elapsed() < Duration::from_secs(10),
         "{:?}",

@@ -15,7 +15,7 @@ use crate::support::client::{code_and_class, Way};
 use crate::support::command::run;
 use crate::support::replica_set::{status_of, Log, LATER};
 
-/// What the publishers of one stream were told.
+/// The outcomes of the publishes to one stream.
 struct Ledger {
     name: &'static str,
     sent: u64,
@@ -126,7 +126,7 @@ impl Load {
         std::thread::sleep(Duration::from_millis(1200));
         for (log, nodes) in &logs {
             eventually(&format!("equal ends of {}", log.name), || {
-                // A status lists only so many logs.
+                // `/status` lists a limited number of logs.
                 let end = |node| {
                     status_of(brokers, node, *log)["durable_offset"]
                         .as_u64()
@@ -157,7 +157,7 @@ impl Load {
     }
 }
 
-/// By the program under test, since a release build reads a long run's data far sooner.
+/// Dumps a log with the program under test, since a release build reads a long run's data much faster.
 fn dump(brokers: &Brokers, node: usize, log: Log) -> String {
     let program = std::env::var_os("FELIX_TEST_BROKER").unwrap_or(BROKER.into());
     let mut command = std::process::Command::new(program);

@@ -1,4 +1,4 @@
-//! etcd is away, full or compacted, and is left alone while nothing changes.
+//! etcd is unreachable, full or compacted; and an idle cluster does not write to it.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn start_etcd(brokers: &mut Brokers) {
     (0..3).for_each(|node| brokers.wait_following(node));
 }
 
-/// A busy test machine must not pass for a stalled broker.
+/// Lengthens the timeouts, so that a busy test machine is not mistaken for a failure.
 fn patient(spec: &mut ClusterSpec) {
     spec.extra_args
         .extend(["--in-sync-patience-ms=5000", "--suspect-after-ms=5000"].map(String::from));
@@ -40,10 +40,10 @@ fn nothing_is_written_while_nothing_changes() {
     assert_eq!(writes(), before);
 }
 
-/// For `FELIX_ETCD_AWAY_SECONDS`.
+/// `FELIX_ETCD_AWAY_SECONDS` sets the length of the outage.
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n53_etcd_is_away_under_load() {
+fn an_etcd_outage_fails_no_publish_and_moves_no_leader() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
     };
@@ -54,7 +54,7 @@ fn n53_etcd_is_away_under_load() {
     sleep_s(seconds);
     assert_eq!(brokers.metric(0, "felix_ready"), 1.0);
     start_etcd(&mut brokers);
-    // A lease, and the planner's wait.
+    // Wait out a lease and the planner's delay.
     sleep_s(14);
     assert_eq!(brokers.leaderships(), before);
     assert_eq!(load.failures(), Default::default());
@@ -67,7 +67,7 @@ fn n53_etcd_is_away_under_load() {
 }
 
 #[test]
-fn n54_a_follower_restarts_while_etcd_is_away() {
+fn commits_resume_when_a_follower_restarts_without_etcd() {
     let Some(mut brokers) = start(3, patient) else {
         return;
     };
@@ -85,7 +85,7 @@ fn n54_a_follower_restarts_while_etcd_is_away() {
 }
 
 #[test]
-fn n55_a_leader_restarts_while_etcd_is_away() {
+fn a_restarted_leader_takes_no_writes_until_etcd_returns() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
     };
@@ -119,7 +119,7 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
 }
 
 #[test]
-fn n58_the_watch_is_compacted_away() {
+fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
     // The shards under load are on the second page.
     let Some(mut brokers) = start(3, |spec| spec.streams.push(ShardedSpec::new("many", 1100)))
     else {
@@ -146,7 +146,7 @@ fn n58_the_watch_is_compacted_away() {
 }
 
 #[test]
-fn n60_the_quota_is_full() {
+fn a_full_etcd_is_reported_and_freezes_the_in_sync_replicas() {
     let quota = "--quota-backend-bytes=1048576".into();
     let Some(mut brokers) = start(3, |spec| spec.etcd.as_mut().unwrap().extra_args.push(quota))
     else {

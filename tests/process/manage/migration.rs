@@ -32,7 +32,7 @@ fn once_settled(operator: &Operator, line: &str) -> String {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n71_an_import_is_half_done_then_finished_and_exported() {
+fn an_import_is_half_done_then_finished_and_exported() {
     if !has_etcd() {
         return;
     }
@@ -88,7 +88,7 @@ fn n71_an_import_is_half_done_then_finished_and_exported() {
 }
 
 #[test]
-fn n72_export_with_a_replica_behind() {
+fn an_export_is_refused_while_a_replica_lags() {
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args
             .extend(["--catalog-lease-s=60", "--suspect-after-ms=60000"].map(String::from))

@@ -1,12 +1,12 @@
 //! The `cluster` commands, against real brokers and a real etcd.
 
 mod checks;
-mod mending;
 mod migration;
 mod moves;
 mod nesting;
 mod promises;
 mod recovery;
+mod repair;
 mod reuse;
 mod tenants;
 

@@ -58,7 +58,7 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n62_drain_under_load() {
+fn a_drain_under_load_loses_nothing() {
     let Some((mut brokers, load)) = busy() else {
         return;
     };
@@ -228,7 +228,7 @@ fn publish(brokers: &Brokers, record: &str) -> (u64, bytes::Bytes) {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn n74_a_stream_is_removed_and_declared_again() {
+fn a_stream_is_removed_and_declared_again() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
     };

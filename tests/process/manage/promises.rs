@@ -1,4 +1,4 @@
-//! What a declaration promises, and what groups keep while an operator changes their shard.
+//! The guarantees of a declared consistency, and the state that groups keep while an operator changes their shard.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What needs an operator: all in-sync replicas lost, etcd restored or emptied.
+//! Failures that need an operator: all in-sync replicas lost, etcd restored or emptied.
 
 use std::process::Command;
 
@@ -10,10 +10,10 @@ use super::{node, Operator, S0};
 use crate::etcd::harness::{eventually, sleep_s, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{client, equal_copies, reach, Log, LATER};
+use crate::support::replica_set::{client, equal_replicas, tail_of, Log, LATER};
 
 #[test]
-fn n48_leader_and_in_sync_replica_are_gone() {
+fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args
             .extend(["--catalog-lease-s=3", "--in-sync-patience-ms=5000"].map(String::from))
@@ -50,7 +50,7 @@ fn n48_leader_and_in_sync_replica_are_gone() {
 }
 
 #[test]
-fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
+fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
     let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
     else {
         return;
@@ -70,7 +70,7 @@ fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
         })
     };
     publish(&brokers, 0, "kept");
-    eventually("the copy", || reach(&brokers, 2, log) == 1);
+    eventually("the copy", || tail_of(&brokers, 2, log) == 1);
     brokers.cluster.node_mut(2).stop().unwrap();
     for _ in 0..3 {
         publish(&brokers, 0, "lost");
@@ -84,11 +84,11 @@ fn an_accepted_loss_opens_the_shard_and_overrules_those_that_return() {
     brokers.start_all();
     assert_eq!(publish(&brokers, 2, "new"), 1);
     eventually("the rebuilds", || {
-        (0..3).all(|node| reach(&brokers, node, log) == 2)
+        (0..3).all(|node| tail_of(&brokers, node, log) == 2)
     });
     brokers.cluster.kill();
     assert_eq!(
-        equal_copies(&brokers, &[0, 1, 2], log).records,
+        equal_replicas(&brokers, &[0, 1, 2], log).records,
         ["kept", "new"]
     );
 }
@@ -128,7 +128,7 @@ fn generation_in(snapshot: &Value, key: &str) -> u64 {
 }
 
 #[test]
-fn n57_etcd_is_restored_from_yesterday_or_emptied() {
+fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
     let Some(mut brokers) = start(3, |_| {}) else {
         return;
     };

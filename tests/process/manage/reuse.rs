@@ -19,7 +19,7 @@ use crate::support::replica_set::{client, replicated};
 const ALONE: &str = "stream/t1/default/alone";
 const VALUES: &str = "cache/t1/default/first";
 
-/// A broker's way to etcd. Holds its connections, or `None` while it is cut.
+/// A TCP proxy between a broker and etcd. Holds its connections, or `None` while it is cut.
 struct Relay(SocketAddr, Arc<Mutex<Option<Vec<TcpStream>>>>);
 
 impl Relay {
@@ -104,7 +104,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     brokers.start_all();
     let operator = Operator::of(&brokers);
 
-    // Its peer tells a broker that has lost etcd, which serves the rest on.
+    // A broker that has lost etcd learns of the removal from its peer, and keeps serving the other names.
     relay.cut();
     assert_eq!(publish(&brokers, "alone"), Some(0));
     assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));

@@ -46,7 +46,7 @@ async fn publish(brokers: &Brokers, node: usize, count: usize) {
     }
 }
 
-/// Where a replica begins once retention has had several turns.
+/// A replica's base after several retention sweeps.
 async fn base_later(brokers: &Brokers, node: usize) -> u64 {
     // A follower that has restarted lists a log only after its leader has sent it a request.
     let deadline = Instant::now() + LATER;

@@ -1,4 +1,4 @@
-//! What only a process shows of the files that people write.
+//! Handling of hand-edited files that can be tested only with a real process.
 
 use std::process::Command;
 

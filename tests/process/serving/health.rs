@@ -148,7 +148,7 @@ fn a_stuck_core_is_the_reason_for_not_being_ready() {
         .into_iter()
         .find(|thread| thread.name.starts_with("core1"))
         .unwrap();
-    // Held as by a debugger; the kernel lets it go when the tracing thread ends.
+    // Stop the core's thread with ptrace. The kernel resumes it when the tracing thread ends.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {

@@ -37,7 +37,7 @@ fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Comman
 
 #[test]
 fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
-    // The first CPU is the one that a count would otherwise take last.
+    // Isolate the first CPU, which `--cores N` would otherwise choose last.
     let cpus = allowed_cpus().unwrap();
     let online = shard_executor::topology::Topology::read_host().unwrap();
     if cpus.len() < 2 || cpus.len() < online.cpus().len() || !has_namespaces() {

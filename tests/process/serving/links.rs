@@ -20,7 +20,7 @@ async fn forward(brokers: &Brokers, ingress: usize, stream: &str) {
         .await;
 }
 
-/// Publishes until the first broker's link has failed so often; what `/status` says of it then.
+/// Publishes until the first broker's link has failed `failures` times, and returns the link's `/status` entry.
 async fn link_after_failures(brokers: &Brokers, failures: u64) -> Value {
     let client = Client::connect(brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;

@@ -1,5 +1,7 @@
 //! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
 
+mod access;
+mod admin_access;
 mod capacity;
 mod clock;
 mod disks;

@@ -1,4 +1,4 @@
-//! What root writes into the files of a broker's user stays that user's.
+//! Files that root writes into a broker's directories keep belonging to the broker's user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -21,7 +21,7 @@ fn give_away(path: &Path) -> bool {
     ran.unwrap().status.success()
 }
 
-/// What belongs to somebody else at or below `path`.
+/// The files at or below `path` that belong to another user.
 fn foreign(path: &Path) -> Vec<PathBuf> {
     let found = path.symlink_metadata().unwrap();
     let below = found.is_dir().then(|| fs::read_dir(path).unwrap());

@@ -1,4 +1,4 @@
-//! Lost and damaged segments close their logs until an operator, or a leader, says what becomes of them.
+//! A lost or damaged segment closes its logs until an operator accepts the loss, or a leader rebuilds them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::refusal;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{
-    assert_copies_equal, client, replicated, wait_level, wait_open, wait_reach, Log,
+    assert_replicas_equal, client, replicated, wait_level, wait_open, wait_tail, Log,
 };
 
 fn writable(file: &Path) -> File {
@@ -61,7 +61,7 @@ async fn assert_refused(brokers: &mut Brokers) {
     stop(brokers);
 }
 
-/// The way out that every refusal names; the next record then gets `next`.
+/// Accepts the loss with the command that the refusals recommend, and checks that the next record gets offset `next`.
 async fn accept_loss(brokers: &mut Brokers, options: &str, next: u64) -> String {
     let said = log(brokers, &format!("accept-loss {options}"), 0).stdout;
     for offset in next..next + 2 {
@@ -73,7 +73,7 @@ async fn accept_loss(brokers: &mut Brokers, options: &str, next: u64) -> String 
     said
 }
 
-/// What a broker logged whose start ended with status 2.
+/// Starts a broker that must exit with status 2, and returns its log.
 fn refused_start(brokers: &mut Brokers) -> String {
     let node = brokers.cluster.node_mut(0);
     node.start().expect("spawned");
@@ -114,7 +114,7 @@ async fn the_segments_of_the_last_start_are_known_to_be_missing() {
         } else {
             stop(&mut brokers);
         }
-        // The written one alone, or the blank ones behind it too.
+        // Remove only the written segment, or the blank ones after it too.
         for file in segments(&brokers, 0, 0)[1..]
             .iter()
             .take(if crashes { 9 } else { 1 })
@@ -149,16 +149,16 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
     });
     wait_open(&brokers, 0, RECORDS).await;
     publish(&brokers, 0..10).await;
-    wait_reach(&brokers, 2, RECORDS, 10).await;
+    wait_tail(&brokers, 2, RECORDS, 10).await;
     brokers.cluster.node_mut(2).kill().expect("killed");
     for file in segments(&brokers, 2, 0) {
         std::fs::remove_file(file).expect("removed");
     }
     brokers.start_node(2);
     publish(&brokers, 10..11).await;
-    wait_reach(&brokers, 2, RECORDS, 11).await;
+    wait_tail(&brokers, 2, RECORDS, 11).await;
     wait_level(&brokers, 0, RECORDS, 11).await;
-    assert_copies_equal(&mut brokers, &[0, 1, 2], RECORDS);
+    assert_replicas_equal(&mut brokers, &[0, 1, 2], RECORDS);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -289,13 +289,13 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
         .await;
     publish(&brokers, 1..2).await;
     for node in [1, 2] {
-        wait_reach(&brokers, node, RECORDS, 2).await;
+        wait_tail(&brokers, node, RECORDS, 2).await;
     }
     kill(&mut brokers);
     brokers.start_node(1);
     publish(&brokers, 2..3).await;
     for node in [1, 2] {
-        wait_reach(&brokers, node, RECORDS, 3).await;
+        wait_tail(&brokers, node, RECORDS, 3).await;
     }
     let file = &segments(&brokers, 1, 0)[0];
     let index = file.with_file_name("index-0000000000000001.fxi");
@@ -321,7 +321,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     brokers.start_node(1);
     publish(&brokers, 3..4).await;
     for node in [1, 2] {
-        wait_reach(&brokers, node, RECORDS, 4).await;
+        wait_tail(&brokers, node, RECORDS, 4).await;
     }
-    assert_copies_equal(&mut brokers, &[0, 1, 2], RECORDS);
+    assert_replicas_equal(&mut brokers, &[0, 1, 2], RECORDS);
 }

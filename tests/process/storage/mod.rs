@@ -1,8 +1,13 @@
 //! What operators do to a data directory, and what disks do to it.
 
 mod damage;
+mod data_dir;
+mod full_disk;
+mod no_space;
 mod regrouping;
+mod retention;
 mod settings;
+mod state_retention;
 mod upgrade;
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Retention, the number of cores, the queue depth and the host's limits, as the storage meets them.
+//! Retention, the number of cores, the queue depth and the host's limits, in their effect on the storage.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};

@@ -18,7 +18,7 @@ use crate::etcd::harness::has_etcd;
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::client::{json_request, Client, Stream};
-use crate::support::replica_set::{equal_copies, read_all, Log, LATER};
+use crate::support::replica_set::{equal_replicas, read_all, Log, LATER};
 
 const SHARDED: &str = "sharded";
 
@@ -189,7 +189,7 @@ async fn a_released_cluster_on_etcd_opens_whole() {
             shard,
             ..Log::of(LogKind::Stream, SHARDED)
         });
-        logs.map(|log| equal_copies(brokers, &[0, 1, 2], log).records)
+        logs.map(|log| equal_replicas(brokers, &[0, 1, 2], log).records)
             .collect()
     };
     let before = stored(&brokers);

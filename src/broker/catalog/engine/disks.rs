@@ -1,4 +1,4 @@
-//! What a broker's registration says of its disks. It is written only when something of note changes.
+//! The state of a broker's disks, as stored in its registration. It is rewritten only after a significant change.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +8,28 @@ use super::view::View;
 use crate::catalog::core_of;
 use crate::ids::{NodeId, ShardId};
 
-/// Damaged shards that one registration names. The others follow as these are rebuilt.
+/// The most damaged shards that a registration lists. The others are listed as these are rebuilt.
 pub(crate) const MAX_DAMAGED: usize = 32;
-/// From here on a broker gets new replicas only if no other fits as well.
+/// A broker whose disks are this full gets new replicas only if no other broker is as suitable.
 const TIGHT_PERCENT: u8 = 80;
-/// A smaller change of the used share is not worth a write.
+/// A smaller change in disk usage is not written to etcd.
 const PERCENT_STEP: u8 = 5;
 
-/// The storage of one core, as it tells the member.
+/// The state of one core's storage, which the core reports to the broker's `Member`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CoreDisk {
     pub(crate) core: u16,
     pub(crate) cores: u16,
-    /// It has refused publishes for some seconds.
+    /// The core has refused publishes for some seconds, for lack of space.
     pub(crate) is_full: bool,
     pub(crate) stored_bytes: u64,
-    /// What its disk has left before publishes are refused.
+    /// The free bytes left before the core refuses publishes.
     pub(crate) headroom_bytes: u64,
     pub(crate) damaged: BTreeSet<String>,
 }
 
 impl CoreDisk {
-    /// Whether the member need not hear of the change from `self` to `other`.
+    /// Whether the change from `self` to `other` is too small to report.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let slack = (self.stored_bytes + self.headroom_bytes) / 64;
         (self.cores, self.is_full, &self.damaged) == (other.cores, other.is_full, &other.damaged)
@@ -41,13 +41,13 @@ impl CoreDisk {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Disks {
-    /// Of the space that the broker can use, to within five.
+    /// The used part of the space available to the broker, accurate to five points.
     pub used_percent: u8,
     /// The cores that refuse publishes.
     pub full_cores: BTreeSet<u16>,
-    /// How many cores share the shards; 0 unless one is full.
+    /// The broker's number of cores, needed to find a shard's core; 0 unless a core is full.
     pub cores: u16,
-    /// Shards of which it has a damaged log.
+    /// The shards that have a damaged log on this broker.
     pub damaged: BTreeSet<String>,
 }
 
@@ -56,7 +56,7 @@ impl Disks {
         *self == Self::default()
     }
 
-    /// Takes in the latest report of each core.
+    /// Updates the summary from the latest report of each core.
     pub(super) fn update<'a>(&mut self, cores: impl Iterator<Item = &'a CoreDisk> + Clone) {
         let stored: u64 = cores.clone().map(|it| it.stored_bytes).sum();
         let headroom = cores.clone().map(|it| it.headroom_bytes).min();

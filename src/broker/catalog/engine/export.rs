@@ -1,4 +1,4 @@
-//! From keys to a catalog file, with every shard assigned by name.
+//! Exports a cluster's keys in etcd as a catalog file, with an explicit assignment for every shard.
 
 use serde::Serialize;
 

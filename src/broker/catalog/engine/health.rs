@@ -51,7 +51,7 @@ impl Attention {
         }
     }
 
-    /// From a message of the form "cause; remedy".
+    /// Splits a message of the form "cause; remedy".
     pub fn told(cause: &'static str, message: &dyn ToString) -> Self {
         let message = message.to_string();
         let (detail, remedy) = message
@@ -67,7 +67,7 @@ impl Attention {
     }
 }
 
-/// Separated by commas.
+/// Joins the names with commas.
 pub fn names<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
     Vec::from_iter(all.into_iter().map(|it| it.to_string())).join(", ")
 }
@@ -90,7 +90,7 @@ impl ClusterState {
 }
 
 impl Fence {
-    /// As "cause; remedy".
+    /// Describes the pending removal of `name`, as "cause; remedy".
     #[doc(hidden)]
     pub fn describe(&self, name: &Name) -> String {
         format!(

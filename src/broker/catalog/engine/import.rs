@@ -1,4 +1,4 @@
-//! From a catalog file to keys.
+//! Imports a catalog file as keys in etcd.
 
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
 
@@ -17,7 +17,7 @@ pub fn tenant_keys(keys: &[TenantKey]) -> Vec<PublicKey> {
     keys.iter().map(public).collect()
 }
 
-/// Creates every key but `cluster`, with the file's placement and nobody in sync.
+/// Creates every key but `cluster`, with the file's placement and no in-sync replicas.
 pub fn steps(catalog: &Catalog) -> Vec<Step> {
     let mut steps = Vec::new();
     for info in catalog.nodes() {

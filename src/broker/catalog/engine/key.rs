@@ -57,7 +57,7 @@ impl Name {
         parts.next().is_none().then_some(name)
     }
 
-    /// `stream/t1/default/orders/17`, or `stream:t1/default/orders#17` as the admin port's JSON has it.
+    /// Parses `stream/t1/default/orders/17`, or the admin port's form `stream:t1/default/orders#17`.
     pub fn parse_shard(text: &str) -> Option<ShardId> {
         if let Some((kind @ ("stream" | "cache"), rest)) = text.split_once(':') {
             let (name, number) = rest.rsplit_once('#')?;

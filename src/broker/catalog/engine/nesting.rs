@@ -25,7 +25,7 @@ fn fits(key: &Key, text: &str) -> bool {
     }
 }
 
-/// Whether an entry that reads as `key` here has the value of a key of a cluster further in.
+/// Whether an entry whose name parses as `key` belongs, judging by its value, to a nested cluster.
 pub(super) fn is_nested(key: &Key, entry: &Entry) -> bool {
     let Some(text) = &entry.value else {
         return false;
@@ -35,7 +35,7 @@ pub(super) fn is_nested(key: &Key, entry: &Entry) -> bool {
     inner.any(|inner| fits(&inner, text)) && !fits(key, text)
 }
 
-/// If the entry is the key `cluster` of a cluster further in: the rest of that one's prefix.
+/// If the entry is the key `cluster` of a nested cluster, returns that cluster's prefix relative to this one.
 #[cfg(feature = "runtime")]
 pub fn inner_prefix(entry: &Entry) -> Option<&str> {
     let prefix = entry.key.strip_suffix("/cluster")?;

@@ -1,4 +1,4 @@
-//! What a broker's cores and its member tell each other.
+//! Messages between a broker's cores and its `Member`, which follows etcd.
 
 use std::sync::Arc;
 
@@ -23,10 +23,11 @@ pub enum Notice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fenced {
     pub name: Name,
-    /// The last one that was removed.
+    /// The highest generation that the removal covers.
     pub generation: Generation,
     pub node: NodeId,
-    /// This broker confirms core by core, and another one as a whole.
+    /// Which of `parts` confirmations this is. The local broker sends one for each core, a remote broker one in
+    /// all.
     pub part: u16,
     pub parts: u16,
 }
@@ -44,7 +45,7 @@ pub struct Proposal {
 pub struct ProposalId {
     pub shard: Arc<ShardId>,
     pub generation: Generation,
-    /// Rises for each shard over the life of the process.
+    /// Increases with each proposal for a shard during the life of the process.
     pub number: u64,
 }
 
@@ -58,8 +59,8 @@ pub enum Proposed {
     },
     /// Makes this stored in-sync replica the leader. Never confirmed: the next catalog shows it.
     HandOver(NodeId),
-    /// This broker cannot lead, for a reason that operators read.
+    /// This broker cannot lead the shard. The reason is shown to operators.
     Refusal(String),
-    /// The same, but because of its disk: nothing shows that it lacks a committed record.
+    /// This broker cannot lead because of its disk, but is not known to lack a committed record.
     StepDown(String),
 }

@@ -58,7 +58,7 @@ impl View {
         free.min_by_key(rank).cloned()
     }
 
-    /// Adds to `held` until there are `count` or no broker is left.
+    /// Adds brokers to `held` until it has `count` or no broker is left.
     pub fn place(&self, shard: &ShardId, mut held: Vec<NodeId>, count: usize) -> Vec<NodeId> {
         while held.len() < count {
             match self.next_replica(shard, &held) {
@@ -105,8 +105,8 @@ impl View {
         kept
     }
 
-    /// If most of `replicas` share a zone or a rack and some broker that `may_take` one would spread them better:
-    /// the replicas with that one exchanged. A follower moves rather than the leader.
+    /// If a majority of `replicas` shares a zone or a rack, replaces one with a broker that passes `may_take` and
+    /// improves the spread. A follower is replaced in preference to the leader.
     #[doc(hidden)]
     pub fn better_spread(
         &self,
@@ -122,7 +122,7 @@ impl View {
             if !is_majority(zone) && !is_majority(rack) {
                 return None;
             }
-            // A broker without a label may stand anywhere.
+            // A broker without a zone or rack label may be in the same failure domain.
             let better = self.nodes.iter().filter_map(|(id, node)| {
                 let there = self.crowding(id, others());
                 let helps = (is_majority(zone) && node.zone.is_some() && there.0 < zone)

@@ -7,16 +7,16 @@ use super::shard::Goal;
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
 
-/// So few bytes above its share do not make a broker overloaded.
+/// A broker may exceed its share by this many bytes without counting as overloaded.
 const SLACK_BYTES: u64 = 4 << 20;
 
-/// What the brokers say that they store.
+/// Disk usage, as reported by the brokers.
 #[derive(Debug, Default)]
 #[doc(hidden)]
 pub struct Sizes {
-    /// Of the largest replica.
+    /// The bytes of each shard's largest replica.
     pub shards: BTreeMap<ShardId, u64>,
-    /// What each broker stores and could store in addition. One that is missing has no limit.
+    /// Each broker's used plus free bytes. A broker without an entry has no limit.
     pub capacities: BTreeMap<NodeId, u64>,
 }
 
@@ -35,7 +35,7 @@ impl View {
     pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
         let mut placed: Vec<Placed> = Vec::new();
         for (id, state) in &self.shards {
-            // By rank alone: how full a broker is now says nothing of how full it will be.
+            // Place by rank alone, since a broker's disk usage will change with the moves.
             let mut replicas = Vec::new();
             for _ in state.target() {
                 let free = self.active().filter(|node| !replicas.contains(*node));
@@ -74,7 +74,8 @@ impl View {
             .collect()
     }
 
-    /// Counts the first `places` of each list. Overloaded brokers `give` away where they rank lowest.
+    /// Balances how often each broker is among the first `places` replicas of a shard. An overloaded broker loses
+    /// the shards for which it ranks lowest; `give` tries one such transfer.
     fn even_out(
         &self,
         placed: &mut [Placed],
@@ -115,7 +116,7 @@ impl View {
         }
     }
 
-    /// Gives the replica at that place to another broker, unless that spreads the shard worse.
+    /// Moves the replica at index `at` to broker `to`, unless that worsens the spread over zones and racks.
     fn exchange(&self, replicas: &mut [NodeId], at: usize, to: &NodeId) -> bool {
         let others = || replicas.iter().filter(|node| **node != replicas[at]);
         let fits = !replicas.contains(to)
@@ -126,7 +127,8 @@ impl View {
         fits
     }
 
-    /// The largest shards move first, each only to a broker that stays less loaded than the one it leaves was.
+    /// Balances stored bytes, largest shards first. A shard moves only if its new broker ends up less loaded than
+    /// its old one was.
     fn even_out_bytes(&self, placed: &mut [Placed], sizes: &Sizes) {
         let size = |id: &ShardId| sizes.shards.get(id).copied().unwrap_or(0);
         let mut load: BTreeMap<NodeId, u64> = self.active().map(|node| (node.clone(), 0)).collect();
@@ -137,7 +139,7 @@ impl View {
         }
         let weights: u64 = load.keys().map(|node| u64::from(self.weight(node))).sum();
         let share = load.values().sum::<u64>() / weights.max(1);
-        // In thousandths of the broker's limit.
+        // A broker's load, in thousandths of its limit.
         let pressure = |node: &NodeId, bytes: u64| {
             let fair = share * u64::from(self.weight(node)) / 10 * 11 + SLACK_BYTES;
             let room = sizes

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::values::{decode, encode};
 use super::view::Snapshot;
 
-/// For clients and for brokers.
+/// The addresses of the client port and the internal port.
 pub type Listeners = [SocketAddr; 2];
 
 #[derive(Serialize, Deserialize)]
 pub struct Remembered {
-    /// At the broker's last registration.
+    /// The addresses that the broker listened on when it last registered.
     pub listeners: Option<Listeners>,
     pub snapshot: Snapshot,
 }

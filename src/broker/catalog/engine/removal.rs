@@ -1,10 +1,10 @@
-//! Removing a stream or cache, so that a name used again is a new one to everybody.
+//! Removes a stream or cache so that its name can safely be used again.
 //!
-//! Brokers serve without the store, so a removal holds only once they are known to have stopped. Until
-//! then the key `gone` has a [`Fence`] that lists them, and the name gets no new shards.
+//! Brokers keep serving without etcd, so a removal is complete only once they are known to have stopped serving the
+//! name. Until then its `gone` key has a [`Fence`] that lists them, and the name gets no new shards.
 //!
-//! Clients keep offsets and versions, and have nothing else to tell two uses of a name apart. So each use
-//! has offsets of its own, and those of an earlier one look trimmed.
+//! Clients can distinguish two uses of a name only by offsets and versions. So each use gets its own range of
+//! offsets, and those of an earlier use look trimmed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,21 +22,22 @@ use crate::ids::{Generation, NodeId, ShardId};
 
 /// Generations skipped at a removal, for promotions between reading the shards and deleting them.
 const REMOVAL_MARGIN: u64 = 1000;
-/// Offsets for each use of a name. The end of a log is not known here, and its broker may be dead.
+/// The size of the offset range for each use of a name. It is fixed because a log's end offset is not in the
+/// catalog, and its broker may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Some clients keep offsets in signed integers.
 const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
-/// Outlasts a lease that followers granted to a leader before they were fenced.
+/// Longer than any lease that followers granted to a leader before they were fenced.
 pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
 
-/// Who may still be serving a removed name.
+/// The brokers that may still be serving a removed stream or cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// Brokers with a replica that have not confirmed the removal.
     pub holders: BTreeSet<NodeId>,
-    /// Those of them that may be acknowledging writes without any follower.
+    /// The holders that may be acknowledging writes without any follower.
     pub leaders: BTreeSet<NodeId>,
-    /// So many holders are no majority of any shard.
+    /// A number of holders that is too small to be a majority of any shard.
     pub minority: usize,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -58,7 +59,7 @@ impl View {
     /// The removal of that name, if it waits for brokers, with the last generation that was removed.
     pub fn fence(&self, name: &Name) -> Option<(Generation, &Fence)> {
         let gone = self.gone.get(name)?;
-        // A name that was imported again keeps what it holds.
+        // A name that was imported again keeps its logs, so the fence does not apply.
         let is_imported = |spec: &Spec| spec.first_generation <= gone.generation;
         let fence = gone.fence.as_ref()?;
         (!self.specs.get(name).is_some_and(|it| is_imported(it)))
@@ -83,13 +84,14 @@ impl View {
         Step::put(&Key::Gone(name.clone()), old.revision, &gone)
     }
 
-    /// Where the next use of a name begins. `None` once its offsets are used up.
+    /// The first generation and first offset for the next use of a name. `None` once its offsets are used up.
     pub fn next_use(&self, name: &Name) -> Option<(Generation, u64)> {
         let Some(gone) = self.gone.get(name) else {
             return Some((Generation(0), 0));
         };
         let offset = match gone.next_offset {
-            // An older release removed it. Each use so far has left a margin of generations.
+            // An older release removed the name and stored no offset. Estimate the number of uses from the
+            // generations that each removal skips.
             0 => (gone.generation.0 / REMOVAL_MARGIN)
                 .checked_mul(OFFSETS_PER_USE)
                 .filter(|offset| *offset <= MAX_FIRST_OFFSET / 2)
@@ -117,7 +119,7 @@ impl View {
         let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision)
             .if_unchanged(&key, self.revision_of(&key));
         step.changes.push(Change::put(&key, &gone, None));
-        // By the first digit of the shard's number, which spares the keys of a cluster nested here.
+        // Delete by the first digit of the shard number, to spare the keys of a cluster nested under this name.
         let shards = |digit| Change::DeletePrefix(format!("shard/{name}/{digit}"));
         step.changes.extend((0..=MAX_SHARDS / 10_000).map(shards));
         step
@@ -144,11 +146,11 @@ impl View {
             }
         }
         if !is_held_back && self.shards_of(name).count() < spec.shards as usize {
-            // The planner may be placing the others right now.
+            // The planner may be placing the missing shards on any live broker right now.
             fence.holders.extend(self.live.keys().cloned());
             fence.minority = 0;
         }
-        // An older release would never confirm.
+        // Do not wait for brokers of an older release, which never confirm a removal.
         fence.retain(|id| {
             self.nodes
                 .get(id)
@@ -174,7 +176,7 @@ impl Catalog {
         })
     }
 
-    /// These shards are not led.
+    /// Keeps this broker from leading these shards.
     pub(crate) fn withhold<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>) {
         self.withheld.extend(shards.cloned());
     }

@@ -1,4 +1,4 @@
-//! From a view to the catalog that cores route by.
+//! Converts a view of etcd to the catalog that cores route by.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -69,8 +69,8 @@ impl View {
         }
     }
 
-    /// Whether the shard is declared `quorum` with several replicas and counts only its leader so far. It
-    /// takes no writes then. Nothing is copied during an import, so there the file's meaning holds.
+    /// Whether the shard is declared `quorum` with several replicas, but has only its leader in the replica set so
+    /// far. It then accepts no writes. This does not apply during an import, when no replicas are added.
     pub fn awaits_second_replica(&self, id: &ShardId) -> bool {
         let is_promised =
             |spec: &Spec| spec.consistency == Consistency::Quorum && spec.replicas > 1;
@@ -124,7 +124,7 @@ impl View {
 }
 
 impl Catalog {
-    /// The same without routes to these streams and caches.
+    /// A copy of this catalog without routes to these streams and caches.
     pub fn without(&self, names: &BTreeSet<&Name>) -> Self {
         let mut catalog = self.clone();
         catalog

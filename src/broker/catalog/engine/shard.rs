@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::values::{Id, Unknown};
 use crate::ids::{Generation, NodeId};
 
-/// One data directory's copy of a shard.
+/// A replica of a shard, identified by its broker and data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     pub node: NodeId,
-    /// `None` if the broker had never registered; such a follower cannot be promoted.
+    /// The id of the data directory. `None` if the broker had never registered; such a follower cannot be promoted.
     pub storage: Option<Id>,
 }
 
@@ -30,12 +30,12 @@ pub struct Writer {
     pub number: u64,
 }
 
-/// Where a move ends. Any planner can resume it.
+/// The target of a move. It is stored so that any planner can resume the move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Goal {
-    /// The preferred leader first.
+    /// The target replica set, with the preferred leader first.
     pub replicas: Vec<NodeId>,
-    /// The move includes making that one the leader.
+    /// Whether the move also makes the first of `replicas` the leader.
     pub first_leads: bool,
 }
 
@@ -44,9 +44,9 @@ pub struct ShardState {
     pub generation: Generation,
     pub phase: Phase,
     pub leader: Replica,
-    /// Who counts towards a majority, the leader included; the preferred leader first.
+    /// The brokers that count towards a majority, including the leader. The preferred leader is first.
     pub replicas: Vec<NodeId>,
-    /// Shipped to, but not counted.
+    /// New replicas that receive records but do not count towards a majority yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<NodeId>,
     /// Those of `joining` that have caught up in all logs.
@@ -54,7 +54,7 @@ pub struct ShardState {
     pub caught_up: Vec<NodeId>,
     /// Followers that hold every committed record. Only they may be promoted.
     pub in_sync: Vec<Replica>,
-    /// The commit offset at the leader's last write. No shorter log may lead.
+    /// The commit offset when the leader last wrote this state. A replica with a shorter log must not lead.
     pub min_offset: u64,
     /// No earlier leader can still be serving reads, so this one need not wait.
     pub clean_start: bool,
@@ -117,7 +117,7 @@ impl ShardState {
             .map_or(&self.replicas, |goal| &goal.replicas)
     }
 
-    /// A sole holder opens without a write.
+    /// Whether the leader has opened the shard. A shard with a single replica is open without a write to the store.
     pub fn is_open(&self) -> bool {
         self.refused.is_none() && (self.phase == Phase::Open || self.holders().count() == 1)
     }
@@ -138,8 +138,8 @@ impl ShardState {
         }
     }
 
-    /// Led by an in-sync replica. The old leader holds all it acknowledged, so it is in sync until
-    /// the new one opens, unless it has found its logs unfit.
+    /// The state after promoting the in-sync replica `leader`. The old leader holds every record it acknowledged,
+    /// so it stays in sync until the new one opens, unless it has refused to lead with its logs.
     pub fn led_by(&self, leader: Replica, clean_start: bool) -> Self {
         let mut next = self.next_generation();
         next.in_sync.retain(|replica| replica.node != leader.node);
@@ -153,7 +153,8 @@ impl ShardState {
         }
     }
 
-    /// `None` if the leader, or an in-sync replica that is still needed, would leave.
+    /// The state with another replica set. `None` if that would drop the leader, or an in-sync replica that is
+    /// still needed.
     pub fn held_by(&self, replicas: Vec<NodeId>, joining: Vec<NodeId>) -> Option<Self> {
         let mut next = Self {
             replicas,
@@ -173,7 +174,8 @@ impl ShardState {
         (next.in_sync.len() >= needed && next.replicas.contains(&self.leader.node)).then_some(next)
     }
 
-    /// Whether cores would act alike on both. A leader's own reports are no news to them.
+    /// Whether cores would act the same on both states. A leader's own reports do not count as a
+    /// change.
     pub(super) fn is_same_assignment(&self, other: &Self) -> bool {
         self.generation == other.generation
             && self.successor == other.successor

@@ -1,4 +1,4 @@
-//! What is asked of the store. Keys are relative to the cluster's prefix.
+//! Requests to the key-value store (etcd), and its answers. Keys are relative to the cluster's prefix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Change {
 /// Changes that are applied together, and only if no key has been written since it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// Never empty.
+    /// The keys to compare, each with its expected revision. Never empty.
     pub unchanged: Vec<(String, Revision)>,
     pub changes: Vec<Change>,
 }
@@ -119,7 +119,7 @@ impl Step {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Linearizable.
+    /// A linearizable read of one key.
     Get(String),
     /// Up to [`PAGE_KEYS`] keys from `from` on, at a revision or, with 0, linearizable.
     Page {
@@ -138,7 +138,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// After this the driver answers [`StoreError::Unavailable`] and turns to another endpoint.
+    /// The time after which the driver answers [`StoreError::Unavailable`] and tries another endpoint.
     pub fn timeout(&self) -> Duration {
         match self {
             Self::KeepAlive(_) | Self::Get(_) => Duration::from_secs(1),
@@ -156,16 +156,16 @@ pub struct Response {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Body {
-    /// Of `Get` and `Page`, in the order of their keys.
+    /// The answer to `Get` and `Page`, sorted by key.
     Entries {
         entries: Vec<Entry>,
         has_more: bool,
     },
-    /// One for each step. A refused step returns the first key it compared.
+    /// The result of each step. A refused step returns the first key it compared.
     Written(Vec<Result<(), Entry>>),
     /// The key `cluster` has another value; nothing was written.
     ClusterChanged,
-    /// Of `Grant` and `KeepAlive`.
+    /// The answer to `Grant` and `KeepAlive`.
     Lease {
         id: LeaseId,
         ttl: Duration,
@@ -202,7 +202,7 @@ pub enum StoreError {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// Whole revisions, in order.
+    /// The changes of one or more complete revisions, in order.
     Changed(Vec<Entry>),
     Progress(Revision),
     Ended(StoreError),

@@ -24,14 +24,15 @@ pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
 pub(crate) const SHORT_LEASES: &str = "short-leases";
 /// The broker enforces revocations, suspensions and quotas. A cluster needs it while it has any.
 pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
-/// What this release knows of [`Cluster::needs`], and registers in [`Node::features`].
+/// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
+/// [`Node::features`].
 pub(crate) const FEATURES: &[&str] = &[
     IN_SYNC_REPLICAS,
     FENCES_REMOVALS,
     SHORT_LEASES,
     TENANT_RESTRICTIONS,
 ];
-/// Shards in one cluster.
+/// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
 
 pub type Unknown = serde_json::Map<String, serde_json::Value>;
@@ -49,7 +50,7 @@ pub fn encode(value: &impl Serialize) -> Arc<str> {
         .into()
 }
 
-/// The error is for operators.
+/// Decodes a key's value. The error is a message for operators.
 pub fn decode<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let version = match serde_json::from_str::<Envelope<T>>(text) {
         Ok(Envelope { v: VERSION, value }) => return Ok(value),
@@ -124,14 +125,14 @@ impl Cluster {
     }
 }
 
-/// Generations change by themselves only while the cluster is `Running`.
+/// The cluster's mode. Failovers and moves happen only while it is `Running`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterState {
     Running,
-    /// Some brokers still read the file.
+    /// Migrating to etcd: some brokers still read the catalog file.
     Importing,
-    /// Some brokers already read the file.
+    /// Migrating from etcd: some brokers already read the catalog file.
     Frozen,
     /// Keys are being written in bulk, and brokers do not follow them.
     Recovering,
@@ -140,17 +141,18 @@ pub enum ClusterState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlannerLimits {
-    /// Until the replicas of an absent broker are placed elsewhere; 0 is never.
+    /// Seconds until the replicas of an absent broker are placed elsewhere; 0 is never.
     pub replace_after_s: u64,
-    /// Until a returned broker gets its leaderships back; 0 is never.
+    /// Seconds until a broker that has returned gets its leaderships back; 0 is never.
     pub return_after_s: u64,
-    /// Until a step of a move is given up; 0 is never.
+    /// Time until a step of a move is abandoned; 0 is never.
     pub move_timeout_s: u64,
-    /// Sent by one broker to joining replicas; 0 is no limit.
+    /// The rate at which one broker may send to joining replicas; 0 is no limit.
     pub move_bytes_per_second: u64,
-    /// Joining replicas on one broker.
+    /// The most joining replicas on one broker at a time.
     pub copies_at_once: usize,
-    /// Leaderships leaving one broker, and as many again for each 1000 shards of the cluster.
+    /// The most concurrent hand-overs from one broker. The limit grows by this number for each 1000 shards of the
+    /// cluster.
     pub handovers_at_once: usize,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -176,12 +178,12 @@ pub struct Node {
     pub client: String,
     pub internal: String,
     pub admin: Option<String>,
-    /// Its data directory and its last process; `None` until an imported broker has registered.
+    /// The ids of the broker's data directory and last process; `None` until an imported broker has registered.
     pub storage: Option<Id>,
     pub process: Option<Id>,
     pub rack: Option<String>,
     pub zone: Option<String>,
-    /// 1 to 16.
+    /// The broker's relative share of replicas, from 1 to 16.
     pub weight: u8,
     pub intent: Intent,
     pub features: Vec<String>,
@@ -194,9 +196,10 @@ pub struct Node {
 pub enum Intent {
     #[default]
     Active,
-    /// Gives up its leaderships and in-sync places, until its next start.
+    /// The broker hands over its leaderships and leaves the in-sync sets, until its next start.
     Draining,
-    /// Gives up its replicas too, and is forgotten once it has stopped.
+    /// The broker is being decommissioned: its replicas move away, and it is removed from the catalog once it has
+    /// stopped.
     Leaving,
 }
 
@@ -208,10 +211,10 @@ pub struct Live {
     /// Seconds since the epoch, for display only.
     pub started_s: u64,
     pub stopping: bool,
-    /// The brokers it does not hear, each with the revision that broker's registration had then.
-    /// A suspect proves that it runs by writing its registration again.
+    /// The peers that do not answer this broker, each with the revision of its registration when it was suspected.
+    /// A suspect proves that it is alive by rewriting its registration.
     pub suspects: BTreeMap<NodeId, Revision>,
-    /// The process whose claim to this node id it rejects.
+    /// Another process that has claimed this node id, and whose claim this broker rejects.
     pub rejects: Option<Id>,
     #[serde(default, skip_serializing_if = "Disks::is_unremarkable")]
     pub disks: Disks,
@@ -237,7 +240,7 @@ pub struct Spec {
     pub all_in_sync: bool,
     /// Logs below this generation belong to an earlier use of the name; 0 if there was none.
     pub first_generation: Generation,
-    /// Where its logs begin: above every offset of an earlier use.
+    /// The first offset of its logs, above every offset of an earlier use of the name.
     #[serde(default)]
     pub first_offset: u64,
     #[serde(flatten)]
@@ -247,14 +250,14 @@ pub struct Spec {
 /// A removed stream or cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
-    /// None of its shards had a higher one.
+    /// An upper bound on the generations of the removed shards.
     pub generation: Generation,
-    /// The most that any use of the name had.
+    /// The highest shard count of any use of the name.
     pub shards: u32,
-    /// Where the next use begins; 0 if an older release removed it.
+    /// The first offset for the next use of the name; 0 if an older release removed it.
     #[serde(default)]
     pub next_offset: u64,
-    /// `None` once no broker can be serving it.
+    /// The brokers that may still be serving the name; `None` once there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
     #[serde(flatten)]

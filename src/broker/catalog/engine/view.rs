@@ -42,7 +42,7 @@ pub struct Snapshot {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    /// Every change up to here is included.
+    /// The view includes every change up to this revision.
     pub revision: Revision,
     pub cluster: Option<Versioned<Cluster>>,
     pub planner: Option<Versioned<Holder>>,
@@ -52,7 +52,7 @@ pub struct View {
     pub tenants: BTreeMap<TenantId, Versioned<TenantKeys>>,
     pub specs: BTreeMap<Name, Versioned<Spec>>,
     pub gone: BTreeMap<Name, Versioned<Gone>>,
-    /// Those of `gone` that have a fence.
+    /// The names in `gone` whose removal still waits for brokers.
     pub fenced_names: BTreeSet<Name>,
     pub shards: BTreeMap<ShardId, Versioned<ShardState>>,
     /// Keys that cannot be read, and why. Each keeps its last readable value and revision here, so
@@ -127,7 +127,7 @@ impl View {
         }
     }
 
-    /// Takes a change unless a newer one of that key is known. Returns whether cores need to know.
+    /// Applies a change unless a newer one of that key is known. Returns whether the cores need a new catalog.
     pub fn apply(&mut self, entry: &Entry) -> bool {
         let Some(key) = Key::parse(&entry.key) else {
             return false;
@@ -142,7 +142,7 @@ impl View {
     }
 
     fn take(&mut self, key: &Key, entry: &Entry) -> Result<bool, String> {
-        let mut is_news = !matches!(key, Key::Planner | Key::Claim(_));
+        let mut affects_cores = !matches!(key, Key::Planner | Key::Claim(_));
         match key {
             Key::Cluster => self.cluster = read(entry)?,
             Key::Planner => self.planner = read(entry)?,
@@ -178,14 +178,14 @@ impl View {
                         &disks.damaged,
                     )
                 }
-                is_news = live.as_ref().map(role) != self.live.get(id).map(role);
+                affects_cores = live.as_ref().map(role) != self.live.get(id).map(role);
                 set(&mut self.live, id, live);
             }
             Key::Shard(id) => {
                 let state = read::<ShardState>(entry)?;
                 if let Some(state) = &state {
                     state.check()?;
-                    is_news = !self
+                    affects_cores = !self
                         .shards
                         .get(id)
                         .is_some_and(|old| old.is_same_assignment(state));
@@ -193,10 +193,10 @@ impl View {
                 set(&mut self.shards, id, state);
             }
         }
-        Ok(is_news)
+        Ok(affects_cores)
     }
 
-    /// What a write to `key` compares.
+    /// The revision that a write to `key` must expect; 0 if the key is absent.
     pub fn revision_of(&self, key: &Key) -> Revision {
         fn of<T>(value: Option<&Versioned<T>>) -> Revision {
             value.map_or(0, |value| value.revision)
@@ -214,8 +214,8 @@ impl View {
         }
     }
 
-    /// The revision of the latest write to a key that is still there, leased ones aside. [`Self::revision`] also rises
-    /// with the keys of others in the same store, which no broker hears of.
+    /// The revision of the latest write to an existing key without a lease. Unlike [`Self::revision`], it does not
+    /// rise when other users of the same etcd write their keys.
     #[doc(hidden)]
     pub fn last_change(&self) -> Revision {
         fn newest<K, T>(map: &BTreeMap<K, Versioned<T>>) -> Revision {
@@ -237,7 +237,7 @@ impl View {
         self.shards.range(name.shard(0)..=name.shard(u32::MAX))
     }
 
-    /// Work that passes over all shards is done this many times less often, in larger batches.
+    /// A factor that grows with the number of shards. Work that visits all shards runs this many times less often.
     pub fn scale(&self) -> u32 {
         1 + (self.shards.len() / 1000).min(39) as u32
     }
@@ -248,12 +248,13 @@ impl View {
             .is_some_and(|cluster| cluster.state == ClusterState::Running)
     }
 
-    /// Known not to be registered. During a migration, brokers that read the file never are.
+    /// Whether the broker is known to be down. During a migration a missing registration does not show that, since
+    /// brokers that read the file never register.
     pub fn is_absent(&self, node: &NodeId) -> bool {
         self.is_running() && !self.live.contains_key(node)
     }
 
-    /// Registered, and neither draining, leaving nor stopping.
+    /// Whether the broker is registered, and neither draining, leaving nor stopping.
     pub fn is_active(&self, node: &NodeId) -> bool {
         self.live.get(node).is_some_and(|live| !live.stopping)
             && self
@@ -277,7 +278,7 @@ impl View {
             .is_some_and(|live| Some(live.storage) == replica.storage)
     }
 
-    /// Whether either broker reports that it does not hear the other.
+    /// Whether either broker reports that the other does not answer.
     pub fn is_cut(&self, a: &NodeId, b: &NodeId) -> bool {
         let suspects = |by, of| {
             self.live
@@ -309,7 +310,7 @@ impl View {
                 .is_some_and(|now| now.generation < state.generation)
         };
         let is_reverted = |key: Key| self.revision_of(&key) < earlier.revision_of(&key);
-        // It was removed, or `earlier` would have it.
+        // A key that is older than `earlier` but missing from it had been deleted, and has come back.
         let is_revived =
             |key: Key| earlier.revision_of(&key) == 0 && self.revision_of(&key) <= earlier.revision;
         let mut tenants = self.tenants.keys().cloned().map(Key::Tenant);
@@ -334,7 +335,7 @@ impl View {
             .any(|(name, gone)| is_lost(Key::Gone(name.clone()), gone.revision))
     }
 
-    /// Keeps from `earlier` what has become unreadable since.
+    /// For each key that has become unreadable, keeps its value from `earlier`.
     pub(super) fn inherit_unreadable(&mut self, earlier: &Self) {
         if self.unreadable.is_empty() {
             return;
@@ -343,7 +344,7 @@ impl View {
             if let Some(key) =
                 Key::parse(&entry.key).filter(|key| self.unreadable.contains_key(key))
             {
-                // It was read once before.
+                // This cannot fail: `earlier` has decoded the same entry.
                 let _ = self.take(&key, &entry);
             }
         }

@@ -1,6 +1,6 @@
 //! Decides whether a data directory may be used with a catalog, at a start and at a reload alike.
 //!
-//! No I/O: the driver stores the [`Identity`], asks the peers and tells the time.
+//! No I/O: the driver stores the [`Identity`], queries the peers and passes in the time.
 //!
 //! Invariants:
 //! * CAT-1: a directory serves only the node and the cluster it was first used for.
@@ -23,7 +23,7 @@ use super::layout::{Layout, Pinned, Shape, ShardChange};
 use super::transition::{faults, generation_fault, shard_fault};
 use super::{Catalog, CatalogError, NodeInfo};
 use crate::ids::{Generation, ShardId};
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 #[cfg(feature = "runtime")]
 pub use cluster::fingerprint;
@@ -33,23 +33,23 @@ pub use retention::{Grace, Limits, Lowered};
 /// The shards with a log in a data directory, and the highest generation each has accepted.
 pub type Stored = BTreeMap<ShardId, Generation>;
 
-/// What a data directory remembers.
+/// The node, cluster and placement that a data directory was last used with. It is stored in the directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: String,
     cluster: ClusterIdentity,
-    /// The wait of CAT-3 is over.
+    /// The directory no longer waits for peers to confirm its placement (CAT-3).
     pub joined: bool,
     /// No peer has confirmed `layout`: it is only what the file said when the directory was new.
     unconfirmed: bool,
-    /// The cluster fails over by itself, which a leader that follows a file would make unsafe.
+    /// The cluster has automatic failover, so leading by a catalog file would be unsafe.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_on_etcd: bool,
-    /// Of the last accepted catalog.
+    /// The placement in the last accepted catalog.
     pub layout: Layout,
     /// Names that left the catalog while this directory had their data.
     removed: BTreeMap<String, Shape>,
-    /// In force, by stream.
+    /// The retention limits in force, by stream.
     retention: BTreeMap<String, Limits>,
 }
 
@@ -81,7 +81,7 @@ impl Identity {
     }
 }
 
-/// The rules, for one broker.
+/// Checks each new catalog against one broker's data directory.
 #[derive(Debug)]
 pub struct Guard {
     node: String,
@@ -116,7 +116,7 @@ impl Guard {
         }
     }
 
-    /// What the directory has to store; none before its first catalog.
+    /// The identity to store in the directory; `None` before the first catalog is accepted.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
@@ -186,7 +186,7 @@ impl Guard {
         errors
     }
 
-    /// A directory without an identity has only its logs to contradict a catalog.
+    /// Checks a catalog against the logs of a directory that has no stored identity.
     fn adoption_faults(&self, next: &Catalog) -> Vec<CatalogError> {
         let layout = Layout::of(next);
         let fault = |(id, generation): (&ShardId, &Generation)| {
@@ -226,7 +226,8 @@ impl Guard {
         known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
         if let Some(view) = next.view() {
             (known.joined, known.unconfirmed) = (true, false);
-            // A file from before the import must not pass for one that removes the newer streams.
+            // Raise the generation, so that a file from before the import is not taken as a deliberate removal of
+            // newer streams.
             let generations = view.shards.values().map(|state| state.generation.0);
             known.layout.generation = generations.fold(before.generation, u64::max);
         }
@@ -285,7 +286,7 @@ impl Guard {
             .collect()
     }
 
-    /// `peer` names this broker as the leader of every withheld shard.
+    /// Records that `peer` names this broker as the leader of every withheld shard.
     pub fn on_agreed(&mut self, accepted: &Catalog, peer: &str) {
         self.agreed.insert(peer.to_owned());
         self.join_if_agreed(accepted);
@@ -298,7 +299,7 @@ impl Guard {
         if self.awaited(accepted).is_empty() {
             self.join();
         } else if self.withheld(accepted).is_empty() {
-            // There is nothing to ask about, and so nothing is confirmed.
+            // No shard is withheld, so the wait ends, but the layout stays unconfirmed.
             self.identity.get_or_insert_default().joined = true;
         }
     }
@@ -311,7 +312,7 @@ impl Guard {
         }
     }
 
-    /// The accepted catalog as the cores are to follow it now.
+    /// The accepted catalog for the cores, with the withheld shards and the retention limits now in force.
     pub fn in_force(&self, accepted: &Catalog) -> Catalog {
         let mut catalog = accepted.clone();
         catalog.withheld.extend(self.withheld(accepted));

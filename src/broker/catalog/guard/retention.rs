@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 /// Retention of a stream. `None` is the broker's setting; 0 is no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// `wanted`, except where it keeps less than these.
+    /// Takes each limit from `wanted`, unless it would keep fewer records than the current one.
     fn raised_to(self, wanted: Self, defaults: Self) -> Self {
         let longer = |old: Option<u64>, new: Option<u64>, default: Option<u64>| {
             let keeps =
@@ -43,7 +43,7 @@ impl Limits {
     }
 }
 
-/// What these limits delete.
+/// Describes the records that these limits delete.
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.bytes.unwrap_or(0), self.age_s.unwrap_or(0)) {
@@ -58,7 +58,7 @@ impl fmt::Display for Limits {
     }
 }
 
-/// A grace period has begun.
+/// A stream whose retention was lowered, and whose grace period has begun.
 #[derive(Debug)]
 pub struct Lowered {
     pub title: String,
@@ -66,7 +66,7 @@ pub struct Lowered {
     pub to: Limits,
 }
 
-/// The limits that wait. They are in memory only: a restart begins their grace period again.
+/// Lowered limits whose grace period is running. They are in memory only, so a restart begins the period again.
 #[derive(Debug, Default)]
 pub struct Grace {
     period: Duration,
@@ -117,7 +117,7 @@ impl Grace {
         lowered
     }
 
-    /// Takes out the limits whose grace period is over.
+    /// Removes and returns the limits whose grace period is over.
     pub(super) fn take_due(&mut self, now: MonoTime) -> Vec<(String, Limits)> {
         let mut due = Vec::new();
         self.pending.retain(|title, (limits, at)| {

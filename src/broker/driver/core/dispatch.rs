@@ -74,7 +74,7 @@ impl<H: Host> EventLoop<H> {
 
     fn has_deferred(&self) -> bool {
         self.clients.has_deferred()
-            || self.cx.deferred_requests() > 0
+            || self.cx.has_requests_to_resume()
             || self.cx.has_finished_reads()
             || self.caches.has_chores()
     }

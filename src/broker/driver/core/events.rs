@@ -11,7 +11,9 @@ use crate::tls::TlsRefusal;
 use super::clients::Router;
 use super::context::CoreMessage;
 use super::EventLoop;
-use crate::driver::quic::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
+use crate::driver::transport::{
+    CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId,
+};
 
 /// Whoever goes on trying must not fill the log: one line a second for each kind of failure.
 #[derive(Default)]

@@ -5,7 +5,6 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ use storage_uring::{
 
 use super::context::{Control, CoreMessage};
 use crate::catalog::engine::notice::Notice;
-use crate::driver::quic::{
+use crate::driver::transport::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
 };
 use crate::ids::{Generation, NodeId, ShardId};
@@ -25,7 +24,7 @@ use crate::metrics::CoreMetrics;
 use crate::proto::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
 use crate::proto::group::{GroupAction, GroupLimits, Restored};
 use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::proto::replication::leader::{Answered, ReportGate, ReportId, ShardEvent, ShardLeader};
+use crate::proto::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
 use crate::proto::replication::ReplicaLogKey;
 use crate::proto::stream::IndexLimits;
 use crate::proto::subscription::SubscriptionLimits;
@@ -38,13 +37,15 @@ pub(crate) trait Host {
     type Network: Network;
     type Storage: Storage;
     type Mesh: Mesh;
-    /// Where a leader stores its report before the commit offset may advance.
-    type Gate: ReportGate;
     /// Whether housekeeping publishes the status snapshot and copies totals into the metrics.
     const PUBLISHES_STATUS: bool;
 
     /// Monotonic time. Only differences are used.
     fn now(&self) -> Instant;
+    /// [`Self::now`] at less cost, and up to one tick of the kernel (1 to 10 ms) late.
+    fn coarse_now(&self) -> Instant {
+        self.now()
+    }
     /// How long the host has been suspended in all, which [`Self::now`] does not count.
     fn suspended(&self) -> Duration {
         Duration::ZERO
@@ -57,27 +58,23 @@ pub(crate) trait Host {
     fn poll_control(&mut self) -> Option<Control>;
     /// Tells the broker's member of a cluster on etcd. Only a notice that a newer one replaces may be lost.
     fn notify(&mut self, notice: Notice);
-    /// The gate of a leader that starts at this generation.
-    fn gate(
-        &mut self,
-        shard: &Arc<ShardId>,
-        generation: Generation,
-        followers: &[NodeId],
-    ) -> Self::Gate;
-    /// The next outcome of a report that a gate left pending.
-    fn poll_report(&mut self) -> Option<ReportOutcome>;
     /// Constant for the life of the core.
     fn limits(&self) -> Limits;
     /// Sees a decision before it is carried out.
     #[inline]
-    fn observe(&mut self, _decision: Decision<'_, Self::Gate>) {}
+    fn observe(&mut self, _decision: Decision<'_>) {}
 }
 
 /// What a state machine decided or was told, for the simulator's checkers.
-pub(crate) enum Decision<'a, G> {
+pub(crate) enum Decision<'a> {
+    /// A leader's state machine is about to be created.
+    LeaderStarting {
+        shard: &'a ShardId,
+        spec: &'a ShardSpec,
+    },
     Leader {
         shard: &'a ShardId,
-        machine: &'a ShardLeader<G>,
+        machine: &'a ShardLeader,
         event: &'a ShardEvent,
     },
     FollowerAnswered {
@@ -118,14 +115,6 @@ pub(crate) enum Decision<'a, G> {
         generation: Generation,
         action: &'a GroupAction,
     },
-}
-
-/// Whether a leader's report was stored.
-pub(crate) struct ReportOutcome {
-    pub shard: Arc<ShardId>,
-    pub generation: Generation,
-    pub id: ReportId,
-    pub is_stored: bool,
 }
 
 /// Limits that operators cannot set. The simulator lowers them so that short runs reach them.

@@ -38,6 +38,9 @@ impl<H: Host> EventLoop<H> {
             let state = storage.state(log);
             (view.tail, view.accepted_generation) =
                 (Some(state.durable_tail), Some(state.accepted));
+        } else if (self.cx.routes.shard(shard)).is_some_and(|it| it.is_local || it.is_follower) {
+            // A log is made at its first use.
+            view.tail = Some(0);
         }
         self.leader.inspect(&self.cx, shard, view);
     }

@@ -4,7 +4,7 @@
 //! control threads, take storage completions, run timers, start a commit, send. Answers written
 //! in one turn leave together, so small ones share packets; appends of one turn share a commit.
 //!
-//! Nothing here blocks, and nothing here is shared: other cores are reached by messages only.
+//! Nothing here waits for I/O. Requests reach other cores as messages; only `shared` and the metrics are common state.
 //! `docs/architecture.md` lists the parts in their order.
 
 mod caches;
@@ -43,7 +43,6 @@ use host::Host;
 #[cfg(feature = "runtime")]
 #[doc(hidden)]
 pub use context::shard_of;
-pub(crate) use context::SharedAgreement;
 pub use context::{Control, CoreMessage as LaneMsg};
 #[cfg(feature = "runtime")]
 pub use runtime::{Core, CoreEnd, CoreParts};
@@ -59,7 +58,7 @@ pub use {
 /// Everything that lives on one core.
 pub(crate) struct EventLoop<H: Host> {
     cx: Context<H>,
-    leader: replication::Leader<H>,
+    leader: replication::Leader,
     follower: replication::Follower,
     logs: logs::Logs,
     caches: caches::Caches,
@@ -110,7 +109,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// The machine of a replicated shard this core leads.
-    pub(crate) fn leader(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
+    pub(crate) fn leader(&self, shard: &ShardId) -> Option<&ShardLeader> {
         self.leader.machine_of(shard)
     }
 }

@@ -3,11 +3,11 @@
 use serde_json::{json, Value};
 use storage_uring::LogKind;
 
-use crate::admin::lag::{CoreLag, FollowerLag};
-use crate::admin::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 use crate::catalog::core_of;
 use crate::driver::core::host::{Host, Network, Storage};
 use crate::ids::{ShardId, ShardKind};
+use crate::shared::lag::{CoreLag, FollowerLag};
+use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 
 use super::context::{log_name, shard_of};
 use super::EventLoop;
@@ -88,9 +88,13 @@ impl<H: Host> EventLoop<H> {
             .set(scrub.damaged_segments.len() as u64);
         health.stream_records.set(records.sum());
         health.shard_failures.set(snapshot.failures.len() as u64);
-        health
-            .storage_headroom_bytes
-            .set(state.headroom(snapshot.storage.free_bytes));
+        let stats = storage.stats();
+        let headroom = state.headroom(stats.free_bytes);
+        health.storage_headroom_bytes.set(headroom);
+        // Freed space goes into prewritten segments first, so a disk without headroom may still take publishes.
+        let has_room = headroom > 0 || stats.ready_segments + stats.spare_segments > 0;
+        let is_full = storage.is_full() || !has_room;
+        state.is_full[core].store(is_full, std::sync::atomic::Ordering::Relaxed);
         state.publish_with_followers(core, snapshot, followers);
     }
 

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use storage_uring::Retention;
 
-use crate::admin::SharedState;
 use crate::catalog::Catalog;
-use crate::driver::quic::TransportSettings;
+use crate::driver::transport::TransportSettings;
 use crate::ids::NodeId;
 use crate::metrics::CoreMetrics;
 use crate::proto::client_session::StreamLimits;
 use crate::proto::forward::ForwardLimits;
 use crate::proto::peer::LinkLimits;
 use crate::proto::replication::leader::{RebuildSlots, ShipLimits};
+use crate::shared::{SharedAgreement, SharedState};
 
 /// What a core is told once, the same for all cores.
 #[derive(Debug, Clone)]
@@ -78,7 +78,7 @@ pub(crate) struct Setup {
     pub catalog: Arc<Catalog>,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
-    pub agreement: Arc<super::context::SharedAgreement>,
+    pub agreement: Arc<SharedAgreement>,
 }
 
 /// Replicas rebuilt at once, and the pace of moves, over all cores of the broker.

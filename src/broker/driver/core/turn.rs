@@ -30,6 +30,10 @@ impl<H: Host> EventLoop<H> {
         self.cx.renew_slices();
         self.cx.metrics.loop_turns.inc();
         self.run_deferred();
+        if self.clients.has_access_work(&self.cx) {
+            self.clients.check_access(&mut self.cx);
+            self.dispatch();
+        }
         let mut is_busy = self.cx.pump.poll_io(self.cx.now);
         while let Some(event) = self.cx.pump.next_event() {
             self.on_pump_event(event);
@@ -43,9 +47,6 @@ impl<H: Host> EventLoop<H> {
         while let Some(control) = self.cx.host.poll_control() {
             self.on_control(control);
             self.dispatch();
-        }
-        while let Some(outcome) = self.cx.host.poll_report() {
-            self.leader.handle_report(&mut self.cx, outcome);
         }
         self.take_completions();
         self.take_disk_reads();
@@ -99,6 +100,7 @@ impl<H: Host> EventLoop<H> {
         is_busy
             || !self.cx.read_again.is_empty()
             || self.clients.subscriptions().has_work()
+            || self.clients.has_access_work(&self.cx)
             || self.cx.has_backlog()
             || self.caches.is_compaction_due()
             || self.links.has_work()

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use crate::admin::usage::Sample;
 use crate::driver::core::host::{Host, Storage};
+use crate::shared::usage::Sample;
 
 use super::EventLoop;
 

@@ -1,11 +1,11 @@
 //! Receive buffers that are passed on instead of copied.
 //!
-//! A large batch leaves with its buffer, and the buffer comes back once every slice of it is dropped. A
-//! small batch is copied, so that a stray acknowledgement does not hold 64 KiB.
+//! A large batch of datagrams is lent to its reader together with its buffer, which is reused once every
+//! slice of it is dropped. A small batch is copied, so that a lone acknowledgement does not pin 64 KiB.
 //!
 //! A pump starts with two buffers and gets more when a receive call fills all of them.
 //!
-//! Invariant: at most [`SLOTS`] + [`LENT_AT_MOST`] buffers exist a pump. When all are lent to slow readers,
+//! Invariant: a pump has at most [`SLOTS`] + [`LENT_AT_MOST`] buffers. When all are lent to slow readers,
 //! batches are copied: memory stays bounded by what flow control lets in.
 
 use std::collections::VecDeque;
@@ -17,17 +17,17 @@ use bytes::BytesMut;
 pub(super) const SLOTS: usize = 16;
 /// With one slot, every single datagram would look like a backlog.
 const FIRST_SLOTS: usize = 2;
-/// A batch is one coalesced datagram to the kernel, so 64 KiB hold any.
+/// The kernel coalesces a batch into one datagram (GRO), so any batch fits 64 KiB.
 pub(super) const BATCH_BYTES: usize = 64 * 1024;
 /// Batches below this are copied.
 const COPY_BELOW_BYTES: usize = 8 * 1024;
-/// Buffers that may be in the hands of readers.
+/// Most buffers that readers may hold at once.
 const LENT_AT_MOST: usize = 64;
 
 pub(super) struct ReceiveBuffers {
     /// Every slot has exactly `BATCH_BYTES` initialised bytes.
     slots: Vec<BytesMut>,
-    /// Empty ends of buffers that were passed on, oldest first.
+    /// The empty remainder of each lent buffer, through which it is reclaimed; oldest first.
     lent: VecDeque<BytesMut>,
 }
 
@@ -74,7 +74,8 @@ impl ReceiveBuffers {
     }
 
     fn fresh(&mut self) -> Option<BytesMut> {
-        // Readers mostly finish in order; one look at the oldest two keeps this cheap.
+        // Readers mostly finish in order, so checking only the oldest two buffers is cheap and usually
+        // enough.
         for _ in 0..self.lent.len().min(2) {
             let mut buffer = self.lent.pop_front()?;
             if buffer.try_reclaim(BATCH_BYTES) && buffer.capacity() == BATCH_BYTES {

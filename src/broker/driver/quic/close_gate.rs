@@ -1,9 +1,10 @@
-//! Lets the frame that closes a connection leave while its congestion window is full.
+//! Lets a CONNECTION_CLOSE frame be sent while the congestion window is full.
 //!
-//! Congestion control does not hold for it: it is not acknowledged and carries no data. quinn-proto holds it
-//! back all the same while stream data waits behind a full window, and since a closed connection takes no
-//! more acknowledgements the window never opens: the peer would learn of the close from its idle timeout. So every
-//! connection has CUBIC behind a gate that reports an open window from the moment of its close on.
+//! That frame is exempt from congestion control: it is not acknowledged and carries no data. But quinn-proto
+//! holds it back while stream data waits for a full window, and the window never opens, because a closed
+//! connection processes no more acknowledgements. The peer would learn of the close only from its idle
+//! timeout. So every connection wraps CUBIC in a gate that reports an unlimited window once the connection is
+//! closed.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +14,10 @@ use std::time::Instant;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::{Connection, RttEstimator};
 
-/// Makes gated controllers.
-#[derive(Default)]
+/// Creates CUBIC controllers wrapped in a `Gate`.
 pub(super) struct Gated {
-    cubic: Arc<CubicConfig>,
+    pub cubic: Arc<CubicConfig>,
+    pub send_window_bytes: u64,
 }
 
 impl ControllerFactory for Gated {
@@ -24,20 +25,28 @@ impl ControllerFactory for Gated {
         Box::new(Gate {
             inner: Arc::clone(&self.cubic).build(now, current_mtu),
             is_open: Arc::default(),
+            send_window_bytes: self.send_window_bytes,
         })
     }
 }
 
-/// To be called when a connection is closed: what it sends from now on is its close.
+/// Lifts the congestion window of a connection that was just closed, and so sends only its close frame.
 pub(super) fn open(proto: &Connection) {
-    // The controller can only be reached as a copy; the switch is one for all copies.
+    // quinn-proto exposes only a clone of the controller, so all clones share the `is_open` flag.
     let copy = proto.congestion_state().clone_box().into_any();
     if let Ok(gate) = copy.downcast::<Gate>() {
         gate.is_open.store(true, Ordering::Relaxed);
     }
 }
 
+/// The send window that a connection was configured with. The gate carries it, since quinn-proto has no getter.
+pub(super) fn send_window_bytes(proto: &Connection) -> Option<u64> {
+    let copy = proto.congestion_state().clone_box().into_any();
+    Some(copy.downcast::<Gate>().ok()?.send_window_bytes)
+}
+
 struct Gate {
+    send_window_bytes: u64,
     inner: Box<dyn Controller>,
     is_open: Arc<AtomicBool>,
 }
@@ -54,6 +63,7 @@ impl Controller for Gate {
         Box::new(Self {
             inner: self.inner.clone_box(),
             is_open: Arc::clone(&self.is_open),
+            send_window_bytes: self.send_window_bytes,
         })
     }
 

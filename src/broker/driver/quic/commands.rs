@@ -1,6 +1,6 @@
-//! What a caller can ask of a pump: connections, streams, bytes.
+//! The commands of a pump: connect, open streams, read and write.
 //!
-//! Nothing here sends: packets leave in [`Pump::flush`], so that answers of one turn share them.
+//! Nothing here sends: packets leave in [`Pump::flush`], so that the responses of one turn share them.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -10,12 +10,12 @@ use quinn_proto::{ConnectError, Dir, ReadError, StreamId};
 
 use super::close_gate;
 use super::conn::{Conn, Phase};
-use super::event::{CloseReason, ConnId, ConnStats, EndpointId, Read, ReadEnd, StreamError};
 use super::pump::{mark_dirty, Pump};
 use super::send_queue::SendQueue;
+use super::{CloseReason, ConnId, ConnStats, EndpointId, Read, ReadEnd, StreamError};
 
 impl Pump {
-    /// Dials. `Connected` or `HandshakeFailed` follows.
+    /// Starts a connection. A `Connected` or `HandshakeFailed` event follows.
     pub fn connect(
         &mut self,
         endpoint: EndpointId,
@@ -35,12 +35,12 @@ impl Pump {
         Ok(self.adopt(endpoint, handle, proto, now))
     }
 
-    /// Opens a stream with answers.
+    /// Opens a bidirectional stream.
     pub fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
         self.open(conn, Dir::Bi)
     }
 
-    /// Opens a stream without answers.
+    /// Opens a unidirectional stream.
     pub fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
         self.open(conn, Dir::Uni)
     }
@@ -120,7 +120,7 @@ impl Pump {
         end
     }
 
-    /// Queues bytes on a stream; they leave as flow control allows. Large parts are not copied.
+    /// Queues bytes on a stream; they are sent as flow control allows. Large parts are not copied.
     pub fn send(&mut self, id: ConnId, stream: StreamId, bytes: Bytes) -> Result<(), StreamError> {
         self.send_parts(id, stream, [bytes])
     }
@@ -137,7 +137,7 @@ impl Pump {
         })
     }
 
-    /// [`Self::send`] for a few bytes, which share an allocation with their neighbours.
+    /// [`Self::send`] for a few bytes, which are copied into a buffer shared with other small sends.
     pub(crate) fn send_copy(
         &mut self,
         id: ConnId,
@@ -238,7 +238,8 @@ impl Pump {
         }
     }
 
-    /// Closes every connection. Keep turning until [`is_drained`](Self::is_drained), for a bounded time.
+    /// Closes every connection. Keep driving the pump until [`is_drained`](Self::is_drained), with a time
+    /// limit.
     pub fn close_all(&mut self, code: u32, reason: &[u8], now: Instant) {
         let ids: Vec<ConnId> = self.conns.iter().map(|c| c.id).collect();
         for id in ids {
@@ -251,8 +252,8 @@ impl Pump {
         self.conns.len() == 0
     }
 
-    /// Whether every close has left and nothing but waiting for stray packets remains: a process may
-    /// exit then without leaving a peer to its idle timeout.
+    /// Whether every connection is closed and its close frame sent. The process may then exit without leaving
+    /// a peer to its idle timeout.
     pub fn is_quiet(&self) -> bool {
         self.dirty.is_empty()
             && self
@@ -262,7 +263,7 @@ impl Pump {
             && self.endpoints.iter().all(|e| !e.outbox.is_blocked())
     }
 
-    /// What the connection has seen so far; `None` for an id that names nothing.
+    /// The statistics of a connection; `None` if the id is stale.
     pub fn conn_stats(&self, id: ConnId) -> Option<ConnStats> {
         self.conns.get(id).map(|c| c.proto.stats().into())
     }
@@ -277,7 +278,7 @@ impl Pump {
         self.conns.get(id).map(|c| c.endpoint)
     }
 
-    /// Whether the id names a connection that is not over.
+    /// Whether the connection exists and is not closed.
     pub fn is_live(&self, id: ConnId) -> bool {
         self.conns.get(id).is_some_and(|c| c.phase != Phase::Closed)
     }

@@ -10,8 +10,10 @@ use std::time::Instant;
 
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
-use super::event::{ConnId, EndpointId, StreamError, StreamMap};
-use super::send_queue::{self, Progress, SendQueue, QUANTUM_BYTES};
+use super::send_queue::{
+    self, Progress, SendQueue, CONTENDED_QUANTUM_BYTES, EXPEDITED_BYTES, QUANTUM_BYTES,
+};
+use super::{ConnId, EndpointId, StreamError, StreamMap};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -27,20 +29,22 @@ pub(super) struct Conn {
     pub(super) handle: ConnectionHandle,
     pub(super) proto: Connection,
     pub(super) phase: Phase,
-    /// We closed it and the frame that says so has not left: the socket takes nothing, or quinn-proto holds it
-    /// back for a moment.
+    /// We closed the connection, and the close frame is not sent yet: the socket is full, or quinn-proto is
+    /// delaying it.
     pub(super) close_unsent: bool,
     pub(super) handshake_deadline: Option<Instant>,
-    /// The entry in the deadline set.
+    /// The deadline under which the connection is in the deadline set.
     armed: Option<Instant>,
-    /// Waits for its events to be collected.
+    /// The connection is in the pump's list of those with events to collect.
     pub(super) touched: bool,
-    /// Waits for its packets to be sent.
+    /// The connection is in the pump's list of those with packets to send.
     pub(super) dirty: bool,
     queues: StreamMap<SendQueue>,
-    /// Streams whose queue may get something through.
+    /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
+    /// The configured send window, if the connection was made with our settings.
+    send_window_bytes: Option<u64>,
     /// `open` failed for lack of credit, by direction.
     pub(super) wants_streams: [bool; 2],
 }
@@ -54,7 +58,7 @@ impl Conn {
         self.queues.get(&stream).map_or(0, SendQueue::queued_bytes)
     }
 
-    /// Whether this side may write on the stream at all; quinn-proto panics on the contrary.
+    /// Whether the stream's direction lets this side write; quinn-proto panics otherwise.
     pub(super) fn may_write(&self, stream: StreamId) -> bool {
         stream.dir() == quinn_proto::Dir::Bi || stream.initiator() == self.proto.side()
     }
@@ -73,7 +77,8 @@ impl Conn {
             Some(queue) if queue.finish_requested => return Err(StreamError::StreamClosed),
             Some(queue) => queue,
             None => {
-                // Also tells a stream that was finished, reset or stopped from a fresh one.
+                // `stopped` also fails for a stream that was finished or reset, so only a fresh stream gets a
+                // queue.
                 match self.proto.send_stream(stream).stopped() {
                     Ok(None) => {}
                     Ok(Some(_)) | Err(_) => return Err(StreamError::StreamClosed),
@@ -99,7 +104,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Forgets what is queued on a stream; how many bytes that was.
+    /// Drops what is queued on a stream, and returns the number of bytes.
     #[must_use]
     pub(super) fn drop_queue(&mut self, stream: StreamId) -> usize {
         let queue = self.queues.remove(&stream);
@@ -108,7 +113,7 @@ impl Conn {
         dropped
     }
 
-    /// Forgets what is queued on all streams; how many bytes that was.
+    /// Drops what is queued on all streams, and returns the number of bytes.
     #[must_use]
     pub(super) fn drop_all_queues(&mut self) -> usize {
         self.queues = StreamMap::default();
@@ -128,26 +133,41 @@ impl Conn {
     /// Moves queued bytes into quinn-proto as far as flow control allows, and tells `drained` which
     /// queues that had been held back became empty. Returns the bytes dropped because their stream had
     /// been reset before they were queued.
-    pub(super) fn push_queues(&mut self, mut drained: impl FnMut(StreamId)) -> u64 {
+    pub(super) fn push_queues(
+        &mut self,
+        is_contended: bool,
+        mut drained: impl FnMut(StreamId),
+    ) -> u64 {
         let mut dropped = 0;
         let mut to_push = std::mem::take(&mut self.to_push);
         let queues = &self.queues;
         send_queue::order(&mut to_push, |stream| {
             queues.get(&stream).map_or(0, SendQueue::queued_bytes)
         });
-        send_queue::share(&mut to_push, |stream| {
-            let (progress, gone_bytes) = self.push_queue(stream, &mut drained);
+        let mut push = |conn: &mut Self, stream, max_bytes| {
+            let (progress, gone_bytes) = conn.push_queue(stream, max_bytes, &mut drained);
             dropped += gone_bytes;
             progress
-        });
+        };
+        if let Some(whole) = self.send_window_bytes.filter(|_| is_contended) {
+            to_push.retain(|&it| push(self, it, EXPEDITED_BYTES) == Progress::More);
+            let window = send_queue::contended_window(self.proto.min_rtt()).min(whole);
+            self.proto.set_send_window(window);
+            send_queue::share(&mut to_push, |it| push(self, it, CONTENDED_QUANTUM_BYTES));
+            self.proto.set_send_window(whole);
+        } else {
+            send_queue::share(&mut to_push, |it| push(self, it, QUANTUM_BYTES));
+        }
         self.to_push = to_push;
         dropped
     }
 
-    /// Moves a quantum of one queue; what became of it, and the bytes dropped because nobody takes them.
+    /// Moves about `max_bytes` of one queue into quinn-proto. Returns the progress, and the bytes dropped if
+    /// the stream is closed.
     fn push_queue(
         &mut self,
         stream: StreamId,
+        max_bytes: usize,
         drained: &mut impl FnMut(StreamId),
     ) -> (Progress, u64) {
         let Some(queue) = self.queues.get_mut(&stream) else {
@@ -155,7 +175,7 @@ impl Conn {
         };
         let before = queue.queued_bytes();
         let mut send = self.proto.send_stream(stream);
-        let progress = queue.push_into(&mut send, QUANTUM_BYTES);
+        let progress = queue.push_into(&mut send, max_bytes);
         self.queued_bytes -= before - queue.queued_bytes();
         queue.listed = progress == Progress::More;
         match progress {
@@ -187,7 +207,7 @@ struct Slot {
     conn: Option<Box<Conn>>,
 }
 
-/// All connections of a pump, and when each wants its timers looked at.
+/// All connections of a pump, and the next timer deadline of each.
 #[derive(Default)]
 pub(super) struct ConnTable {
     slots: Vec<Slot>,
@@ -219,6 +239,7 @@ impl ConnTable {
             id,
             endpoint,
             handle,
+            send_window_bytes: super::close_gate::send_window_bytes(&proto),
             proto,
             phase: Phase::Handshaking,
             close_unsent: false,
@@ -272,8 +293,8 @@ impl ConnTable {
         self.slots.len() - self.free.len()
     }
 
-    /// Makes sure the connection is looked at no later than it wants. An entry that is too early is
-    /// left: looking early costs less than moving the entry on every acknowledgement.
+    /// Schedules the connection's next deadline. An existing earlier entry stays: an early wake-up costs less
+    /// than moving the entry on every acknowledgement.
     pub(super) fn arm(&mut self, index: u32) {
         let Some(conn) = self
             .slots

@@ -1,15 +1,16 @@
-//! Which newcomers may start a handshake.
+//! Admission control for incoming handshakes.
 //!
-//! A first packet proves nothing about its sender and holds a slot until the handshake times out. So
-//! unvalidated senders get a small share of the slots; beyond it a newcomer must first answer a Retry
-//! (RFC 9000, 8.1.2), which costs us no state. A validated address gets a bounded share too.
+//! An Initial packet proves nothing about its sender and holds a slot until the handshake times out. So
+//! unvalidated senders get a small share of the slots; beyond it a client must first answer a Retry (RFC
+//! 9000, 8.1.2), which costs us no state. A validated address gets a bounded share too.
 //!
 //! Invariant: only validated handshakes count against an address, so forged packets cannot use up its share.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Bursts of this size pass undelayed, where the connection limit has room for them.
+/// The least share of handshake slots, so that bursts of this size pass undelayed if the connection limit
+/// allows.
 const SMALLEST_SHARE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +49,7 @@ impl Handshakes {
         }
     }
 
-    /// `validated` is the newcomer's address, if it has proved it.
+    /// Decides on a new handshake. `validated` is the client's address, if it has been validated.
     pub(super) fn admit(&self, validated: Option<IpAddr>) -> Admission {
         let held = |ip| self.by_source.get(&source(ip)).copied().unwrap_or(0);
         match validated {

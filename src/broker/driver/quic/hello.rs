@@ -77,7 +77,8 @@ impl ChoosingSession {
 }
 
 impl Session for ChoosingSession {
-    // Asked once, before any hello: initial keys depend on version and id only.
+    // Called once, before any ClientHello. Initial keys depend only on version and connection id, so either
+    // configuration will do.
     fn initial_keys(&self, dst_cid: &ConnectionId, side: Side) -> Keys {
         match &self.chosen {
             Some(session) => session.initial_keys(dst_cid, side),

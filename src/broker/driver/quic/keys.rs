@@ -84,7 +84,8 @@ impl ConnectionIdGenerator for CoreCids {
         ConnectionId::new(&bytes)
     }
 
-    // Any id of the right length may be one of an earlier run of ours, which deserves a reset.
+    // Any id of the right length may come from an earlier run of this broker, and should get a stateless
+    // reset.
     fn validate(&self, _cid: &ConnectionId) -> Result<(), InvalidCid> {
         Ok(())
     }
@@ -98,11 +99,11 @@ impl ConnectionIdGenerator for CoreCids {
     }
 }
 
-/// The core a datagram names, when it is one of ours and not `this_core`.
+/// The core that a datagram's connection id names, if it exists and is not `this_core`.
 ///
-/// Initial and 0-RTT packets carry an id the client chose, so they name nobody and stay where the kernel
-/// put them. An id outside `0..cores` is a stateless reset, garbage, or from a run with more cores: the
-/// receiving core judges it.
+/// Initial and 0-RTT packets carry an id that the client chose, so they name no core and stay where the
+/// kernel put them. An id outside `0..cores` is a stateless reset, garbage, or from a run with more cores:
+/// the receiving core handles it.
 pub(super) fn foreign_core(datagram: &[u8], this_core: u16, cores: u16) -> Option<u16> {
     const LONG_HEADER: u8 = 0x80;
     const TYPE_MASK: u8 = 0x30;

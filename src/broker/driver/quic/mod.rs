@@ -1,11 +1,11 @@
-//! Everything QUIC of one core: a [`Pump`] drives quinn-proto over UDP sockets.
+//! All QUIC of one core: a [`Pump`] drives quinn-proto over UDP sockets.
 //!
 //! The pump owns sockets, connections, timers and send queues. It knows nothing of frames, requests or
 //! shards: it reports events and takes commands. It is single-threaded, takes time as an argument and does
-//! I/O only through the [`DatagramIo`] seam, so that tests run two pumps on virtual time.
+//! I/O only through the [`DatagramIo`] trait, so that tests can run two pumps on virtual time.
 //!
-//! Invariants: a connection id names its core and a datagram of another core never reaches the state
-//! machine of this one; every send error is counted; work per turn, connections and handshakes are bounded.
+//! Invariants: a connection id names its core, and a datagram of another core never reaches the state machine
+//! of this one; every send error is counted; work per turn, connections and handshakes are bounded.
 
 #[cfg(feature = "runtime")]
 mod buffers;
@@ -14,7 +14,6 @@ mod close_gate;
 mod commands;
 #[cfg(feature = "runtime")]
 mod conn;
-mod event;
 #[cfg(feature = "runtime")]
 mod handshakes;
 mod hello;
@@ -37,9 +36,9 @@ mod socket;
 #[cfg(feature = "runtime")]
 mod wait;
 
-pub use event::{
+pub use super::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, Read, ReadEnd, Refuser, Side,
-    StrayDatagram, StreamError, StreamId, StreamMap,
+    StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings,
 };
 pub use hello::MAX_HELLO_BYTES;
 pub use keys::{SharedKeys, CID_BYTES};
@@ -48,10 +47,13 @@ pub use outbox::SendCounters;
 #[cfg(feature = "runtime")]
 pub use pump::{EndpointSpec, Pump, PumpCounters};
 pub use settings::{
-    client_config, PumpConfig, ServerSetup, ServerTls, SetupError, TransportSettings,
-    ETHERNET_UDP_PAYLOAD_BYTES, LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_UDP_PAYLOAD_BYTES,
+    client_config, PumpConfig, ServerSetup, ServerTls, SetupError, ETHERNET_UDP_PAYLOAD_BYTES,
+    LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_UDP_PAYLOAD_BYTES,
 };
 #[cfg(feature = "runtime")]
 pub use socket::{bind_reuseport, bind_udp, DatagramIo, UdpIo};
 #[cfg(feature = "runtime")]
 pub use wait::SPIN_BUDGET;
+
+#[cfg(all(test, feature = "runtime"))]
+mod contention_tests;

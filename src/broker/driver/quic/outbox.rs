@@ -1,11 +1,11 @@
-//! Sending the datagrams of one socket, whatever the kernel says.
+//! Sends the datagrams of one socket, with fallbacks for what the kernel refuses.
 //!
-//! Kernels accept segmentation offload on the socket and refuse it on the first real batch, or refuse the
-//! ECN mark. A refused batch is sent again at once, one datagram each, and a refused datagram without its
-//! mark. A feature is switched off only when the send succeeds without it: an undeliverable datagram gives
-//! the same errors. Nothing waits for a QUIC timeout.
+//! Some kernels accept segmentation offload on the socket and refuse it on the first real batch, or refuse
+//! the ECN mark. A refused batch is sent again at once as single datagrams, and a refused datagram without
+//! its ECN mark. A feature is switched off only when the send succeeds without it, because an undeliverable
+//! datagram gives the same errors. Nothing waits for a QUIC timeout.
 //!
-//! Invariants: every error but `WouldBlock` is counted by reason; at most one warning a socket; datagrams
+//! Invariants: every error but `WouldBlock` is counted by reason; at most one warning per socket; datagrams
 //! held back by `WouldBlock` go out before any newer one.
 
 use std::io;
@@ -14,27 +14,27 @@ use std::net::{IpAddr, SocketAddr};
 use super::socket::DatagramIo;
 
 /// A receiver whose buffer is full drops a whole batch, and only later packets reveal the loss before a
-/// timeout does. So a batch is at most this part of the congestion window.
+/// timeout does. So a batch is at most the congestion window divided by this.
 const BATCHES_PER_WINDOW: u64 = 4;
 /// A batch may always be as large as QUIC's initial window.
 const MIN_BATCH_PACKETS: usize = 10;
 /// What one UDP datagram can carry, which bounds a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;
 
-/// What the socket did so far.
+/// Send counters of one socket.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SendCounters {
     /// Send calls that succeeded.
     pub calls: u64,
-    /// Datagrams in them.
+    /// Datagrams sent.
     pub datagrams: u64,
-    /// Payload bytes in them.
+    /// UDP payload bytes sent.
     pub bytes: u64,
-    /// Calls that met a full buffer; the datagrams were kept.
+    /// Calls that found the socket buffer full; their datagrams were kept for a retry.
     pub would_block: u64,
-    /// EIO.
+    /// Sends that failed with EIO.
     pub io_errors: u64,
-    /// EINVAL.
+    /// Sends that failed with EINVAL.
     pub invalid: u64,
     /// EMSGSIZE; expected for probes of a larger packet size.
     pub too_large: u64,
@@ -42,11 +42,11 @@ pub struct SendCounters {
     pub unreachable: u64,
     /// EPERM or EACCES: a firewall.
     pub forbidden: u64,
-    /// ENOBUFS or ENOMEM.
+    /// Sends that failed with ENOBUFS or ENOMEM.
     pub no_buffers: u64,
-    /// ECONNREFUSED.
+    /// Sends that failed with ECONNREFUSED.
     pub refused: u64,
-    /// Everything else.
+    /// Send errors of any other kind.
     pub other: u64,
     /// Whether batching was switched off because the kernel refused a batch.
     pub batching_off: bool,
@@ -153,14 +153,15 @@ impl Outbox {
         }
     }
 
-    /// Sends an answer that belongs to no connection; a full buffer drops it, the peer will ask again.
+    /// Sends a stateless response, such as a Retry. While the socket is blocked it is dropped; the peer will
+    /// retransmit.
     pub(super) fn send_or_drop(&mut self, transmit: &quinn_proto::Transmit, buffer: &[u8]) {
         if !self.is_blocked() {
             self.send(transmit, buffer);
         }
     }
 
-    /// Tries again what was held back; true when nothing is any more.
+    /// Retries the datagrams that were held back. Returns true if the socket is no longer blocked.
     pub(super) fn retry(&mut self) -> bool {
         if let Some(held) = self.held_back.take() {
             let (contents, from) = (&held.contents, held.sent_bytes);
@@ -186,7 +187,7 @@ impl Outbox {
                 Ok(()) => return None,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Some(from),
                 Err(e) if is_offload_fault(&e) => batch_error = Some(e),
-                // Not the batch's fault: sent singly it would fail the same way.
+                // The error is not caused by batching, so single datagrams would fail the same way.
                 Err(_) => return None,
             }
         }
@@ -197,10 +198,11 @@ impl Outbox {
             if sent == Single::Blocked {
                 return Some(offset);
             }
-            // Only the first datagram tells: a short last one may pass where the path is too narrow.
+            // Judge batching by the first datagram only: a short last one may fit a path MTU that the others
+            // exceed.
             if let (Some(error), Single::Sent) = (batch_error.take(), sent) {
                 self.counters.batching_off = true;
-                self.warn_once(&error, "sending one datagram a call from now on");
+                self.warn_once(&error, "turning UDP segmentation offload off");
             }
             offset = end;
         }

@@ -13,12 +13,12 @@ use quinn_proto::StreamId;
 
 use super::buffers::ReceiveBuffers;
 use super::conn::{Conn, ConnTable, Phase};
-use super::event::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
 use super::handshakes::Handshakes;
 use super::outbox::{Outbox, SendCounters};
 use super::settings::{PumpConfig, ServerSetup, SetupError, MAX_UDP_PAYLOAD_BYTES};
 use super::socket::DatagramIo;
 use super::wait::SpinHistory;
+use super::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
 use crate::logging::Throttle;
 
 /// A full send buffer is tried again after this long; UDP buffers empty in microseconds.
@@ -121,6 +121,10 @@ pub struct Pump {
     pub(super) crowded_line: Throttle,
     /// Bytes queued on all streams of all connections.
     pub(super) queued_bytes: usize,
+    /// One send call for each connection and turn, whatever the configuration allows.
+    pub(crate) has_short_turns: bool,
+    /// The connections of all other endpoints are links between brokers, which tenants share.
+    pub(crate) client_endpoint: Option<EndpointId>,
     send_buffer: Vec<u8>,
     pub(super) response: Vec<u8>,
     pub(super) readable: Vec<StreamId>,
@@ -145,6 +149,8 @@ impl Pump {
             spin: SpinHistory::default(),
             crowded_line: Throttle::default(),
             queued_bytes: 0,
+            has_short_turns: false,
+            client_endpoint: None,
             send_buffer: Vec::new(),
             response: Vec::new(),
             readable: Vec::new(),
@@ -305,11 +311,17 @@ impl Pump {
         conn.dirty = false;
         let (id, events) = (conn.id, &mut self.events);
         let queued = conn.queued_bytes();
-        self.counters.dropped_after_reset_bytes +=
-            conn.push_queues(|stream| events.push_back(PumpEvent::Drained { conn: id, stream }));
+        let is_contended = self.has_short_turns && Some(conn.endpoint) != self.client_endpoint;
+        self.counters.dropped_after_reset_bytes += conn.push_queues(is_contended, |stream| {
+            events.push_back(PumpEvent::Drained { conn: id, stream })
+        });
         self.queued_bytes -= queued - conn.queued_bytes();
         let endpoint = &mut self.endpoints[conn.endpoint.index()];
-        let mut calls_left = self.config.send_calls_per_turn.max(1);
+        let mut calls_left = match self.has_short_turns {
+            true => 1,
+            false => self.config.send_calls_per_turn.max(1),
+        };
+        let mut is_first = true;
         loop {
             if endpoint.outbox.is_blocked() {
                 endpoint.retry_at.get_or_insert(now + SEND_RETRY);
@@ -333,6 +345,11 @@ impl Pump {
                     // A closed connection sends nothing but its close.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
+                    // A short batch is mostly the last, and finding that out should not take another turn.
+                    calls_left += usize::from(
+                        self.has_short_turns && transmit.size < usize::from(mtu) && is_first,
+                    );
+                    is_first = false;
                 }
                 None => break,
             }

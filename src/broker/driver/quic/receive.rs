@@ -1,7 +1,7 @@
-//! Datagrams in: from the sockets, from other cores, to the connections they belong to.
+//! The receive path: routes datagrams from the sockets and from other cores to their connections.
 //!
-//! Invariants: a datagram of another core is reported, not handled; a newcomer beyond a limit is refused
-//! and counted.
+//! Invariants: a datagram of another core is reported, not handled; a new connection beyond a limit is
+//! refused and counted.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,12 +12,13 @@ use quinn_proto::{ConnectionHandle, DatagramEvent, EcnCodepoint};
 use quinn_udp::RecvMeta;
 
 use super::buffers::SLOTS;
-use super::event::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 use super::handshakes::Admission;
 use super::keys::foreign_core;
 use super::pump::{touch, Pump};
+use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 
-/// A turn takes about this much of a bulk transfer from a socket, so that it is still in the CPU's cache when it is read.
+/// Most batches of a bulk transfer that one turn takes from a socket, so that they are still in the CPU cache
+/// when they are read.
 const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
@@ -161,7 +162,7 @@ impl Pump {
         if matches!(admission, Admission::Retry | Admission::Defer)
             && self.crowded_line.is_due(now, Duration::from_secs(1))
         {
-            tracing::warn!(%remote, ?admission, "many handshakes are unfinished; newcomers are delayed");
+            tracing::warn!(%remote, ?admission, "many handshakes are unfinished; new connections are delayed");
         }
     }
 

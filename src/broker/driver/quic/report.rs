@@ -1,7 +1,7 @@
-//! What connections have to say, as events for the caller.
+//! Turns quinn-proto's connection events into `PumpEvent`s.
 //!
-//! Invariants: a connection's end is reported exactly once, as its last event; a readable stream is
-//! reported once a turn; a slot is freed only after its end was reported.
+//! Invariants: a connection's end is reported exactly once, as its last event; a readable stream is reported
+//! once per turn; a slot is freed only after its end was reported.
 
 use bytes::Bytes;
 use quinn_proto::crypto::rustls::HandshakeData;
@@ -9,8 +9,8 @@ use quinn_proto::{Dir, Event, StreamEvent};
 use rustls::pki_types::CertificateDer;
 
 use super::conn::{Conn, Phase};
-use super::event::{CloseReason, PumpEvent};
 use super::pump::{mark_dirty, Pump};
+use super::{CloseReason, PumpEvent};
 
 impl Pump {
     pub(super) fn collect_events(&mut self) {
@@ -25,11 +25,11 @@ impl Pump {
                 mark_dirty(conn, &mut self.dirty);
             }
         }
-        // Reporting an end may touch again, but only connections that are already in the dirty list.
+        // Keep the list's allocation. Anything touched during the loop is already in the dirty list.
         self.touched = touched;
     }
 
-    /// True when the connection is drained.
+    /// Passes events between a connection and its endpoint. Returns true if the connection is drained.
     fn exchange_endpoint_events(&mut self, index: u32) -> bool {
         let Some(conn) = self.conns.at(index) else {
             return false;
@@ -93,7 +93,8 @@ impl Pump {
                     error_code,
                 }) => {
                     self.queued_bytes -= conn.drop_queue(stream);
-                    // The answer the peer waits for before it gives the stream's credit back.
+                    // Answer STOP_SENDING with RESET_STREAM: the peer waits for it before it returns the
+                    // stream's credit.
                     let _ = conn.proto.send_stream(stream).reset(error_code);
                     self.events.push_back(PumpEvent::StreamStopped {
                         conn: id,

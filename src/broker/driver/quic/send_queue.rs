@@ -1,18 +1,18 @@
-//! Bytes a caller has queued on one stream and flow control has not yet let through.
+//! Bytes that a caller has queued on one stream and flow control has not yet let through.
 //!
-//! Small parts are copied together: the state machine keeps a list of unacknowledged pieces and walks it
-//! for every packet, so thousands of tiny pieces would cost more than copying them. Large parts are
-//! passed on by reference, in slices: the state machine counts a piece against the send window until all of it
-//! is acknowledged, so one as large as the window would close it to every stream until its last byte has
-//! arrived.
+//! Small parts are copied together: quinn-proto keeps a list of unacknowledged pieces and walks it for every
+//! packet, so thousands of tiny pieces would cost more than copying them. Large parts are passed on by
+//! reference, in slices: quinn-proto counts a piece against the send window until all of it is acknowledged,
+//! so one as large as the window would block every stream until its last byte has arrived.
 //!
-//! The streams of a connection share one send window. [`order`] and [`share`] are the rule: whoever has least queued
-//! goes first, and everybody gets a bounded quantum in turn, so that a small request never waits for a large one to have
-//! been let through.
+//! The streams of a connection share one send window. [`order`] and [`share`] schedule them: the stream with
+//! the least queued goes first, and each gets a bounded quantum in turn, so that a small request never waits
+//! for a whole large one.
 //!
 //! Invariant: `queued_bytes` is the sum of what `chunks` and `tail` hold, in order of queueing.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn_proto::{SendStream, StreamId, WriteError};
@@ -27,16 +27,30 @@ const SLICE_BYTES: usize = 128 * 1024;
 /// What a stream may hand over before the others of its connection have their turn.
 pub(super) const QUANTUM_BYTES: usize = 256 * 1024;
 
-/// What a push into the state machine achieved.
+/// The same on a link that several tenants are using.
+pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
+/// What each stream of such a link may hand over in a turn beyond [`contended_window`].
+pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
+
+/// The send window of a link that several tenants are using: what fills its path at 10 Gbit/s, and at least 64 KiB.
+/// More would only queue in the receiver's socket, ahead of the other tenants' requests.
+pub(super) fn contended_window(min_rtt: Duration) -> u64 {
+    const BYTES_PER_US: u64 = 1250;
+    (min_rtt.as_micros() as u64)
+        .saturating_mul(BYTES_PER_US)
+        .max(64 << 10)
+}
+
+/// The result of moving a queue's bytes into quinn-proto.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// Everything went in.
+    /// The queue is empty.
     Empty,
     /// The quantum is used up and more is queued.
     More,
     /// Flow control holds the rest back; a `Writable` will follow.
     Blocked,
-    /// The stream takes nothing any more.
+    /// The stream was stopped or closed, and accepts no more bytes.
     Gone,
 }
 
@@ -45,11 +59,11 @@ pub(super) struct SendQueue {
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
     queued_bytes: usize,
-    /// `finish` was asked for; it is carried out after the last byte.
+    /// The caller has finished the stream; the FIN is sent after the last queued byte.
     pub(super) finish_requested: bool,
-    /// Is in its connection's list of streams to be pushed.
+    /// The stream is in its connection's `to_push` list.
     pub(super) listed: bool,
-    /// Was blocked since it was last empty, so that emptying it is news.
+    /// Flow control has blocked the queue since it was last empty, so emptying it raises a `Drained` event.
     pub(super) held_back: bool,
 }
 
@@ -87,7 +101,8 @@ impl SendQueue {
         }
     }
 
-    /// Hands over what flow control lets through, at most `max_bytes` and what is left of a slice.
+    /// Moves as many bytes as flow control allows into `sink`, stopping after the slice that reaches
+    /// `max_bytes`.
     pub(super) fn push_into(&mut self, sink: &mut impl Sink, max_bytes: usize) -> Progress {
         self.cut_tail();
         let mut pushed_bytes = 0;
@@ -95,7 +110,7 @@ impl SendQueue {
             if pushed_bytes >= max_bytes {
                 return Progress::More;
             }
-            let slice = front.slice(..front.len().min(SLICE_BYTES));
+            let slice = front.slice(..front.len().min(SLICE_BYTES).min(max_bytes));
             match sink.write(slice) {
                 Ok(written) => {
                     front.advance(written);
@@ -116,9 +131,9 @@ impl SendQueue {
     }
 }
 
-/// Where a queue goes: a stream of the state machine.
+/// The destination of a queue: a quinn-proto send stream, or a stand-in in tests.
 pub(super) trait Sink {
-    /// Takes a part of `slice` from its start on, at least a byte; how many.
+    /// Takes a prefix of `slice`, at least one byte, and returns its length.
     fn write(&mut self, slice: Bytes) -> Result<usize, WriteError>;
 }
 
@@ -128,15 +143,14 @@ impl Sink for SendStream<'_> {
     }
 }
 
-/// Who has least queued begins.
+/// Sorts streams so that the one with the least queued bytes sends first.
 pub(super) fn order(streams: &mut [StreamId], queued_bytes: impl Fn(StreamId) -> usize) {
     if streams.len() > 1 {
         streams.sort_by_cached_key(|&stream| queued_bytes(stream));
     }
 }
 
-/// Lets streams hand over what they have queued, a quantum each in turn, until none gets anything more
-/// through. `push` hands over a quantum of one stream.
+/// Calls `push`, which sends one quantum of a stream, round-robin until no stream makes progress.
 pub(super) fn share(streams: &mut Vec<StreamId>, mut push: impl FnMut(StreamId) -> Progress) {
     while !streams.is_empty() {
         streams.retain(|&stream| push(stream) == Progress::More);
@@ -171,7 +185,7 @@ mod tests {
         assert_eq!(queue.chunks[2].as_ptr(), large.as_ptr());
     }
 
-    /// A send window that all streams share, as the state machine keeps it.
+    /// A send window that all streams share, like quinn-proto's.
     struct Window {
         room_bytes: usize,
         /// The stream and the size of each piece that went in.
@@ -233,7 +247,7 @@ mod tests {
     #[test]
     fn a_small_request_goes_before_large_ones_that_came_first() {
         let mut queues = [queue_of(15 << 20), queue_of(15 << 20), queue_of(300)];
-        // Whatever little an acknowledgement has let through.
+        // An acknowledgement has opened the window only a little.
         let mut window = Window {
             room_bytes: 301,
             taken: Vec::new(),

@@ -1,4 +1,4 @@
-//! What a pump and its endpoints are told at start, checked once.
+//! Configuration of a pump and its endpoints, checked once at start.
 //!
 //! Invariant: a keep-alive is shorter than half of the idle timeout, so that one lost ping does not end a
 //! healthy connection.
@@ -12,6 +12,7 @@ use quinn_proto::{MtuDiscoveryConfig, TransportConfig};
 use super::close_gate::Gated;
 use super::hello::AlpnChoice;
 use super::keys::SharedKeys;
+use super::TransportSettings;
 
 /// Largest UDP payload we offer to receive; what QUIC allows at most.
 pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
@@ -19,8 +20,8 @@ pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
 /// Payload of a 1500-byte Ethernet frame after IPv6 and UDP headers.
 pub const ETHERNET_UDP_PAYLOAD_BYTES: u16 = 1_452;
 
-/// Largest payload probed for unless told otherwise: that of a 9000-byte jumbo frame. Most of QUIC's CPU
-/// cost is for each packet, not for each byte.
+/// Default upper bound of path MTU discovery: the payload of a 9000-byte jumbo frame. Most of QUIC's CPU cost
+/// is per packet, not per byte.
 pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
 
 /// A setting that cannot work.
@@ -31,9 +32,9 @@ pub enum SetupError {
         "keep-alive of {keep_alive:?} must be shorter than half of the idle timeout of {idle:?}"
     )]
     KeepAliveTooLong {
-        /// The interval asked for.
+        /// The configured keep-alive interval.
         keep_alive: Duration,
-        /// The timeout asked for.
+        /// The configured idle timeout.
         idle: Duration,
     },
     /// The number does not fit QUIC's 62 bits or the field's range.
@@ -48,29 +49,6 @@ pub enum SetupError {
     /// A connection id has one byte for the core.
     #[error("at most 256 cores and 255 endpoints a core")]
     TooMany,
-}
-
-/// Timers, windows and sizes of the connections of one endpoint.
-#[derive(Debug, Clone, PartialEq)]
-pub struct TransportSettings {
-    /// A connection ends after this long without hearing from the peer.
-    pub idle_timeout: Duration,
-    /// Ping after this long without sending; `None` leaves it to the peer.
-    pub keep_alive: Option<Duration>,
-    /// Bytes a peer may send ahead of our reading, per stream.
-    pub stream_receive_window_bytes: u32,
-    /// Bytes a peer may send ahead of our reading, per connection.
-    pub connection_receive_window_bytes: u32,
-    /// Bytes accepted from our send queues before the peer acknowledges them, per connection.
-    pub send_window_bytes: u64,
-    /// Streams with answers the peer may have open.
-    pub max_bidi_streams: u32,
-    /// Streams without answers the peer may have open.
-    pub max_uni_streams: u32,
-    /// UDP payload assumed to work before anything was probed.
-    pub initial_mtu_bytes: u16,
-    /// Largest UDP payload probed for.
-    pub mtu_upper_bound_bytes: u16,
 }
 
 impl TransportSettings {
@@ -99,7 +77,7 @@ impl TransportSettings {
         }
     }
 
-    /// Checks the settings and makes the form the QUIC state machine takes.
+    /// Checks the settings and converts them to quinn-proto's configuration.
     pub fn build(&self) -> Result<Arc<TransportConfig>, SetupError> {
         if let Some(keep_alive) = self.keep_alive {
             if keep_alive * 2 >= self.idle_timeout {
@@ -129,7 +107,10 @@ impl TransportSettings {
             .max_concurrent_uni_streams(self.max_uni_streams.into())
             .initial_mtu(self.initial_mtu_bytes)
             .mtu_discovery_config(Some(discovery))
-            .congestion_controller_factory(Arc::new(Gated::default()))
+            .congestion_controller_factory(Arc::new(Gated {
+                cubic: Arc::default(),
+                send_window_bytes: self.send_window_bytes,
+            }))
             .crypto_buffer_size(super::hello::MAX_HELLO_BYTES)
             // Acknowledgements stay at the default frequency: they already share a packet per received
             // batch, and asking for fewer gained nothing. Neither protocol uses QUIC datagrams.
@@ -141,13 +122,13 @@ impl TransportSettings {
 /// TLS of an endpoint that accepts connections.
 #[derive(Clone)]
 pub enum ServerTls {
-    /// One configuration: with protocols in it, a client that offers none of them is refused.
+    /// A single configuration. If it lists ALPN protocols, a client that offers none of them is refused.
     Strict(Arc<rustls::ServerConfig>),
     /// Clients that offer protocols get the first configuration, clients that offer none the second.
     AlpnOptional {
-        /// Has the protocols in it.
+        /// The configuration with ALPN protocols.
         with_alpn: Arc<rustls::ServerConfig>,
-        /// Has none.
+        /// The configuration without ALPN protocols.
         without_alpn: Arc<rustls::ServerConfig>,
     },
 }
@@ -183,7 +164,7 @@ impl ServerSetup {
     }
 }
 
-/// Makes what [`Pump::connect`](super::Pump::connect) takes from a TLS configuration.
+/// Builds the configuration for [`Pump::connect`](super::Pump::connect) from a TLS configuration.
 pub fn client_config(
     tls: Arc<rustls::ClientConfig>,
     transport: Arc<TransportConfig>,
@@ -202,7 +183,7 @@ pub struct PumpConfig {
     pub cores: u16,
     /// Shared by all cores, kept over restarts.
     pub keys: SharedKeys,
-    /// A handshake that takes longer is given up.
+    /// A handshake that takes longer than this times out.
     pub handshake_timeout: Duration,
     /// Receive calls per socket and turn; each takes up to 16 batches of up to 64 KiB.
     pub receive_calls_per_turn: usize,

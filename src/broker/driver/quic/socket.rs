@@ -1,4 +1,4 @@
-//! The UDP seam, its real form over quinn-udp, and the binding of one port by many cores.
+//! The UDP socket trait, its implementation over quinn-udp, and the binding of one port by many cores.
 //!
 //! What happens to a datagram that could not be sent is decided in `outbox`, not here.
 
@@ -12,9 +12,9 @@ use quinn_udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use shard_executor::rt::ReadReady;
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Kernel buffers asked for; the kernel may grant less.
+/// Requested size of the kernel's socket buffers; the kernel may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// A port stays bound for a moment after a process that used io_uring has exited.
+/// How long to retry a bind: a port stays bound for a moment after a process that used io_uring has exited.
 const ADDRESS_IN_USE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// One UDP socket as the pump sees it.
@@ -42,7 +42,7 @@ pub trait DatagramIo {
 pub struct UdpIo {
     socket: UdpSocket,
     state: UdpSocketState,
-    /// As found at the start. quinn-udp lowers its own figure after any EINVAL, whatever caused it.
+    /// The value at creation. quinn-udp lowers its own after any EINVAL, whatever caused it.
     max_gso_segments: usize,
     // Made at the first poll: it belongs to the executor of the core that polls.
     ready: Option<ReadReady>,
@@ -68,7 +68,8 @@ impl UdpIo {
 
 impl DatagramIo for UdpIo {
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // Any sender can claim port 0; answering it must not cost the repair below.
+        // Any sender can claim source port 0. Sending to it would fail with EINVAL and cost the reset of
+        // `state` below.
         if transmit.destination.port() == 0 {
             return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
         }
@@ -76,7 +77,8 @@ impl DatagramIo for UdpIo {
             .state
             .try_send(UdpSockRef::from(&self.socket), transmit);
         if matches!(&sent, Err(error) if error.raw_os_error() == Some(libc::EINVAL)) {
-            // quinn-udp has just dropped ECN marks for good, although that did not help.
+            // After an EINVAL, quinn-udp stops setting ECN marks for good, although the retry without them
+            // failed too. Reset its state.
             if let Ok(state) = UdpSocketState::new(UdpSockRef::from(&self.socket)) {
                 self.state = state;
             }
@@ -118,11 +120,11 @@ pub fn bind_udp(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Binds `cores` sockets to one address, in core order, and steers datagrams to the core their
-/// connection id names. With port 0 the kernel chooses one port for all.
+/// Binds `cores` sockets to one address, in core order, and steers datagrams to the core their connection id
+/// names. With port 0 the kernel chooses one port for all.
 ///
-/// The address must not be in use: a socket of a dying or second process in the same group would take a
-/// share of the datagrams in silence. An address in use is retried for a few seconds.
+/// The address must not be in use: a socket of a dying or second process in the same `SO_REUSEPORT` group
+/// would silently take a share of the datagrams. An address in use is retried for a few seconds.
 pub fn bind_reuseport(addr: SocketAddr, cores: u16) -> io::Result<Vec<UdpSocket>> {
     if addr.port() != 0 {
         drop(bind_patiently(addr, false, ADDRESS_IN_USE_PATIENCE)?);
@@ -167,7 +169,7 @@ fn bind_patiently(addr: SocketAddr, share: bool, patience: Duration) -> io::Resu
 }
 
 fn size_buffers(socket: &Socket) {
-    // Less than asked for costs throughput, not correctness; `check` reports the limits of the host.
+    // Smaller buffers cost throughput, not correctness; `felix-uring check` reports the limits of the host.
     if let Err(error) = socket
         .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
         .and_then(|()| socket.set_send_buffer_size(SOCKET_BUFFER_BYTES))
@@ -176,10 +178,12 @@ fn size_buffers(socket: &Socket) {
     }
 }
 
-/// Attaches a filter to the group that picks the socket by the core byte of the connection id.
+/// Attaches a BPF filter to the `SO_REUSEPORT` group that picks the socket by the core byte of the connection
+/// id.
 ///
-/// Short header: byte 1. Handshake: byte 6. Everything else, Initial above all, carries an id the client
-/// chose: an index no socket has makes the kernel fall back to its hash of the addresses.
+/// That is byte 1 of a short-header packet and byte 6 of a Handshake packet. Other packets, above all
+/// Initial, carry an id that the client chose. For them the filter returns an invalid index, which makes the
+/// kernel fall back to its hash of the addresses.
 fn attach_steering(socket: &UdpSocket) -> io::Result<()> {
     const LOAD_BYTE: u16 = 0x30; // BPF_LD | BPF_B | BPF_ABS
     const AND: u16 = 0x54; // BPF_ALU | BPF_AND | BPF_K

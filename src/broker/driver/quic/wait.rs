@@ -8,26 +8,28 @@ use std::time::{Duration, Instant};
 
 use super::pump::Pump;
 
-/// A good budget for [`Pump::spin`]: what a wait in the ring and the wake cost both sides of a round trip.
+/// A good budget for [`Pump::spin`]: about what sleeping in the ring and waking up costs both sides of a
+/// round trip.
 pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 
-/// Whether spinning has paid lately, and for how long to look next.
+/// Tracks whether busy-polling has paid lately, and decides how long to poll before the next wait.
 ///
-/// Two ends that both sleep answer each other later than the budget, so each for itself would find that
-/// looking does not pay. Therefore a wait now and then looks for longer: when that finds something, the
-/// next ones do so too, and the other end, which now gets its next request at once, finds out with its own
-/// short trials. Trials that lead to nothing become rarer.
+/// Two ends that both sleep answer each other later than the budget, so, measured alone, each would conclude
+/// that polling is useless. Therefore a *trial* of longer polls runs now and then. While it finds datagrams
+/// it continues, and the other end, which now gets its next request at once, succeeds with its own occasional
+/// short polls. After a failed trial, the next one comes later.
 pub(super) struct SpinHistory {
-    /// Twice the hits within the budget less the misses, within `0..=MOST`.
+    /// Rises by 2 for each poll that succeeds within the budget and falls by 1 for each other; within
+    /// `0..=MOST`.
     score: u8,
     waits: u32,
-    /// Waits until a long look is tried, and between two.
+    /// Waits until the next trial, and waits between two trials.
     long_in: u32,
     long_every: u32,
-    /// Long looks left of a trial under way.
+    /// Long polls left in the current trial.
     trial_left: u8,
-    /// The last look came to nothing in time. One end that is late makes the other one late too; a longer
-    /// look ends that.
+    /// The last poll missed the budget. One late end makes the other late too, so the next poll is longer to
+    /// break that cycle.
     is_recovering: bool,
 }
 
@@ -46,17 +48,17 @@ impl Default for SpinHistory {
 
 impl SpinHistory {
     const MOST: u8 = 8;
-    /// With a score of zero, one wait in so many looks for the budget.
+    /// With a score of zero, one wait in this many still polls for the budget.
     const SHORT_EVERY: u32 = 8;
-    /// And one in so many, at first and at last, for longer.
+    /// Waits between two trials: initially, and at most.
     const LONG_EVERY: u32 = 64;
     const LONG_EVERY_MOST: u32 = 4096;
     const LONG_FACTOR: u32 = 4;
-    /// Waits in a row that look for longer, so that the other end's short trials fall among them.
+    /// Long polls in one trial; enough that some of the other end's short polls fall among them.
     const TRIAL: u8 = 2 * Self::SHORT_EVERY as u8;
 
-    /// How long to look before this wait.
-    fn look_for(&mut self, budget: Duration) -> Duration {
+    /// How long to poll before this wait.
+    fn poll_time(&mut self, budget: Duration) -> Duration {
         if self.score > 0 {
             return match self.is_recovering {
                 true => budget * Self::LONG_FACTOR,
@@ -79,7 +81,7 @@ impl SpinHistory {
         }
     }
 
-    /// What the look came to: something after a time, or nothing.
+    /// Records the result of a poll: how long it took to find something, or `None`.
     fn record(&mut self, found_after: Option<Duration>, budget: Duration) {
         match found_after {
             Some(after) if after <= budget => {
@@ -92,21 +94,21 @@ impl SpinHistory {
             }
             late if self.score > 0 => {
                 self.score -= 1;
-                // A longer look that found nothing either is not repeated.
+                // A longer poll that also found nothing is not repeated.
                 self.is_recovering = self.score > 0 && (late.is_some() || !self.is_recovering);
             }
             Some(_) => {
                 self.trial_left = self.trial_left.saturating_sub(1);
                 if self.trial_left == 0 {
-                    self.give_up_trial();
+                    self.abandon_trial();
                 }
             }
-            None if self.trial_left > 0 => self.give_up_trial(),
+            None if self.trial_left > 0 => self.abandon_trial(),
             None => {}
         }
     }
 
-    fn give_up_trial(&mut self) {
+    fn abandon_trial(&mut self) {
         self.long_every = (self.long_every * 2).min(Self::LONG_EVERY_MOST);
         self.end_trial();
     }
@@ -125,7 +127,7 @@ impl Pump {
         retry.chain(self.conns.next_deadline()).min()
     }
 
-    /// Whether a turn would do something at once: events, input or output left over by a bound.
+    /// Whether a turn has work to do at once: events, or input or output that a per-turn limit left over.
     pub fn has_work(&self) -> bool {
         !self.events.is_empty()
             || !self.dirty.is_empty()
@@ -133,13 +135,13 @@ impl Pump {
             || self.endpoints.iter().any(|e| e.more_to_receive)
     }
 
-    /// Looks for datagrams and for `other_work` for at most `budget` before the caller waits; true when
+    /// Polls for datagrams and for `other_work` for about `budget` before the caller sleeps. Returns true if
     /// the next turn has something to do.
     ///
-    /// Waiting in the ring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so
-    /// looking for about as long ([`SPIN_BUDGET`]) is never much worse and often much better: small echoes
-    /// took a quarter of the CPU and a sixth of the time. It looks only while that has paid lately, and
-    /// never without a connection: an idle broker sleeps.
+    /// Sleeping in the ring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so
+    /// polling for about as long ([`SPIN_BUDGET`]) is never much worse and often much better: small echoes
+    /// took a quarter of the CPU and a sixth of the time. It polls only while that has paid lately, and never
+    /// without a connection, so an idle broker sleeps. An occasional trial polls for four times the budget.
     pub fn spin(&mut self, budget: Duration, mut other_work: impl FnMut() -> bool) -> bool {
         if self.has_work() || other_work() {
             return true;
@@ -147,19 +149,19 @@ impl Pump {
         if budget.is_zero() || self.conns.len() == 0 {
             return false;
         }
-        let look_for = self.spin.look_for(budget);
-        if look_for.is_zero() {
+        let poll_time = self.spin.poll_time(budget);
+        if poll_time.is_zero() {
             return false;
         }
         let start = Instant::now();
-        let mut end = start + look_for;
+        let mut end = start + poll_time;
         let timeout = self.next_timeout().filter(|at| *at < end);
         end = timeout.unwrap_or(end);
         let before = self.counters.received_datagrams;
         let mut now = start;
         while now < end {
             for index in 0..self.endpoints.len() {
-                // A first connection can wait for the next turn.
+                // Skip endpoints without connections: a first handshake can wait for the next turn.
                 if self.endpoints[index].open > 0 {
                     self.receive(index, now);
                 }
@@ -172,7 +174,7 @@ impl Pump {
             std::hint::spin_loop();
             now = Instant::now();
         }
-        // Cut short by a timer, it has shown nothing.
+        // A poll that a timer cut short does not count as a miss.
         if timeout.is_none() {
             self.counters.spin_misses += 1;
             self.spin.record(None, budget);
@@ -215,9 +217,9 @@ mod tests {
     use super::*;
 
     const BUDGET: Duration = SPIN_BUDGET;
-    /// From a datagram sent to its being there.
+    /// One-way latency of a datagram.
     const WIRE: Duration = Duration::from_micros(10);
-    /// What being woken takes on top.
+    /// Additional latency if the receiver has to be woken.
     const WAKE: Duration = Duration::from_micros(80);
 
     /// One end of an exchange of single messages.
@@ -227,9 +229,9 @@ mod tests {
     }
 
     impl End {
-        fn look_for(&mut self) -> Duration {
+        fn poll_time(&mut self) -> Duration {
             match self {
-                Self::Adaptive(history) => history.look_for(BUDGET),
+                Self::Adaptive(history) => history.poll_time(BUDGET),
                 Self::Sleeper => Duration::ZERO,
             }
         }
@@ -241,8 +243,8 @@ mod tests {
         }
     }
 
-    /// Two ends send each other `turns` messages, the second thinking in between; the time it takes, and
-    /// what the first spent on looks that found nothing.
+    /// Two ends exchange `turns` messages, the second taking `think` before each answer. Returns the total
+    /// time, and the time that the first spent on polls that found nothing.
     fn ping_pong(ends: &mut [End; 2], turns: usize, think: Duration) -> (Duration, Duration) {
         let (mut now, mut wasted) = (Duration::ZERO, Duration::ZERO);
         let mut waits_since = [Duration::ZERO; 2];
@@ -250,7 +252,7 @@ mod tests {
         for turn in 0..turns {
             let (from, to) = (turn % 2, (turn + 1) % 2);
             waits_since[from] = now;
-            looks[from] = ends[from].look_for();
+            looks[from] = ends[from].poll_time();
             let there = now + WIRE;
             let waited = there - waits_since[to];
             let is_found = waited <= looks[to];
@@ -274,7 +276,7 @@ mod tests {
         let (first, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
         let (later, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
         assert!(first < (WIRE + WAKE) * 1_000, "found out late: {first:?}");
-        // The first message of a run meets an end that has not begun to look; that is soon made up for.
+        // The first message of a run reaches an end that is not polling yet, which costs a few wake-ups.
         assert!(later <= WIRE * 2_000 + WAKE * 4, "{later:?}");
     }
 
@@ -291,11 +293,11 @@ mod tests {
     }
 
     #[test]
-    fn a_mix_with_more_hits_than_misses_goes_on() {
+    fn polling_continues_with_more_hits_than_misses() {
         let mut history = SpinHistory::default();
         history.record(Some(WIRE), BUDGET);
         for n in 0..1000 {
-            assert!(history.look_for(BUDGET) >= BUDGET, "wait {n}");
+            assert!(history.poll_time(BUDGET) >= BUDGET, "wait {n}");
             history.record((n % 2 == 0).then_some(WIRE), BUDGET);
         }
     }
@@ -305,7 +307,7 @@ mod tests {
         let mut history = SpinHistory::default();
         let mut looked = Duration::ZERO;
         for _ in 0..10_000 {
-            let look = history.look_for(BUDGET);
+            let look = history.poll_time(BUDGET);
             looked += look;
             if !look.is_zero() {
                 history.record(None, BUDGET);

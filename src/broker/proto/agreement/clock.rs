@@ -1,8 +1,8 @@
 //! A broker's steady clock: the wall clock at its start, advanced by the monotonic clock.
 //!
-//! A step of the wall clock does not move it. It is set only by a majority of the brokers' steady clocks, or once
-//! a majority of their wall clocks has said otherwise for [`SETTLE`]. Records are judged by the earliest clock that
-//! may have stamped them, so no setting of a clock makes them look older than they are.
+//! A step of the wall clock does not move it. It is set only to follow a majority of the brokers' steady clocks, or
+//! a majority of their wall clocks that has disagreed with it for [`SETTLE`]. A record's age is measured by the
+//! earliest clock that may have stamped it, so setting a clock never makes records look older than they are.
 //!
 //! Each clock is kept as its *origin*: the microseconds since 1970 that it implies for monotonic time zero.
 
@@ -15,32 +15,32 @@ use crate::proto::MonoTime;
 
 /// Clocks that are closer than this agree.
 const TOLERANCE_US: i64 = 2_000_000;
-/// Within the tolerance, the steady clock follows the wall clock by one part in so many.
+/// Within the tolerance, the steady clock slews towards the wall clock by at most 1/`SLEW` of the elapsed time.
 const SLEW: i64 = 1000;
 const SETTLE: Duration = Duration::from_secs(300);
-/// A slower answer says too little about the time.
+/// A report with a longer round trip is too imprecise to compare clocks.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_secs(1);
-/// How long an answer counts.
+/// How long a peer's report counts as a vote.
 const FRESH: Duration = Duration::from_secs(5);
-/// Earlier clocks that are remembered apart; further ones are merged.
+/// How many lagging clocks are remembered separately; beyond that the oldest are merged.
 const REMEMBERED: usize = 8;
 const SECOND_US: i64 = 1_000_000;
 
-/// The time as a broker believes it.
+/// A broker's steady clock, and what is known of its reliability.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Time {
     origin: i64,
-    /// Other brokers have vouched for the steady clock.
+    /// The steady clock has been checked against other brokers' clocks.
     pub is_confirmed: bool,
-    /// They do so now, against this broker's wall clock.
+    /// A majority currently agrees with the steady clock, and this broker's wall clock does not.
     is_wall_outvoted: bool,
-    /// The clock of a peer is known.
+    /// A recent report of a peer's clock is available.
     pub(super) has_witness: bool,
-    /// By how much the steady clock was set, in all, to follow a wall clock.
+    /// The sum of the steps by which the steady clock was set to follow the wall clocks.
     pub settled_us: i64,
-    /// The earliest of the clocks that count now.
+    /// The origin of the earliest clock that currently counts.
     earliest: i64,
-    /// Steady clocks that were behind, each with when it was last seen. Both ascend.
+    /// Steady clocks that lagged: when each was last seen, and its origin. Both ascend.
     behind: Vec<(MonoTime, i64)>,
 }
 
@@ -58,7 +58,8 @@ impl Time {
         now.as_micros().saturating_add_signed(self.origin)
     }
 
-    /// The time of a new record. In doubt it is the later one, which only keeps the record longer.
+    /// The timestamp for a new record. If the clocks disagree it is the later one, which only retains the record
+    /// longer.
     pub fn stamp_us(&self, now: MonoTime, wall_us: u64) -> u64 {
         match self.is_wall_outvoted {
             true => self.steady_us(now),
@@ -66,8 +67,8 @@ impl Time {
         }
     }
 
-    /// How far the earliest clock of the last `window_us` is behind the steady one, rounded up to whole
-    /// seconds. Less than one is the error of measuring it.
+    /// How far the earliest clock of the last `window_us` lags the steady one, in microseconds rounded up to whole
+    /// seconds. A lag below one second is measurement error and counts as 0.
     pub fn lag_us(&self, window_us: u64, now: MonoTime) -> u64 {
         let is_recent = |at: MonoTime| at.as_micros().saturating_add(window_us) > now.as_micros();
         let recent = self.behind.iter().filter(|(at, _)| is_recent(*at));
@@ -90,7 +91,7 @@ impl Time {
     }
 }
 
-/// A peer's clocks.
+/// The origins of a peer's clocks, from its latest report.
 #[derive(Debug, Clone, Copy)]
 struct Witness {
     wall: i64,
@@ -104,7 +105,7 @@ pub(super) struct Clock {
     pub time: Time,
     wall: i64,
     witnesses: BTreeMap<NodeId, Witness>,
-    /// Since when most wall clocks have shown this other time.
+    /// Since when a majority of wall clocks has disagreed with the steady clock, and their origin.
     dissent: Option<(MonoTime, i64)>,
     updated_at: MonoTime,
 }
@@ -132,14 +133,15 @@ impl Clock {
             at,
         };
         let before = self.witnesses.insert(peer.clone(), witness);
-        // A peer that has just started with a wrong clock corrects it before it is asked again.
+        // A lag counts only if two reports show it: a peer that starts with a wrong clock corrects it before the
+        // second.
         let is_lasting = before.is_some_and(|it| agree(it.steady, witness.steady));
         if is_lasting && witness.steady < self.time.origin - SECOND_US {
             self.time.remember(witness.steady, now);
         }
     }
 
-    /// Reads the wall clock. Clocks that were behind are forgotten after `memory_us`.
+    /// Takes a reading of the wall clock and recounts the votes. Lagging clocks are forgotten after `memory_us`.
     pub fn update(&mut self, now: MonoTime, wall_us: u64, memory_us: u64) {
         self.wall = origin_of(wall_us, now);
         self.witnesses.retain(|_, it| now.since(it.at) <= FRESH);
@@ -212,8 +214,8 @@ impl Clock {
         std::iter::once(own).chain(others).collect()
     }
 
-    /// The wall clocks that do not agree with the steady one, and by how many seconds each is ahead. `None` is
-    /// this broker's.
+    /// The wall clocks that disagree with the steady clock, and by how many seconds each is ahead. `None` stands
+    /// for this broker.
     pub fn offsets(&self) -> impl Iterator<Item = (Option<&NodeId>, i64)> {
         let others = self
             .witnesses

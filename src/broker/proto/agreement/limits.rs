@@ -19,7 +19,7 @@ impl Limits {
         self.bytes.max(self.age_us) > Some(0)
     }
 
-    /// Where `other` has a limit, the one that keeps more.
+    /// For each limit that `other` sets, the value that retains more.
     pub(super) fn most_generous(self, other: Self) -> Self {
         let longer = |own: Option<u64>, other: Option<u64>| match (own, other) {
             (Some(0), _) | (_, Some(0)) => Some(0),
@@ -38,7 +38,7 @@ pub(crate) struct LimitTable {
     pub defaults: Limits,
     /// Ascending by [`stream_key`].
     pub(super) streams: Vec<(u64, Limits)>,
-    /// Tells this table from another.
+    /// A hash of the table, by which brokers detect that it has changed.
     pub digest: u64,
     has_limits: bool,
 }
@@ -65,8 +65,8 @@ impl LimitTable {
         ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
     }
 
-    /// This broker's limits for a stream. If it does not know the stream, its defaults count where `declared`
-    /// has no limit.
+    /// The table's limits for a stream, or `declared` if the stream is not in it. The defaults fill in limits
+    /// that are unset.
     pub(super) fn limits(&self, stream: u64, declared: Limits) -> Limits {
         let at = self.streams.binary_search_by_key(&stream, |(key, _)| *key);
         at.map_or(declared, |at| self.streams[at].1)
@@ -74,12 +74,12 @@ impl LimitTable {
     }
 }
 
-/// Stands for a stream's name between brokers. A collision can only keep records longer.
+/// The hash of a stream's name that brokers exchange. A collision can only retain records longer.
 pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
     fnv(names.iter().flat_map(|name| name.bytes().chain([0])))
 }
 
-/// A limit as it travels.
+/// The wire encoding of a limit: `u64::MAX` stands for `None`.
 pub(super) fn word_of(limit: Option<u64>) -> u64 {
     limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1))
 }

@@ -1,7 +1,7 @@
 //! What brokers agree on before they delete anything: the time, and the retention limits.
 //!
-//! A broker asks its peers for a [`Report`] once a second. [`Survey`] takes the answers and yields the
-//! [`Agreement`] that all cores of the broker go by. Peers of older releases refuse the question and have no say.
+//! A broker requests a [`Report`] from each peer once a second. [`Survey`] combines the answers into the
+//! [`Agreement`] that all its cores use. Peers of older releases refuse the request and have no vote.
 
 mod clock;
 mod limits;
@@ -18,7 +18,7 @@ pub(crate) use limits::{stream_key, LimitTable, Limits};
 pub(crate) use report::Report;
 pub(crate) use survey::{Concern, Survey};
 
-/// What the cores of a broker go by. Its monotonic times count from the broker's start.
+/// The time and retention policy that a broker's cores use. Its monotonic times count from the broker's start.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Agreement {
     pub time: Time,
@@ -30,31 +30,31 @@ pub(crate) struct Agreement {
 pub(crate) struct Policy {
     pub own: Arc<LimitTable>,
     peers: Vec<Arc<LimitTable>>,
-    /// The peers that refuse the question.
+    /// The peers that refuse the survey because they run an older release.
     older_peers: Vec<NodeId>,
-    /// Those that have answered it.
+    /// The peers that have answered the survey.
     current_peers: Vec<NodeId>,
-    /// A majority has answered, or has been silent for the grace period.
+    /// A majority of brokers has answered, refused or been silent for the grace period.
     pub is_informed: bool,
     grace_us: u64,
 }
 
 impl Agreement {
-    /// The limits of a stream for a storage that goes by the steady clock. `own` are those of this broker's catalog,
-    /// and `defaults` those of its settings.
+    /// The retention limits to pass to storage, which measures age by the steady clock. `own` are the stream's
+    /// limits in this broker's catalog, and `defaults` those of its configuration.
     pub fn limits(&self, stream: u64, own: Limits, defaults: Limits, now: MonoTime) -> Limits {
         let mut limits = self.policy.limits(stream, own, defaults);
         let Some(age_us) = limits.age_us.filter(|age| *age > 0) else {
             return limits;
         };
-        // After a start, a clock that is ahead looks like a long time without a process.
+        // Just after a start, a clock that is ahead cannot be told from a long downtime, so age limits wait.
         let has_waited = now.as_micros() >= age_us.min(self.policy.grace_us);
         let is_sure = self.may_delete() && (self.time.is_confirmed || has_waited);
         limits.age_us = is_sure.then(|| age_us.saturating_add(self.time.lag_us(age_us, now)));
         limits
     }
 
-    /// Whether the peers have had their say on the limits and on the time.
+    /// Whether enough is known of the peers' limits and clocks for retention to delete records.
     pub fn may_delete(&self) -> bool {
         let is_checked = self.time.is_confirmed || self.time.has_witness;
         self.policy.is_informed && (is_checked || self.policy.peers.is_empty())
@@ -66,7 +66,7 @@ impl Agreement {
             wall_us,
             steady_us: self.time.steady_us(now),
             is_confirmed: self.time.is_confirmed,
-            // An empty table that was never made has no digest, and says nothing.
+            // Digest 0 marks the default table from before the first catalog, which is not reported.
             limits: Some(Arc::clone(&self.policy.own)).filter(|it| it.digest != 0),
         }
     }
@@ -80,7 +80,8 @@ impl Agreement {
 }
 
 impl Policy {
-    /// The most generous limits that any broker has in force for a stream; none until enough are known.
+    /// The most generous limits that any broker has in force for a stream; unlimited until a majority has been
+    /// heard.
     pub fn limits(&self, stream: u64, own: Limits, defaults: Limits) -> Limits {
         let of_peers = self.peers.iter().map(|peer| peer.limits(stream, own));
         match self.is_informed {

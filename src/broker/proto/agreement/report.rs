@@ -1,4 +1,4 @@
-//! A broker's answer to a survey, and its bytes. `docs/protocol.md` gives the layout.
+//! A broker's answer to a survey, and its encoding. `docs/protocol.md` gives the layout.
 
 use std::sync::Arc;
 
@@ -14,13 +14,14 @@ const ROW_BYTES: usize = 24;
 pub(crate) struct Report {
     pub wall_us: u64,
     pub steady_us: u64,
-    /// Other brokers have vouched for the steady clock.
+    /// The steady clock has been checked against other brokers' clocks.
     pub is_confirmed: bool,
     pub limits: Option<Arc<LimitTable>>,
 }
 
 impl Report {
-    /// Leaves the limits out if the asking broker has those with the digest `known`.
+    /// Encodes the report. The limits are left out if their digest is `known`, that of the
+    /// requester's cached table.
     pub fn encode(&self, known: u64) -> Bytes {
         let mut out = Vec::new();
         out.put_u64(self.wall_us);
@@ -38,14 +39,14 @@ impl Report {
         out.into()
     }
 
-    /// What follows a report in the answer to a survey. `None` if the report is cut short.
+    /// The bytes after the report in a survey answer; `None` if the report is truncated.
     pub fn rest(bytes: &[u8]) -> Option<&[u8]> {
         let mut limits = bytes.get(CLOCK_BYTES..)?;
         let count = limits.try_get_u32().ok()? as usize;
         limits.get(count.checked_mul(ROW_BYTES)?..)
     }
 
-    /// `None` if it is cut short.
+    /// `None` if the report is truncated.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (wall_us, steady_us) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
         let is_confirmed = bytes.try_get_u8().ok()? == 1;

@@ -1,4 +1,4 @@
-//! Asks the peers for their reports, and makes the agreement from the answers.
+//! Requests the peers' reports, and builds the agreement from the answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use super::{Agreement, LimitTable, Limits, Policy, Report, Time};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
-/// Less than the second between two rounds of housekeeping.
+/// Just under the one-second housekeeping interval, so that every round sends a request.
 const PERIOD: Duration = Duration::from_millis(900);
-/// For an age limit that is set later, clocks that were behind are remembered at least this long.
+/// Lagging clocks are remembered at least this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
 
 /// Something that an operator should put right.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Concern {
-    /// A wall clock is so many seconds ahead of the steady clock. `None` is this broker's.
+    /// A wall clock is this many seconds ahead of the steady clock. `None` stands for this broker.
     Clock(Option<NodeId>, i64),
     /// A peer has other defaults than this broker.
     Defaults(NodeId, Limits),
@@ -25,7 +25,7 @@ pub(crate) enum Concern {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// When it last answered, or came to be asked.
+    /// When the peer last answered, or was added to the survey.
     heard_at: MonoTime,
     asked_at: Option<MonoTime>,
     is_in_flight: bool,
@@ -56,7 +56,7 @@ impl Survey {
         }
     }
 
-    /// This broker's limits, and whom it asks.
+    /// Updates this broker's limits and the set of peers to survey.
     pub fn on_catalog(&mut self, own: LimitTable, peers: Vec<NodeId>, now: MonoTime) {
         self.memory_us = own.longest_age_us().max(LEAST_MEMORY_US);
         if *self.own != own {
@@ -73,8 +73,8 @@ impl Survey {
         }
     }
 
-    /// The peers to ask now. Each question ends in one call of [`Self::on_report`], [`Self::on_refused`] or
-    /// [`Self::on_lost`].
+    /// The peers that are due a request. Each request must end in one call of [`Self::on_report`],
+    /// [`Self::on_refused`] or [`Self::on_lost`].
     pub fn take_due(&mut self, now: MonoTime) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (node, peer) in &mut self.peers {
@@ -87,7 +87,7 @@ impl Survey {
         due
     }
 
-    /// The question leaves. Returns the digest of the peer's limits as they are known.
+    /// Records that the request is being sent. Returns the digest of the peer's cached limits, or 0.
     pub fn on_sent(&mut self, node: &NodeId, now: MonoTime) -> u64 {
         let Some(peer) = self.peers.get_mut(node) else {
             return 0;
@@ -119,14 +119,14 @@ impl Survey {
         }
     }
 
-    /// A connection has ended: the next one may reach another release.
+    /// A connection has ended. The peer may come back upgraded, so it is surveyed again.
     pub fn on_disconnected(&mut self, node: &NodeId, now: MonoTime) {
         if let Some(peer) = self.peers.get_mut(node).filter(|it| it.is_older) {
             (peer.is_older, peer.heard_at) = (false, now);
         }
     }
 
-    /// The agreement at this moment. Its policy is the same allocation for as long as it is equal.
+    /// The current agreement. An unchanged policy keeps its `Arc`, so callers can compare pointers.
     pub fn conclude(&mut self, now: MonoTime, wall_us: u64) -> Agreement {
         self.clock.update(now, wall_us, self.memory_us);
         let mut policy = Policy {
@@ -137,7 +137,8 @@ impl Survey {
         let mut settled = 1;
         for (node, peer) in &mut self.peers {
             let is_silent = now.since(peer.heard_at) >= self.grace.max(5 * PERIOD);
-            // The catalog of a broker that is gone never changes, and must not keep lower limits from applying.
+            // Drop a silent peer's per-stream limits: its catalog never changes, and must not block lower
+            // limits for ever.
             if let Some(table) = peer.limits.as_mut() {
                 if is_silent && !table.streams.is_empty() {
                     *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));

@@ -4,27 +4,27 @@ use crate::proto::MonoTime;
 
 /// Wall time in milliseconds that never runs backwards within a process.
 ///
-/// While the wall clock is behind, time goes on by the monotonic clock: no entry comes back and none lives
-/// longer. A step forward expires entries early, which the contract allows.
+/// While the wall clock is behind, time advances by the monotonic clock, so no expired entry returns and
+/// none lives longer. A step forward expires entries early, which the contract allows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OwnerClock {
     latest_ms: u64,
-    /// The latest wall time that the start of the monotonic clock has appeared to have.
+    /// The highest value seen of wall time minus monotonic time.
     origin_us: u64,
     is_step_reported: bool,
 }
 
-/// Less than this is the jitter between reading two clocks.
+/// A smaller step back is treated as jitter between the readings of the two clocks.
 const REPORTED_STEP_MS: u64 = 1000;
 
 impl OwnerClock {
-    /// The time to use, given what both clocks say.
+    /// The current time in milliseconds since 1970, from readings of both clocks.
     pub fn at(&mut self, wall_us: u64, mono: MonoTime) -> u64 {
         self.origin_us = self.origin_us.max(wall_us.saturating_sub(mono.as_micros()));
         self.at_wall_us(self.origin_us.saturating_add(mono.as_micros()))
     }
 
-    /// By how many milliseconds the wall clock was set back; once, until it has caught up.
+    /// By how many milliseconds the wall clock was set back. Reported once, until the clock has caught up.
     pub fn take_step_back(&mut self, wall_us: u64) -> Option<u64> {
         let behind_ms = self.latest_ms.saturating_sub(wall_us / 1000);
         let is_new = behind_ms >= REPORTED_STEP_MS && !self.is_step_reported;

@@ -1,5 +1,5 @@
-//! Compaction of a log whose state is in memory: what is live is appended again at the tail, then
-//! the head is given up. Nothing is ever renumbered.
+//! Compacts a log whose state is in memory: live records are appended again at the tail, then the
+//! old part is trimmed. Offsets never change.
 //!
 //! ```text
 //! base ............ cut ............ tail
@@ -8,20 +8,19 @@
 //!  | still live      | came meanwhile
 //! ```
 //!
-//! The cut is where the next record would be applied when compaction begins. The records below it
-//! are read in order; one that is still what its key holds is appended again. When no key stands
-//! below the cut any more the base is raised to it, which is one durable event. A crash before
-//! that leaves copies that say what was said before; after it, a log that starts at the cut.
+//! The *cut* is the offset of the next record to apply when a pass begins. The records below it are
+//! read in order, and each one that still holds its key's value is appended again. When no live
+//! record is left below the cut, the base is raised to it in one durable step. A crash before that
+//! step leaves redundant copies; after it, a log that starts at the cut.
 //!
-//! What is given up must stand elsewhere for whoever may lead next: the base is raised only once
-//! everything that took the place of what lies below the cut is held by those who count, which is
-//! more than what lies below the cut itself. A follower may be given a new copy that begins at the
-//! cut; one that could lead with it and without the copies above would have lost every key.
+//! The base is raised only once every possible next leader holds the copies and writes that replace
+//! the trimmed records; reaching the cut is not enough. A follower may be rebuilt from the cut, and
+//! if it were promoted without the copies it would have lost every key.
 //!
-//! Cost: a pass begins when the log takes more than [`CompactionLimits::ratio`] times what is live
-//! (and more than a floor), so in the long run one byte is copied for every three written: a write
-//! amplification of 4/3. The log takes at most five times what is live, and what is written while
-//! the pass runs; memory, one read ([`CompactionLimits::read_bytes`]) and a batch of copies.
+//! Cost: a pass begins when the log exceeds both a minimum size and [`CompactionLimits::ratio`]
+//! times its live bytes. With a ratio of 4, one byte is copied for every three written: a write
+//! amplification of 4/3. The log takes at most five times its live bytes, plus what is written
+//! during the pass. Memory is one read ([`CompactionLimits::read_bytes`]) and one batch of copies.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,24 +29,24 @@ use bytes::Bytes;
 
 use crate::proto::MonoTime;
 
-/// What a record takes in the log besides its own bytes.
+/// The storage overhead of a record, beyond its payload.
 const STORED_OVERHEAD_BYTES: u64 = 32;
-/// How long a pass waits for writes that are on their way, or for a log that takes nothing.
+/// How long a pass waits for writes in flight, or after a refused append or trim.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// What a look at a record below the cut came to.
+/// What compaction does with a record below the cut.
 #[derive(Debug)]
 pub enum Copy<S> {
-    /// Not what its key holds.
+    /// The record no longer holds its key's value.
     Dead,
-    /// A write to the key is on its way; maybe the record is dead once it is applied.
+    /// A write to the key is in flight, and may make the record dead.
     Busy,
     /// The copy to append.
     Staged(S),
 }
 
 impl<S> Copy<S> {
-    /// The same look at another kind of copy.
+    /// Converts the staged copy, if there is one.
     pub fn map<T>(self, to: impl FnOnce(S) -> T) -> Copy<T> {
         match self {
             Self::Dead => Copy::Dead,
@@ -57,7 +56,7 @@ impl<S> Copy<S> {
     }
 }
 
-/// What a log takes, and how much of it is live.
+/// The size of a log, and how much of it is live.
 #[derive(Debug, Clone, Default)]
 pub struct LogUse {
     log_bytes: u64,
@@ -68,25 +67,25 @@ pub struct LogUse {
 #[derive(Debug, Clone)]
 struct Cut {
     at: u64,
-    /// Keys that stand below it.
+    /// How many keys have their live record below the cut.
     below: usize,
-    /// Bytes of the log at or past it.
+    /// The bytes of the log at or past the cut.
     bytes: u64,
 }
 
 impl LogUse {
-    /// Bytes of all records, with what they take around them.
+    /// The bytes of all records, including storage overhead.
     pub fn log_bytes(&self) -> u64 {
         self.log_bytes
     }
 
-    /// Bytes of the records that stand for a key.
+    /// The bytes of the records that hold a key's current value.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
-    /// Keys that stand below the cut of the compaction that runs; `None` when none does, as after
-    /// the state was made anew.
+    /// How many keys have their live record below the cut. `None` if no compaction is running,
+    /// which includes an index that was rebuilt during one.
     pub fn live_below_cut(&self) -> Option<usize> {
         self.cut.as_ref().map(|cut| cut.below)
     }
@@ -125,18 +124,18 @@ impl LogUse {
         }
     }
 
-    /// A key stands in the log that did not, or stands for another value.
+    /// Counts a record as live.
     pub(super) fn added(&mut self, bytes: usize) {
         self.live_bytes += bytes as u64 + STORED_OVERHEAD_BYTES;
     }
 
-    /// A key does not stand at `offset` any more.
+    /// The record at `offset` is no longer live.
     pub(super) fn removed(&mut self, offset: u64, bytes: usize) {
         self.live_bytes -= bytes as u64 + STORED_OVERHEAD_BYTES;
         self.moved(offset);
     }
 
-    /// A key that stood at `offset` stands further up.
+    /// The live record at `offset` has been replaced by a later one.
     pub(super) fn moved(&mut self, offset: u64) {
         if let Some(cut) = self.cut.as_mut().filter(|cut| offset < cut.at) {
             cut.below -= 1;
@@ -147,19 +146,19 @@ impl LogUse {
 /// When a log is compacted, and how fast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactionLimits {
-    /// How many times what is live the log may take.
+    /// A pass begins when the log is larger than this many times its live bytes.
     pub ratio: u64,
-    /// A log of less is left alone.
+    /// A log of at most this size is not compacted.
     pub floor_bytes: u64,
-    /// Copies on their way at once.
+    /// The most copies in flight at once.
     pub batch: usize,
-    /// Bytes of one read.
+    /// The most bytes of one read.
     pub read_bytes: usize,
-    /// Bytes read in a second.
+    /// The read rate limit, in bytes per second.
     pub bytes_per_s: u64,
-    /// Times the records of keys that were being written are looked at again.
+    /// How often a pass returns to records that it skipped because their keys had writes in flight.
     pub rounds: u32,
-    /// Batches, and raises, that may fail before the pass is given up.
+    /// How many appends and trims may fail before the pass is abandoned.
     pub failures: u32,
 }
 
@@ -175,25 +174,25 @@ impl CompactionLimits {
         failures: 100,
     };
 
-    /// For counters, and for what consumer groups keep.
+    /// For counters and the logs of consumer groups.
     pub const COUNTERS: Self = Self {
         floor_bytes: 64 << 10,
         ..Self::VALUES
     };
 }
 
-/// What the pass wants done next.
+/// What the driver must do next for a compaction pass.
 #[derive(Debug)]
 pub enum CompactionStep<S> {
-    /// Read records from here on.
+    /// Read records from offset `from` and pass them to [`Compaction::on_records`].
     Read { from: u64, max_bytes: usize },
     /// Append these, each reported to [`Compaction::on_written`].
     Append(Vec<S>),
-    /// Ask again at this time, or when something came in.
+    /// Poll again at this time, or after the next input.
     Wait { until: MonoTime },
-    /// Something is on its way.
+    /// A read, append or trim is in flight.
     Busy,
-    /// Raise the base of the log to `base`, once those who may lead next hold it up to `held`.
+    /// Trim the log to `base`, once every possible next leader holds it up to `held`.
     Raise { base: u64, held: u64 },
     /// The pass is over; with `raised` the log starts at the cut.
     Done { raised: bool },
@@ -215,16 +214,16 @@ pub struct Compaction {
     phase: Phase,
     /// The next record to read.
     scan: u64,
-    /// Records read and not looked at.
+    /// Records that have been read but not examined yet.
     pending: VecDeque<(u64, Bytes)>,
     in_flight: usize,
-    /// The first record of the batch that is on its way.
+    /// The original offset of the first record in the batch in flight.
     batch_from: u64,
     has_failed: bool,
     failures: u32,
     rounds: u32,
     lowest_busy: Option<u64>,
-    /// Where the log ended when no key stood below the cut any more.
+    /// The log's end when the last live record below the cut was replaced.
     held: Option<u64>,
     resume_at: MonoTime,
 }
@@ -254,9 +253,9 @@ impl Compaction {
         self.cut
     }
 
-    /// What to do next. `live_below` is what the index says of keys below the cut, `applied` where
-    /// its log ends, `stage` its look at one record. An index that knows of no cut is not the one
-    /// the pass began with: the pass is over, and nothing is given up.
+    /// The next step. `live_below` is the index's count of live records below the cut, `applied`
+    /// the end of its applied records, and `stage` examines one record. If `live_below` is `None`
+    /// the index was rebuilt since the pass began, and the pass ends without trimming.
     pub fn poll<S, E>(
         &mut self,
         now: MonoTime,
@@ -271,7 +270,7 @@ impl Compaction {
             Phase::Copying => {}
         }
         let Some(live_below) = live_below else {
-            return Ok(self.give_up());
+            return Ok(self.abandon());
         };
         if now < self.resume_at {
             let until = self.resume_at;
@@ -321,7 +320,8 @@ impl Compaction {
             let (from, max_bytes) = (self.scan, self.limits.read_bytes);
             return CompactionStep::Read { from, max_bytes };
         }
-        // The end of the log as it was: what is left stood in the way of a write.
+        // The scan has reached the cut. The remaining live records were skipped because of writes
+        // in flight.
         match self.lowest_busy.take() {
             Some(offset) if self.rounds < self.limits.rounds => {
                 self.rounds += 1;
@@ -330,16 +330,16 @@ impl Compaction {
                 let until = self.resume_at;
                 CompactionStep::Wait { until }
             }
-            Some(_) | None => self.give_up(),
+            Some(_) | None => self.abandon(),
         }
     }
 
-    fn give_up<S>(&mut self) -> CompactionStep<S> {
+    fn abandon<S>(&mut self) -> CompactionStep<S> {
         self.phase = Phase::Over { raised: false };
         CompactionStep::Done { raised: false }
     }
 
-    /// What a read brought.
+    /// Completes a [`CompactionStep::Read`].
     pub fn on_records(&mut self, now: MonoTime, first_offset: u64, records: Vec<Bytes>) {
         if self.phase != Phase::Reading {
             return;
@@ -362,22 +362,23 @@ impl Compaction {
         self.phase = Phase::Over { raised: false };
     }
 
-    /// What became of one copy.
+    /// Reports whether one copy was written.
     pub fn on_written(&mut self, now: MonoTime, ok: bool) {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.has_failed |= !ok;
         if self.in_flight > 0 || !std::mem::take(&mut self.has_failed) {
             return;
         }
-        // Nothing is lost; the stretch is gone through again, later.
+        // A copy failed, so read the records again later, from the start of this batch.
         self.pending.clear();
         self.scan = self.batch_from;
         self.resume_at = now + LOOK_AGAIN;
         self.count_failure();
     }
 
-    /// The base may not be raised yet, or was not. After as many refusals as batches may fail the
-    /// pass is over: it must not keep other logs from theirs.
+    /// The trim is not allowed yet, or has failed. This counts towards
+    /// [`CompactionLimits::failures`], so that a stuck pass does not block the compaction of other
+    /// logs.
     pub fn on_raise_refused(&mut self, now: MonoTime) {
         self.phase = Phase::Copying;
         self.resume_at = now + LOOK_AGAIN;

@@ -1,11 +1,11 @@
 //! The counters of one cache shard: exact signed sums.
 //!
-//! An add is checked against the sum of everything staged before it, so what is appended can
-//! always be applied; an add that would leave the range of 64 bits is refused and nothing is
-//! written. There are no retries here: an add that is applied twice was asked for twice.
+//! An add is checked against the sum of everything staged before it, so an appended record can
+//! always be applied. An add that would overflow 64 bits is refused and nothing is written. Adds
+//! are not deduplicated: a request that is sent twice is applied twice.
 //!
-//! A log whose head was given up begins in the midst of its counters' lives: what is summed of one
-//! before its checkpoint comes is a part, wraps without harm, and is replaced by the checkpoint.
+//! A trimmed log may start with deltas of a counter whose checkpoint comes later. Their partial sum
+//! may wrap harmlessly, because the checkpoint replaces it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,13 +21,13 @@ use super::record::{CounterRecord, RecordFault, HEAD_BYTES};
 #[error("the sum would leave the range of a signed 64-bit number")]
 pub struct Overflow;
 
-/// An add, or a checkpoint, whose record is made and not known to be durable.
+/// An add or a checkpoint whose record is encoded but not yet durable.
 #[derive(Debug)]
 #[must_use = "a staged add is either applied or abandoned"]
 pub struct StagedAdd {
     record: Bytes,
     key: Arc<str>,
-    /// What it adds; nothing for a checkpoint.
+    /// The amount added; 0 for a checkpoint.
     delta: i64,
     is_checkpoint: bool,
 }
@@ -55,7 +55,8 @@ struct StagedSum {
 #[derive(Debug, Clone, Copy)]
 struct Counter {
     sum: i64,
-    /// The counter is what the records from here on come to.
+    /// The offset of the first record that the sum depends on: the latest checkpoint, or the first
+    /// delta.
     anchor: u64,
 }
 
@@ -65,7 +66,8 @@ pub struct CounterIndex {
     next_offset: u64,
     log_use: LogUse,
     sums: KeyMap<Counter>,
-    /// Counters whose sum left its range while the log was read; one that stays here is damage.
+    /// Counters whose sum overflowed during replay. One that no later checkpoint clears means that
+    /// the log is damaged.
     out_of_range: HashSet<Arc<str>>,
     staged: HashMap<Arc<str>, StagedSum>,
     staged_adds: usize,
@@ -85,7 +87,7 @@ impl CounterIndex {
         self.next_offset
     }
 
-    /// Adds staged and not settled.
+    /// How many adds are staged and neither applied nor abandoned.
     pub fn staged(&self) -> usize {
         self.staged_adds
     }
@@ -100,12 +102,12 @@ impl CounterIndex {
         self.sums.bytes()
     }
 
-    /// The durable sum; `None` was never written.
+    /// The durable sum; `None` if the counter was never written.
     pub fn get(&self, key: &str) -> Option<i64> {
         self.sums.get(key).map(|counter| counter.sum)
     }
 
-    /// Makes the record of an add.
+    /// Stages an add. Fails if the sum, including the adds staged earlier, would overflow.
     pub fn stage_add(&mut self, key: &Arc<str>, delta: i64) -> Result<StagedAdd, Overflow> {
         let mut staged = self.staged_sum(key);
         staged.sum = staged.sum.checked_add(delta).ok_or(Overflow)?;
@@ -141,13 +143,12 @@ impl CounterIndex {
         }
     }
 
-    /// What the log takes, and what of it is live: one checkpoint a counter.
+    /// The log's size and live bytes, counting one checkpoint for each counter as live.
     pub fn log_use(&self) -> &LogUse {
         &self.log_use
     }
 
-    /// Begins to restate the sums above the cut, which is returned: the place of the next record
-    /// to be applied.
+    /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         self.log_use.begin(self.next_offset, self.sums.len());
         self.next_offset
@@ -158,8 +159,9 @@ impl CounterIndex {
         self.log_use.end(raised);
     }
 
-    /// Looks at a record below the cut: makes a checkpoint of its counter, as the sum is at the
-    /// checkpoint's place in the log, unless there is one above the cut or on its way.
+    /// Stages a checkpoint for the counter of `record`, which lies below the cut, unless the
+    /// counter has one above the cut or in flight. The checkpoint's sum includes the adds staged
+    /// before it.
     pub fn stage_checkpoint(&mut self, record: &[u8]) -> Result<Copy<StagedAdd>, RecordFault> {
         let (CounterRecord::Delta { key, .. } | CounterRecord::Checkpoint { key, .. }) =
             CounterRecord::decode(record)?;
@@ -177,7 +179,7 @@ impl CounterIndex {
         Ok(Copy::Staged(self.stage(&key, staged, record, 0, true)))
     }
 
-    /// The add is durable at `offset`: the sum that includes it.
+    /// Applies an add that is durable at `offset`, and returns the new sum.
     pub fn applied(&mut self, add: StagedAdd, offset: u64) -> i64 {
         self.unstage(&add.key, 0);
         let next = self.take_offset(offset);
@@ -220,7 +222,7 @@ impl CounterIndex {
         Ok(())
     }
 
-    /// Whether the log as far as it was read makes sense: asked when all of it was.
+    /// Fails if a counter's sum is out of range. Call it after the whole log has been replayed.
     pub fn check(&self) -> Result<(), RecordFault> {
         match self.out_of_range.is_empty() {
             true => Ok(()),
@@ -233,7 +235,8 @@ impl CounterIndex {
         offset + 1
     }
 
-    /// The sum as of the record at `offset`, which restates all of it or adds to what was before.
+    /// Sets a counter's sum as of the record at `offset`. `is_whole` says that the record is a
+    /// checkpoint.
     fn set(&mut self, key: &str, sum: i64, offset: u64, is_whole: bool) {
         match self.sums.get_mut(key) {
             Some(counter) => {
@@ -257,7 +260,7 @@ impl CounterIndex {
     fn unstage(&mut self, key: &Arc<str>, undone: i64) {
         self.staged_adds -= 1;
         if let Some(staged) = self.staged.get_mut(key) {
-            // CACHE-3: wraps only while the adds behind this one wait to be undone too.
+            // CACHE-3: the sum can wrap only while later adds are still waiting to be undone too.
             staged.sum = staged.sum.wrapping_sub(undone);
             staged.adds -= 1;
             if staged.adds == 0 {
@@ -316,7 +319,7 @@ mod tests {
         assert_eq!(index.check(), Ok(()));
         index.replay(2, &delta(1)).unwrap();
         assert_eq!(index.check(), Err(RecordFault::SumOutOfRange));
-        // A part of a life, before the checkpoint that makes it whole, may leave the range.
+        // A partial sum may overflow if a later checkpoint replaces it.
         index.replay(3, &checkpoint.encode()).unwrap();
         assert_eq!((index.get("a"), index.check()), (Some(i64::MAX), Ok(())));
     }

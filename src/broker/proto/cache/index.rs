@@ -1,7 +1,7 @@
-//! What one log comes to, whichever of the four it is: the state behind an owner's answers.
+//! One interface to the in-memory state of any [`CacheLog`].
 //!
-//! A driver finds the state of a log, asks it to serve a request, appends what that staged, and
-//! brings the record back once it is durable, or once it is known that it will not be.
+//! The driver asks the index to serve a request, appends the record that this staged, and then reports it as
+//! applied (durable) or abandoned.
 
 use std::sync::Arc;
 
@@ -23,21 +23,21 @@ pub enum LogIndex {
     Counters(CounterIndex),
 }
 
-/// A record that is made and not known to be durable.
+/// A record that is encoded but not yet durable.
 #[derive(Debug)]
 pub enum Staged {
     Value(StagedWrite),
     Add(StagedAdd),
 }
 
-/// What serving a request came to.
+/// The result of serving a request.
 #[derive(Debug)]
 pub enum Served {
     /// What a get found.
     Found(Lookup),
     /// A counter's sum.
     Sum(Option<i64>),
-    /// A delete of what is not there: nothing to write.
+    /// A delete of a missing key, which writes nothing.
     Absent,
     /// A record to append.
     Write(Staged),
@@ -47,11 +47,11 @@ pub enum Served {
     Watch(WatchOpened),
 }
 
-/// What a durable record came to.
+/// The result of applying a durable record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Written {
     Value(Applied),
-    /// The sum with the add.
+    /// The counter's sum after the add.
     Sum(i64),
 }
 
@@ -91,7 +91,7 @@ impl LogIndex {
         }
     }
 
-    /// Records staged and not settled.
+    /// How many records are staged and neither applied nor abandoned.
     pub fn staged(&self) -> usize {
         match self {
             Self::Values(index) => index.staged(),
@@ -107,7 +107,7 @@ impl LogIndex {
         }
     }
 
-    /// Memory the keys take, values apart.
+    /// The bytes of memory that the keys take, without their values.
     pub fn index_bytes(&self) -> usize {
         match self {
             Self::Values(index) => index.index_bytes(),
@@ -147,7 +147,7 @@ impl LogIndex {
         }
     }
 
-    /// What is wrong with the log as a whole, once all of it was read.
+    /// The damage found in the log as a whole. Call it after the whole log has been replayed.
     pub fn fault(&self) -> Option<RecordFault> {
         match self {
             Self::Values(_) => None,
@@ -155,9 +155,9 @@ impl LogIndex {
         }
     }
 
-    /// Answers from the durable state, or stages a record. A request that is not for this log is
-    /// refused as not ready. So is a conditional write while a write to its key is in flight. With `is_full`
-    /// nothing new is taken in.
+    /// Answers from the durable state, or stages a record. A request for another log is refused as not
+    /// ready, and so is a conditional write while a write to its key is in flight. With `is_full`, writes
+    /// that would add a key are refused.
     pub fn serve(
         &mut self,
         request: &CacheRequest,
@@ -223,7 +223,7 @@ impl LogIndex {
         }
     }
 
-    /// A record is durable at `offset`. `None`: it was not staged by this state.
+    /// Applies a record that is durable at `offset`; `None` if it was staged by another kind of index.
     pub fn applied(&mut self, staged: Staged, offset: u64, now_ms: u64) -> Option<Written> {
         match (self, staged) {
             (Self::Values(index), Staged::Value(write)) => {
@@ -241,12 +241,12 @@ impl LogIndex {
         match (self, staged) {
             (Self::Values(index), Staged::Value(write)) => index.abandoned(write),
             (Self::Counters(index), Staged::Add(add)) => index.abandoned(add),
-            // A record is staged by the state of its own log.
+            // Cannot happen: a record is staged by the index of its own log.
             (Self::Values(_), Staged::Add(_)) | (Self::Counters(_), Staged::Value(_)) => {}
         }
     }
 
-    /// What the log takes, and what of it is live.
+    /// The log's size, and how much of it is live.
     pub fn log_use(&self) -> &LogUse {
         match self {
             Self::Values(index) => index.log_use(),
@@ -254,7 +254,7 @@ impl LogIndex {
         }
     }
 
-    /// Begins to copy what is live below the cut, which is returned.
+    /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         match self {
             Self::Values(index) => index.begin_compaction(),
@@ -270,7 +270,7 @@ impl LogIndex {
         }
     }
 
-    /// Looks at a record below the cut: stages its copy if it still stands for its key.
+    /// Stages a copy of a record below the cut, if the record is still live.
     pub fn stage_copy(&mut self, offset: u64, record: &Bytes) -> Result<Copy<Staged>, RecordFault> {
         match self {
             Self::Values(index) => Ok(index.stage_copy(offset, record)?.map(Staged::Value)),

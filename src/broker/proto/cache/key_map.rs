@@ -1,12 +1,11 @@
-//! A map from keys that grows in small steps.
+//! A hash map with string keys that never rehashes all its entries at once.
 //!
-//! A hash map that is full moves everything it holds at once: with millions of keys that stops a core
-//! for hundreds of milliseconds. So one that has become large is divided into parts, each with a share
-//! of the keys, and only one part moves at a time.
+//! A full hash map moves all its entries when it grows, which with millions of keys stalls a core for
+//! hundreds of milliseconds. So a large map is divided into parts by key, and each part grows separately.
 //!
-//! Cost: a slot holds the key itself when that is short ([`INLINE_KEY_BYTES`]), what is kept of it, and a
-//! byte, and between 7/16 and 7/8 of the slots are in use: with 24 bytes of value 56 to 112 bytes a key,
-//! 75 on average. A longer key is on the heap. Of ten million keys a part that moves is 40,000, a few
+//! Cost: a slot holds a short key ([`INLINE_KEY_BYTES`]), the value and a control byte, and between 7/16
+//! and 7/8 of the slots are in use. With 24-byte values that is 56 to 112 bytes a key, 75 on average. A
+//! longer key is on the heap. With ten million keys, a growing part moves 40,000, which takes a few
 //! milliseconds.
 //!
 //! The part of a key depends on a secret of the map, so that no client can crowd one part.
@@ -18,16 +17,16 @@ use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 
 /// Longest key without an allocation of its own.
 const INLINE_KEY_BYTES: usize = 22;
-/// What the allocator takes for a key besides its bytes.
+/// The allocator's overhead for a key on the heap.
 const HEAP_KEY_BYTES: usize = 16;
-/// Keys of a map that is not divided.
+/// A map is divided into parts once it has this many keys.
 const UNDIVIDED_KEYS: usize = 1 << 13;
 const PARTS: usize = 256;
 
-/// A key as it is held for long.
+/// An owned key, stored inline if it is short.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// Its length, and as many bytes.
+    /// The key's length, and its bytes padded with zeros.
     Inline(u8, [u8; INLINE_KEY_BYTES]),
     Heap(Box<str>),
 }
@@ -48,7 +47,7 @@ impl Key {
         }
     }
 
-    /// What it takes besides its place.
+    /// The key's memory on the heap, including allocator overhead.
     pub fn heap_bytes(&self) -> usize {
         match self {
             Self::Inline(..) => 0,
@@ -68,7 +67,7 @@ impl From<&str> for Key {
     }
 }
 
-// The same for a key as for its bytes: maps are asked with those.
+// Must equal the hash of the key's bytes, because lookups borrow the key as `[u8]`.
 impl Hash for Key {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_bytes().hash(state);
@@ -81,13 +80,13 @@ impl Borrow<[u8]> for Key {
     }
 }
 
-/// A map from keys to what is kept of them.
+/// A hash map from string keys to `V`, divided into parts when it is large.
 #[derive(Debug)]
 pub struct KeyMap<V> {
     /// None before the first key, then one, then [`PARTS`].
     parts: Vec<HashMap<Key, V>>,
     len: usize,
-    /// Keys all parts have room for.
+    /// The total capacity of the parts.
     room: usize,
     heap_bytes: usize,
     secret: u64,
@@ -113,7 +112,7 @@ impl<V> KeyMap<V> {
 
     /// Memory it takes, free slots included.
     pub fn bytes(&self) -> usize {
-        // A slot and its byte; 7 of 8 may be in use.
+        // Each slot has one control byte, and the capacity is 7/8 of the slots.
         let slot = std::mem::size_of::<(Key, V)>() + 1;
         self.room * slot * 8 / 7 + self.heap_bytes
     }
@@ -132,7 +131,7 @@ impl<V> KeyMap<V> {
         self.get(key).is_some()
     }
 
-    /// What the key held before.
+    /// Inserts a value and returns the key's previous one.
     pub fn insert(&mut self, key: &str, value: V) -> Option<V> {
         match self.parts.len() {
             0 => self.parts.push(HashMap::new()),
@@ -160,7 +159,7 @@ impl<V> KeyMap<V> {
         let part = self.parts.get_mut(at)?;
         let room = part.capacity();
         let (key, value) = part.remove_entry(key.as_bytes())?;
-        // A slot of which something was deleted is not counted as room.
+        // A removal may leave a tombstone, which lowers the part's capacity.
         self.room = self.room - room + part.capacity();
         self.heap_bytes -= key.heap_bytes();
         self.len -= 1;
@@ -172,7 +171,7 @@ impl<V> KeyMap<V> {
         held.map(|(key, value)| (key.as_str(), value))
     }
 
-    /// Whether it has several parts. From then on every key stays in its part.
+    /// Whether the map has been divided. From then on every key stays in its part.
     pub fn is_divided(&self) -> bool {
         self.parts.len() > 1
     }
@@ -203,9 +202,9 @@ impl<V> KeyMap<V> {
     }
 }
 
-/// One of [`PARTS`], evenly for keys that differ anywhere.
+/// The key's part, below [`PARTS`]; evenly distributed wherever the keys differ.
 fn part_of(key: &[u8], secret: u64) -> usize {
-    // The odd number nearest to 2^64 by the golden ratio: every bit of a word reaches the upper ones.
+    // 2^64 divided by the golden ratio, made odd: multiplying by it mixes every bit into the upper ones.
     const SPREAD: u64 = 0x9E37_79B9_7F4A_7C15;
     let words = key.chunks(8).map(|bytes| {
         let mut word = [0; 8];
@@ -223,7 +222,7 @@ fn part_of(key: &[u8], secret: u64) -> usize {
 mod tests {
     use super::*;
 
-    /// Short ones, and every third a long one.
+    /// A test key: every third one is too long to be stored inline.
     fn key(nth: usize) -> String {
         let tail = if nth.is_multiple_of(3) {
             "/of a length beyond that of a slot"
@@ -289,7 +288,7 @@ mod tests {
         assert!((56..=112).contains(&a_key), "{a_key} bytes");
     }
 
-    /// What makes dividing worth it: no part holds much more than its share, whatever keys look like.
+    /// Dividing helps only if no part holds much more than its share, whatever the keys look like.
     #[test]
     fn keys_are_spread_evenly() {
         let shapes: [fn(usize) -> String; 5] = [

@@ -1,4 +1,5 @@
-//! The keys of a dead-letter log by group, so that restoring one group does not look through those of all others.
+//! Indexes the keys of a dead-letter log by group, so that restoring one group does not scan the keys of all
+//! others.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

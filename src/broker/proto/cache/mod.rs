@@ -1,25 +1,25 @@
-//! The state of one cache shard: what its two logs say, and what may be written to them.
+//! The in-memory state of one cache shard, built from its two logs.
 //!
 //! A cache shard has a log of puts and deletes ([`CacheIndex`]) and a log of counter deltas
-//! ([`CounterIndex`]). Both are read the same way: the state is what replaying the log gives, so
-//! it can be rebuilt at any time. A write is *staged* (its record is made), appended by the
-//! driver, and *applied* once durable, in the order of the log; nothing reads what is only staged.
-//! This module does not append, read or keep time: records, offsets and the time are passed in.
+//! ([`CounterIndex`]). The state of each is the result of replaying its log, so it can be rebuilt at any
+//! time. A write is *staged* (its record is encoded), appended by the driver, and *applied* once durable,
+//! in log order. Reads never see a staged write. This module does no I/O: records, offsets and the time
+//! are passed in.
 //!
 //! Invariants:
-//! * CACHE-1: records are applied in offset order without a gap, and only once durable. A get
-//!   never returns a value that a power cut could take back.
-//! * CACHE-2: the state after applying is the state a replay of the same records gives.
-//! * CACHE-3: a write that is undone is undone with every write staged after it, so the sums that
-//!   later adds were checked against stay true.
-//! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An entry
-//!   past it is a miss for get and delete, whether or not its delete has been written.
-//! * CACHE-5: compaction changes no key: a copy is what the key holds at the copy's place in the
-//!   log, and nothing below the cut is given up while a key still stands there ([`LogUse`] counts
-//!   them).
+//! * CACHE-1: records are applied in offset order without a gap, and only once durable. A get never
+//!   returns a value that a power cut could take back.
+//! * CACHE-2: the state after applying records equals the state after replaying them.
+//! * CACHE-3: a write that is undone is undone with every write staged after it, so the sums that later
+//!   adds were checked against stay true.
+//! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An entry past it is
+//!   a miss for get and delete, whether or not its delete has been written.
+//! * CACHE-5: compaction changes no value: a copied record holds the key's value as of its new offset, and
+//!   the log is not trimmed while a live record lies below the cut ([`LogUse`] counts them).
 //!
-//! Cost: some 75 bytes for a short key and 90 and its own bytes for a longer one, value apart (`key_map`).
-//! Values stay in memory up to a bound the driver keeps; beyond it the oldest are read from the log.
+//! Memory: about 75 bytes for a short key, and 90 plus its length for a longer one, without the value (see
+//! `key_map`). Values stay in memory up to a bound that the driver enforces; beyond it the oldest are read
+//! from the log.
 
 mod clock;
 mod compact;
@@ -56,8 +56,8 @@ pub(crate) use values::NO_OP_KEY;
 pub use watch::{WatchOpened, WatchStart};
 pub use write::{Applied, Lookup, StagedWrite};
 
-/// Which of the logs whose state is kept in memory. A cache shard has the first two, a stream
-/// shard the others; those of consumer groups have the record shape of the cache log.
+/// The logs whose state is kept in memory. A cache shard has the first two. A stream shard has the other
+/// two for its consumer groups, in the record format of the cache log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum CacheLog {
     Values,
@@ -87,7 +87,7 @@ pub enum Operation {
         delta: i64,
     },
     CounterGet,
-    /// A get that also tells the version.
+    /// A get that also returns the version.
     GetVersioned,
     /// A put that is applied only if the condition holds.
     PutIf {
@@ -106,25 +106,25 @@ pub enum Operation {
     },
 }
 
-/// What an operation that deals in versions came to.
+/// The result of a versioned get or a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned {
     /// False if its condition did not hold.
     pub applied: bool,
-    /// Of the key afterwards; `None` if it has no live value.
+    /// The key's version after the operation; `None` if it has no live value.
     pub version: Option<u64>,
     /// What a get found.
     pub value: Option<Bytes>,
 }
 
-/// What an operation came to.
+/// The result of a cache operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheReply {
     /// The put is durable.
     Stored,
     /// What a get found or a delete removed; an empty value is not a miss.
     Value(Option<Bytes>),
-    /// A counter's sum; `None` was never written.
+    /// A counter's sum; `None` if it was never written.
     Sum(Option<i64>),
     Versioned(Versioned),
     Watch(WatchOpened),
@@ -176,7 +176,7 @@ impl CacheRequest {
         Ok(Self { key, operation })
     }
 
-    /// What must hold for it to be applied.
+    /// The condition of a conditional write.
     pub(crate) fn condition(&self) -> Option<CacheCondition> {
         match self.operation {
             Operation::PutIf { condition, .. } => Some(condition),
@@ -207,10 +207,11 @@ impl CacheRequest {
         self.operation == Operation::GetVersioned || self.condition().is_some()
     }
 
-    /// What may be done about a lost answer.
+    /// The operation's class for forwarding, which decides whether it may be retried after a lost answer.
     pub fn forward_op(&self) -> ForwardOp {
         match self.operation {
-            // Sent again, a conditional write would be refused by its own effect.
+            // A conditional write is retried like a put, not a delete: a repeat would fail on its own
+            // effect.
             Operation::Put { .. } | Operation::PutIf { .. } | Operation::DeleteIf { .. } => {
                 ForwardOp::CachePut
             }
@@ -252,7 +253,7 @@ impl CacheRequest {
         }
     }
 
-    /// Bytes the request holds on to while it waits.
+    /// The bytes of memory that the request holds while it waits.
     pub fn held_bytes(&self) -> usize {
         let value = match &self.operation {
             Operation::Put { value, .. } | Operation::PutIf { value, .. } => value.len(),
@@ -263,7 +264,7 @@ impl CacheRequest {
 }
 
 impl CacheReply {
-    /// The value field of a `ForwardCacheOk`; `None` is not present.
+    /// The value field of a `ForwardCacheOk`; `None` if it is absent.
     pub fn to_wire(&self) -> Option<Bytes> {
         match self {
             Self::Stored | Self::Watch(_) => None,
@@ -273,7 +274,7 @@ impl CacheReply {
         }
     }
 
-    /// What an owner's answer to `op` says; `None` when it makes no sense for the operation.
+    /// Decodes the owner's answer to a forwarded `op`; `None` if the value does not fit the operation.
     pub fn of_wire(op: ForwardOp, value: Option<Bytes>) -> Option<Self> {
         match (op, value) {
             (ForwardOp::CachePut, None) => Some(Self::Stored),

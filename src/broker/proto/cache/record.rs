@@ -1,4 +1,4 @@
-//! The records of a cache shard's two logs: bytes and back.
+//! Encodes and decodes the records of a cache shard's two logs.
 //!
 //! All numbers little-endian. A record of the cache log:
 //!
@@ -6,15 +6,16 @@
 //! version u8 = 1 | op u8 (0 put, 1 delete) | expires_at_ms u64 (0 never) | key length u32 | key | value
 //! ```
 //!
-//! The value is the rest; a delete has none and its expiry is 0. Operation 2 is a put that compaction has
-//! copied: behind its value stands its version, the u64 offset of the original. A record of the counter log:
+//! The value is the rest of the record; a delete has none and its expiry is 0. Operation 2 is a put that
+//! compaction has copied: its value is followed by its version, the u64 offset of the original. A record of
+//! the counter log:
 //!
 //! ```text
 //! version u8 = 1 | op u8 (0 delta, 1 checkpoint) | amount i64 | key length u32 | key
 //! ```
 //!
-//! A checkpoint restates the sum; deltas behind it add to it. Keys are UTF-8. Anything else is
-//! refused: a record this version does not know is never guessed at.
+//! A checkpoint holds the whole sum, and later deltas add to it. Keys are UTF-8. Anything else is refused: a
+//! record this version does not know is never guessed at.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -24,7 +25,7 @@ const OP_DELETE: u8 = 1;
 const OP_COPY: u8 = 2;
 const OP_DELTA: u8 = 0;
 const OP_CHECKPOINT: u8 = 1;
-/// Version, operation, one number, key length.
+/// The size of a record's header: version, operation, expiry or amount, and key length.
 pub const HEAD_BYTES: usize = 1 + 1 + 8 + 4;
 
 /// Whether a record of the cache log is a delete.
@@ -157,13 +158,14 @@ impl<'a> ValueRecord<'a> {
     }
 }
 
-/// The version of a record of the cache log that is a copy. Any other's is its own offset.
+/// The version stored in a put that compaction has copied. Any other record's version is its own offset.
 pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
     let version = record.strip_prefix(&[VERSION, OP_COPY])?.last_chunk()?;
     Some(u64::from_le_bytes(*version))
 }
 
-/// The copy of a put. Without a version it is a put like any other, which older brokers can read.
+/// The record that compaction appends for `put`. Without a version it is an ordinary put, which older
+/// brokers can read.
 pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
     if copied_version(put) == version {
         return put.clone();
@@ -207,7 +209,7 @@ impl<'a> CounterRecord<'a> {
 mod tests {
     use super::*;
 
-    /// The bytes are a promise to every later version and to every follower.
+    /// The byte layout is a stored format that every later version and every follower must read.
     #[test]
     fn layouts_are_as_written() {
         let put = ValueRecord::Put {

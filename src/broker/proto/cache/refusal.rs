@@ -1,4 +1,4 @@
-//! Why an operation was not done, and what the one who asked is told.
+//! Why a cache operation failed, and the error that a client or peer gets for it.
 
 use crate::limits::Limit;
 use crate::proto::client_code::{invalid, of_append_failure, of_route_refusal, AppendFailure};
@@ -9,13 +9,13 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 /// Why an operation was not done here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CacheFailure {
-    /// Ownership or generation changed on the way.
+    /// Ownership or generation changed while the request was in progress.
     Moved,
-    /// The state is being read from the log, and as much as may wait for it waits.
+    /// The index is being loaded from the log, and the queue of waiting requests is full.
     NotReady,
-    /// A bounded queue on the way is full.
+    /// A bounded queue on the request's path is full.
     Overloaded,
-    /// No space; heals when space returns.
+    /// The disk is full; writes succeed again when there is space.
     DiskFull,
     /// The keys of this core take as much memory as they may.
     IndexFull,
@@ -27,23 +27,23 @@ pub enum CacheFailure {
     BadDelta,
     /// The log failed earlier and is closed until the next start.
     LogFailed,
-    /// The write or its flush failed: it may be on disk, and nobody may count on it.
+    /// The write or its flush failed, so it may or may not be on disk.
     StorageFailed,
-    /// Durable on the leader, and no majority held it in time.
+    /// The write is durable on the leader, but did not reach a majority in time.
     QuorumTimeout,
-    /// Durable on the leader, which ceased to lead.
+    /// The write is durable on this broker, which lost leadership before it was committed.
     LeadershipLost,
     /// The value cannot be read back. Nothing was changed, unless it was being deleted.
     ReadFailed,
     /// A forwarded condition that its operation cannot have.
     BadCondition,
-    /// A watch would start with more values than it may.
+    /// A watch's initial snapshot would have too many keys.
     SnapshotTooLarge,
-    /// A follower runs a version that could not keep what is asked for.
+    /// A follower runs a version that cannot store the write.
     OldFollower,
-    /// The tenant holds its share of this limit.
+    /// The tenant has used up its share of this limit.
     Full(Limit),
-    /// The answer has so many bytes, which is more than was reserved for it. Nothing was changed.
+    /// The answer needs this many bytes, more than were reserved for it. Nothing was changed.
     NeedsRoom(u32),
 }
 
@@ -57,7 +57,8 @@ const SNAPSHOT_TOO_LARGE: &str = "too many keys match the watch: use a longer pr
 const OLD_FOLLOWER: &str =
     "a replica of the shard runs a version that cannot store this: upgrade every broker";
 const READ_FAILED: &str = "the value cannot be read";
-/// How a peer is told of [`CacheFailure::NeedsRoom`]; the number follows.
+/// The prefix of the error detail that carries [`CacheFailure::NeedsRoom`] to a peer; the byte
+/// count follows.
 const NEEDS_ROOM: &str = "bytes needed for the answer: ";
 
 impl CacheFailure {

@@ -1,4 +1,5 @@
-//! The current values of prefix watches in a large cache, collected in slices.
+//! Collects the initial snapshots of prefix watches in a large cache, a slice at a time so that the core is not
+//! stalled.
 //!
 //! One pass over the keys serves many prefixes, none of which begins with another. Writes go on meanwhile: an entry
 //! that is replaced before the pass has reached it is collected at that moment. So each snapshot is the state at the
@@ -12,7 +13,7 @@ use super::watch::{Held, WatchOpened};
 use super::CacheFailure;
 use crate::limits::MAX_SNAPSHOT_KEYS;
 
-/// Values put in order in one step.
+/// How many entries one step sorts.
 const SORTED_PER_STEP: usize = 512;
 
 /// A prefix, and where its watches start.
@@ -66,7 +67,7 @@ pub(super) struct Scan {
     end: u64,
     /// Entries that had expired by then are left out.
     pub began_ms: u64,
-    /// The parts of the key map below it have been looked through.
+    /// The parts of the key map below this index have been scanned.
     pub next_part: usize,
 }
 
@@ -89,7 +90,7 @@ impl Scan {
         }
     }
 
-    /// Once every key has been offered: one step towards the next result.
+    /// One step of sorting, after every key has been offered. Returns a prefix's snapshot when it is complete.
     pub fn sort(&mut self) -> Option<Scanned> {
         let Prefix { found, sorted, .. } = self.prefixes.0.last_mut()?;
         let is_too_large = found.len() > MAX_SNAPSHOT_KEYS;

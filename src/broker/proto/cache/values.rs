@@ -1,8 +1,8 @@
 //! The keys and values of one cache shard.
 //!
-//! Each key maps to the offset of its put and its expiry; its value is kept beside, by that offset, as
-//! long as it is in memory. Which values stay is the driver's bound: [`CacheIndex::evict`] lets the
-//! oldest go, and a get of one that is gone names the offset to read it from.
+//! Each key maps to the offset of its put and its expiry. Values in memory are kept in a second map, by
+//! that offset. The driver bounds their memory: [`CacheIndex::evict`] drops the oldest, and a get of an
+//! evicted value returns the offset to read it from.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -19,15 +19,15 @@ use super::scan::{Prefixes, Scan, Scanned};
 use super::watch::{Held, WatchFilter};
 use super::write::{Applied, Change, Lookup, StagedWrite};
 
-/// How the keys of [`CacheIndex::stage_nothing`] begin.
+/// The prefix of the keys that [`CacheIndex::stage_nothing`] deletes.
 pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
-/// Slack before a queue with outdated places is swept; keeps sweeps of small queues rare.
+/// Extra stale entries allowed before the eviction queue is swept, so that small queues are rarely swept.
 const SWEEP_SLACK: usize = 64;
-/// What a value in memory costs besides its own bytes: a slot of the map, its place in the queue, and the
-/// record it is a part of.
+/// The memory overhead of a resident value: its map slot, its eviction queue entry and the rest of its
+/// record.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
-/// What an expiry takes in its tree, besides a long key.
+/// The memory of an entry in `CacheIndex::expiries`, without a key on the heap.
 const EXPIRY_BYTES: usize = 64;
 
 #[derive(Debug, Clone)]
@@ -35,12 +35,12 @@ struct Entry {
     offset: u64,
     /// The offset of the put before compaction copied it.
     version: u64,
-    /// 0 is never.
+    /// The expiry time; 0 if the entry never expires.
     expires_at_ms: u64,
     value_bytes: u32,
 }
 
-/// Offsets are numbers nobody can choose, one after the other.
+/// A cheap hasher, which is safe for offsets because they are sequential and clients cannot choose them.
 #[derive(Debug, Default)]
 struct OffsetHasher(u64);
 
@@ -56,7 +56,7 @@ impl Hasher for OffsetHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // Spreads neighbours over the upper bits as well, which the map looks at.
+        // Spreads consecutive offsets over the upper bits too, which the hash map uses.
         self.0 = (self.0 ^ number)
             .wrapping_mul(0x9E37_79B9_7F4A_7C15)
             .rotate_left(32);
@@ -83,21 +83,23 @@ pub struct CacheIndex {
     entries: KeyMap<Entry>,
     /// Values in memory, by the offset of their put.
     values: HashMap<u64, Bytes, BuildHasherDefault<OffsetHasher>>,
-    /// Writes staged for a key.
+    /// How many writes are staged for each key.
     staged: HashMap<Arc<str>, u32>,
     staged_writes: usize,
-    /// Offsets of values in memory, oldest first; one whose value is gone means nothing.
+    /// The eviction queue: offsets of resident values, oldest first. It may hold stale offsets whose
+    /// values are gone.
     resident: VecDeque<u64>,
     resident_bytes: usize,
     sweep_resident_at: usize,
-    /// By time and offset.
+    /// The keys that expire, ordered by expiry time and offset.
     expiries: BTreeMap<(u64, u64), Key>,
     expiry_bytes: usize,
     scan: Option<Scan>,
-    /// Only for a dead-letter log.
+    /// The keys by consumer group; only for a dead-letter log.
     letters: Option<Letters>,
     copies_keep_versions: bool,
-    /// By how much the clock was set since the index was made. Its entries keep the time from before.
+    /// The total step of the clock since the index was created. Expiry times in memory are kept on the
+    /// clock from before.
     clock_set_ms: i64,
 }
 
@@ -117,7 +119,7 @@ impl CacheIndex {
         }
     }
 
-    /// Of a dead-letter log: the keys that concern a group.
+    /// In a dead-letter log, the keys of `group` and any keys that cannot be parsed.
     pub(crate) fn letters_of(&self, group: &str) -> Vec<Arc<str>> {
         self.letters
             .iter()
@@ -130,7 +132,7 @@ impl CacheIndex {
         self.next_offset
     }
 
-    /// Writes staged and not settled.
+    /// How many writes are staged and neither applied nor abandoned.
     pub fn staged(&self) -> usize {
         self.staged_writes
     }
@@ -140,18 +142,17 @@ impl CacheIndex {
         self.entries.len()
     }
 
-    /// Memory the keys take, values apart.
+    /// The bytes of memory that the keys take, without their values.
     pub fn index_bytes(&self) -> usize {
         self.entries.bytes() + self.expiry_bytes
     }
 
-    /// What the log takes, and what of it is live.
+    /// The log's size, and how much of it is live.
     pub fn log_use(&self) -> &LogUse {
         &self.log_use
     }
 
-    /// Begins to copy what is live below the cut, which is returned: the place of the next record
-    /// to be applied.
+    /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         self.log_use.begin(self.next_offset, self.entries.len());
         self.next_offset
@@ -162,8 +163,8 @@ impl CacheIndex {
         self.log_use.end(raised);
     }
 
-    /// Looks at a record below the cut: makes its copy if it is what its key holds and no write to
-    /// the key is on its way.
+    /// Stages a copy of a record below the cut, if it holds its key's value and no write to the key is in
+    /// flight.
     pub fn stage_copy(
         &mut self,
         offset: u64,
@@ -190,7 +191,7 @@ impl CacheIndex {
         self.copies_keep_versions = keep;
     }
 
-    /// The clock has been set forward by so much. Each entry lives as long as it would have.
+    /// The clock was stepped forward by `by_ms`. Entries keep their remaining time to live.
     pub(crate) fn on_clock_set(&mut self, by_ms: i64) {
         self.clock_set_ms += by_ms;
     }
@@ -204,7 +205,7 @@ impl CacheIndex {
         self.staged.contains_key(key)
     }
 
-    /// The version of what a get finds.
+    /// The key's version, if it has a live value.
     pub(crate) fn version(&self, key: &str, now_ms: u64) -> Option<u64> {
         let entry = self.entries.get(key)?;
         (!entry.is_expired(self.own_time(now_ms))).then_some(entry.version)
@@ -272,8 +273,8 @@ impl CacheIndex {
         self.resident_bytes
     }
 
-    /// Places in the queues of values and expiries, outdated ones included: at most about three
-    /// for each that counts.
+    /// The number of entries in the eviction and expiry queues, including stale ones: at most about three
+    /// for each current one.
     pub fn queue_places(&self) -> usize {
         self.resident.len() + self.expiries.len()
     }
@@ -309,7 +310,7 @@ impl CacheIndex {
         entries.map(|(key, entry)| (key, self.values.get(&entry.offset)))
     }
 
-    /// Makes the record of a put. The time to live becomes absolute here, once.
+    /// Stages a put. The time to live becomes an absolute expiry time here, once.
     pub fn stage_put(
         &mut self,
         key: &Arc<str>,
@@ -317,7 +318,7 @@ impl CacheIndex {
         ttl_ms: Option<NonZeroU64>,
         now_ms: u64,
     ) -> StagedWrite {
-        // Saturates: the end of time is practically for ever.
+        // An expiry that saturates at `u64::MAX` practically never comes.
         let expires_at_ms = ttl_ms.map_or(0, |ttl| now_ms.saturating_add(ttl.get()));
         let record = ValueRecord::Put {
             key,
@@ -328,8 +329,8 @@ impl CacheIndex {
         self.stage(key, record.encode(), Change::Put { expires_at_ms })
     }
 
-    /// Makes the record of a delete; `None` when there is nothing to remove and nothing on its
-    /// way, so that nothing need be written.
+    /// Stages a delete. `None` if the key has no live value and no write in flight, so that nothing need
+    /// be written.
     pub fn stage_delete(&mut self, key: &Arc<str>, now_ms: u64) -> Option<StagedWrite> {
         let is_live = self
             .entries
@@ -342,8 +343,8 @@ impl CacheIndex {
         Some(self.stage(key, record, Change::Delete))
     }
 
-    /// Makes a record that changes nothing, the delete of a key nobody has: for an owner that needs a
-    /// record of its own in the log.
+    /// Stages a no-op: the delete of a key that does not exist. A new leader uses it to get a record of
+    /// its own generation into the log.
     pub fn stage_nothing(&mut self) -> StagedWrite {
         let mut key = NO_OP_KEY.to_owned();
         while self.entries.contains_key(&key) || self.staged.contains_key(&*key) {
@@ -358,8 +359,7 @@ impl CacheIndex {
         first.is_some_and(|(at, _)| *at <= self.own_time(now_ms))
     }
 
-    /// Makes the deletes of up to `most` entries that are past their time. An entry with a write
-    /// on its way is left to that write.
+    /// Stages the deletes of up to `most` expired entries. An entry with a write in flight is skipped.
     pub fn stage_expired(&mut self, now_ms: u64, most: usize) -> Vec<StagedWrite> {
         let mut staged = Vec::new();
         while staged.len() < most && self.has_expired(now_ms) {
@@ -371,7 +371,7 @@ impl CacheIndex {
             let key = key.as_str();
             let entry = self.entries.get(key);
             let is_current = entry.is_some_and(|entry| entry.offset == offset);
-            // A write on its way puts the place back if it comes to nothing.
+            // If the write in flight fails, `abandoned` queues the expiry again.
             if !is_current || self.staged.contains_key(key) {
                 continue;
             }
@@ -424,7 +424,7 @@ impl CacheIndex {
     /// The write was not written. The ones staged after it, if any, must be abandoned as well.
     pub fn abandoned(&mut self, write: StagedWrite) {
         self.unstage(&write.key);
-        // Its expiry may have come due, and been passed over, while the write was on its way.
+        // `stage_expired` may have skipped the entry's expiry while this write was in flight.
         if let Some(entry) = self.entries.get(&write.key) {
             self.add_expiry((entry.expires_at_ms, entry.offset), &write.key);
         }
@@ -450,7 +450,7 @@ impl CacheIndex {
         Ok(())
     }
 
-    /// Lets the oldest values go from memory until `bytes` are free or none is left.
+    /// Evicts the oldest values until `bytes` of memory are freed or none is left.
     pub fn evict(&mut self, bytes: usize) {
         let target = self.resident_bytes.saturating_sub(bytes);
         while self.resident_bytes > target {
@@ -479,7 +479,7 @@ impl CacheIndex {
         self.sweep_resident();
     }
 
-    /// A value leaves memory, if it is there.
+    /// Removes the value at `offset` from memory, if it is resident.
     fn let_go(&mut self, offset: u64) -> Option<Bytes> {
         let value = self.values.remove(&offset)?;
         self.resident_bytes -= resident_cost(&value);
@@ -512,12 +512,15 @@ impl CacheIndex {
         }
     }
 
-    /// An entry stands at `to` now. No write to its key came between its copy's making and here:
-    /// one before the copy forbids it, one after it is applied after it.
+    /// Points an entry at its copy at offset `to`. No write to the key can lie in between: an earlier
+    /// staged write prevents the copy, and a later one is applied after it.
     fn move_entry(&mut self, key: &Arc<str>, from: u64, (version, to): Held) {
         let entry = self.entries.get_mut(key);
         let entry = entry.filter(|entry| entry.offset == from);
-        assert!(entry.is_some(), "CACHE-5: a copied entry changed under way");
+        assert!(
+            entry.is_some(),
+            "CACHE-5: an entry changed while it was being copied"
+        );
         let Some(entry) = entry else { return };
         let old = entry.clone();
         entry.offset = to;
@@ -537,7 +540,8 @@ impl CacheIndex {
         self.leave_offset(key, entry);
     }
 
-    /// The key no longer has this entry, which a scan that has not reached it still needs.
+    /// Drops the expiry of an entry that is replaced, moved or removed, and hands the entry to a scan
+    /// that has not reached its key yet.
     fn leave_offset(&mut self, key: &str, entry: &Entry) {
         if entry.expires_at_ms != 0 {
             self.take_expiry((entry.expires_at_ms, entry.offset));
@@ -583,7 +587,8 @@ impl CacheIndex {
         offset + 1
     }
 
-    /// Drops outdated places once the queue has doubled: constant work a write, spread out.
+    /// Drops stale offsets once the eviction queue has doubled, which is amortised constant work for each
+    /// write.
     fn sweep_resident(&mut self) {
         if self.resident.len() <= self.sweep_resident_at {
             return;

@@ -1,6 +1,7 @@
 //! What a watcher of a cache follows, where it starts, and what it is told of each record.
 //!
-//! The offset of a change is the version that it gave its key. Compaction's copies are no changes.
+//! The offset of a change is the version that it gave its key. Records that compaction has copied
+//! are not changes.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ pub enum WatchStart {
 /// A live value: its version, and the offset of the record that holds it.
 pub type Held = (u64, u64);
 
-/// The state of a cache's log for a watch that starts.
+/// The starting point of a new watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchOpened {
     /// The offset of the next change.

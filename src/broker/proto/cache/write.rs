@@ -1,4 +1,4 @@
-//! A write to a cache's log between its making and its end, and what reads and writes come to.
+//! A staged write to a cache's log, and the results of reads and writes.
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ pub enum Applied {
     Removed(Lookup),
     /// An expired entry is gone for good.
     Expired,
-    /// An entry stands further up in the log, unchanged.
+    /// Compaction has moved an entry to a later offset, unchanged.
     Copied,
 }
 
-/// A write whose record is made and not known to be durable.
+/// A write whose record is encoded but not yet durable.
 #[derive(Debug)]
 #[must_use = "a staged write is either applied or abandoned"]
 pub struct StagedWrite {
@@ -42,9 +42,9 @@ pub(super) enum Change {
         expires_at_ms: u64,
     },
     Delete,
-    /// The delete of an entry that is past its time.
+    /// The delete of an expired entry.
     Expire,
-    /// The put at this offset again, so that its first place can be given up.
+    /// Compaction's copy of the put at offset `from`, so that the original can be trimmed.
     Copy {
         from: u64,
     },

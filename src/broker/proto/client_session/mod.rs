@@ -10,6 +10,7 @@ mod cache_routes;
 mod classify;
 mod connection;
 mod isolation;
+mod large_answer;
 mod stream;
 mod subscribe_frames;
 mod watch_resumes;
@@ -21,6 +22,7 @@ pub use classify::{
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub(crate) use isolation::{Isolation, IsolationDetector};
+pub(crate) use large_answer::LargeAnswer;
 pub use stream::{
     OwedId, RefusedFrame, Reply, StreamAction, StreamDirection, StreamLimits, StreamSession,
     Verdict, Written,

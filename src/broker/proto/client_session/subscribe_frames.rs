@@ -1,8 +1,7 @@
 //! What a subscriber is told: that it began, that it could not, that it ended.
 //!
-//! Tables from the cursor's words to messages the client offered to read. An end that has no
-//! message the client can read becomes an `error`, never a clean end of the stream: a clean end
-//! looks like the end of the data.
+//! Maps a subscription's events to messages that the client offered to read. An end without such a message
+//! becomes an `error`, never a clean end of the stream, which would look like the end of the data.
 
 use crate::proto::subscription::{EndReason, Ended, Opened, StartRefusal};
 use crate::wire::client::answers::{

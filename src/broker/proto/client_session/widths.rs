@@ -1,4 +1,5 @@
-//! The widths a client says it routed its keyed publishes by.
+//! The shard count and routing rule (the *width*) that a client declares it used for its keyed
+//! publishes.
 //!
 //! Invariant: a keyed publish that comes under a declared width is taken only when the stream has that
 //! width and routes that way; a declaration holds until the next one of the same stream.

@@ -6,10 +6,10 @@ use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
 use crate::proto::cache::CacheFailure;
 
-/// Entries of a deleted group on their way at once.
+/// The most dead-letter deletes in flight while a group is being deleted.
 const DELETE_QUANTUM: usize = 64;
 
-/// What a durable cursor answers.
+/// The answer to send once the position has been written durably.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterWrite {
     Settled,
@@ -30,13 +30,13 @@ impl AfterWrite {
     }
 }
 
-/// A group that is being forgotten: its entries first, its position last.
+/// A group deletion in progress: its dead-letter entries are deleted first, its position last.
 #[derive(Debug)]
 pub(super) struct Deleting {
     pub ticket: u64,
     existed: bool,
     failure: Option<CacheFailure>,
-    /// The entries are gone; the position goes.
+    /// All entries are deleted, and the position is being deleted.
     pub is_last: bool,
 }
 
@@ -84,7 +84,8 @@ impl Group {
             SeekTo::Offset(offset) if (self.base..=self.tail).contains(&offset) => offset,
             SeekTo::Offset(_) => return self.answer(ticket, Err(GroupRefusal::OutOfRange)),
         };
-        // Claims end with it; what is being buried is buried, what was redriven stays owed.
+        // A seek ends all claims. Dead letters being written still complete, and redriven records
+        // stay owed.
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
@@ -135,7 +136,8 @@ impl Group {
         self.delete_entries();
     }
 
-    /// The next entries of a group that is being deleted; after the last, its position.
+    /// Deletes the next dead-letter entries of a group that is being deleted, and its position
+    /// after the last.
     fn delete_entries(&mut self) {
         let left = self.dead.iter().chain(self.redriven.keys());
         let room = DELETE_QUANTUM.saturating_sub(self.entry_writes.len());
@@ -174,7 +176,7 @@ impl Group {
         }
         match (deleting.failure, deleting.ticket) {
             (None, _) => self.delete_entries(),
-            // What is left stays; the group goes on where it was.
+            // The deletion failed: the group keeps its position and its remaining entries.
             (Some(failure), ticket) if self.entry_writes.is_empty() => {
                 self.deleting = None;
                 self.next = self.position;
@@ -184,7 +186,7 @@ impl Group {
         }
     }
 
-    /// The group is forgotten, or only its position is left of it.
+    /// Ends a group deletion. If deleting the position failed, only the position remains.
     pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
         self.deleting = None;
         self.ahead = Ranges::default();

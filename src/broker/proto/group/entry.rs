@@ -1,21 +1,22 @@
-//! What a group keeps in its shard's two logs: keys and values of records of the cache log's shape.
+//! The records that a group stores in its shard's cursor log and dead-letter log, as keys and values
+//! in the cache log's format.
 //!
-//! * The cursor log has one key a group, its name; the value is the position and the generation it
-//!   was written at, eight little-endian bytes each, then the cells that `progress` describes. A
-//!   delete forgets the group.
-//! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash,
-//!   the group's name. The value is one byte, 0 dead, 1 redriven, and the generation. A delete is an
-//!   entry that was discarded, or finished after a redrive.
+//! * The cursor log has one key for each group: its name. The value is the position and the generation
+//!   it was written at, eight little-endian bytes each, then the cells that `progress` describes. A
+//!   delete removes the group.
+//! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash, the
+//!   group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that
+//!   the entry was discarded, or finished after a redrive.
 //!
-//! No entry expires. Anything else is a fault of the log and refuses the shard's groups; a value
-//! without its generation is read as of the newest.
+//! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are
+//! then refused. A value without a generation is read as being of the newest.
 //!
-//! The generation matters after a failover of a stream that acknowledges at its leader: the new
-//! leader's log may end before what the old one handed out, and other records take those offsets.
-//! What was written of them at an older generation is not about them; see [`KnownEnds`]. Below the
-//! position and in a finished range every entry stands: nothing there is handed out any more, so
-//! without its entry a dead letter would be lost, and a copy that was caught up calls all it holds its
-//! leader's generation.
+//! The generation matters after a failover of a stream with `leader` consistency. The new leader's log
+//! may end before records that the old one delivered, and other records then take those offsets.
+//! Positions and entries from the older generation do not apply to them; see [`KnownEnds`]. Entries
+//! below the position or in a finished range are always kept: those records are never delivered again,
+//! so dropping an entry would lose a dead letter. Their generation is not reliable either, since a
+//! follower stores the records that it catches up on under its leader's generation.
 
 use std::sync::Arc;
 
@@ -33,12 +34,12 @@ pub(super) const POSITION_BYTES: usize = 16;
 const DEAD: u8 = 0;
 const REDRIVEN: u8 = 1;
 
-/// What the dead-letter log says of one offset of one group.
+/// The state of one offset of one group in the dead-letter log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DeadEntry {
-    /// Given up on, and listed.
+    /// The record is on the dead-letter list.
     Dead,
-    /// Owed again, whatever the position says.
+    /// The record is due for redelivery, even if the position has passed it.
     Redriven,
 }
 
@@ -78,18 +79,18 @@ impl DeadEntry {
     }
 }
 
-/// Where in a stream each generation began, oldest first: how far what was written at one of them
-/// can be about the records that are there now.
+/// The offset at which each generation of a stream began, oldest first. Group state that was written
+/// at one generation is valid only below the start of the next.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KnownEnds(Vec<(Generation, u64)>);
 
 impl KnownEnds {
-    /// Of the history of the stream's log.
+    /// Takes the generation history of the stream's log.
     pub fn of(starts: impl IntoIterator<Item = (Generation, u64)>) -> Self {
         Self(starts.into_iter().collect())
     }
 
-    /// One past the last offset that meant then what it means now.
+    /// The offset below which the log still holds the records that it had at `generation`.
     pub fn end_of(&self, generation: Generation) -> u64 {
         let later = self.0.iter().filter(|(at, _)| *at > generation);
         later.map(|(_, start)| *start).min().unwrap_or(u64::MAX)
@@ -138,9 +139,9 @@ pub fn of_position_value(value: &[u8]) -> Result<(u64, Generation), EntryFault> 
     Ok((u64::from_le_bytes(*position), generation))
 }
 
-/// What a group's logs say of it: the value of its cursor, and key and value of dead letters, those
-/// of other groups among them. `ends` tells what of it may not be about this stream any more: of the
-/// position what lies past such an end, of the entries those that are past the position as well.
+/// Restores a group from its cursor value and from dead-letter keys and values, which may include
+/// other groups'. `ends` caps the position at the end of its generation. An entry beyond the end of
+/// its generation is stale unless the group has already passed it.
 pub fn restore<'a>(
     group: &str,
     ends: &KnownEnds,
@@ -167,7 +168,7 @@ pub fn restore<'a>(
             false => restored.stale.push(offset),
         }
     }
-    // The letters come in the order of a hash map.
+    // The dead letters may arrive in any order.
     restored.entries.sort_unstable_by_key(|(offset, _)| *offset);
     restored.stale.sort_unstable();
     Ok(restored)
@@ -179,7 +180,7 @@ mod tests {
     use crate::proto::group::{Group, GroupAction, GroupLimits, GroupOp, GroupReply};
     use crate::proto::MonoTime;
 
-    /// The bytes are a promise to every later version and to every follower.
+    /// The byte layout is a stored format that every later version and every follower must read.
     #[test]
     fn entries_are_as_written_and_nothing_else_is_read() {
         let key = dead_key("a/b", 7);
@@ -226,9 +227,9 @@ mod tests {
         assert_eq!(DeadEntry::of_value(&[]), Err(EntryFault::State));
     }
 
-    /// Generation 2 began at 50 in a log that generation 1 had taken further elsewhere.
+    /// Generation 2 began at offset 50, although generation 1's leader had written further.
     #[test]
-    fn what_was_said_of_records_that_are_gone_is_not_said_of_those_in_their_place() {
+    fn progress_on_lost_records_does_not_apply_to_their_replacements() {
         let ends = KnownEnds::of([(Generation(1), 0), (Generation(2), 50), (Generation(4), 70)]);
         let restored = |position, generation| {
             let cursor = position_value(position, Generation(generation));
@@ -249,8 +250,9 @@ mod tests {
         assert_eq!(restored(90, 5).0, 90);
     }
 
-    /// A follower that was caught up at generation 1 has all records under that label. The position
-    /// of generation 1 is about them, and passed the letters of generation 0 because they are there.
+    /// A follower that caught up at generation 1 stores all records under that generation. The
+    /// position from generation 1 has passed dead letters of generation 0, which must therefore be
+    /// kept.
     #[test]
     fn a_letter_below_the_position_is_kept_whatever_the_copy_calls_its_records() {
         let ends = KnownEnds::of([(Generation(1), 0), (Generation(2), 9)]);
@@ -272,7 +274,7 @@ mod tests {
         assert_eq!(restored.entries, kept);
         assert_eq!(restored.stale, [4, 6]);
 
-        // What is past it goes before the position can pass its offset, and hides no record.
+        // Stale entries are deleted before the position can pass them, and are not listed.
         let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 9);
         for offset in [4, 6] {
             let entry = None;

@@ -1,4 +1,4 @@
-//! The state of a group, its inputs and its clock.
+//! The state of a consumer group, its inputs and its timers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,33 +12,33 @@ use super::{
 };
 use crate::proto::MonoTime;
 
-/// A record that was handed out or is owed, and is not finished.
+/// An unsettled record: delivered or due for redelivery, and not finished.
 #[derive(Debug, Clone)]
 pub(super) struct Delivery {
-    /// Times handed out; 0 for one that is owed again after a redrive or a rebuild.
+    /// How often the record was delivered; 0 after a redrive or a restore.
     pub attempts: u32,
     pub state: DeliveryState,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum DeliveryState {
-    /// Owed; in `ready`.
+    /// Due for redelivery; listed in `Group::ready`.
     Ready,
-    /// Owed from a time on; in `due`.
+    /// Due for redelivery at `until`; listed in `Group::due`.
     Delayed { until: MonoTime },
-    /// Held by a member; in `due`.
+    /// Claimed by a member until `until`; listed in `Group::due`.
     Claimed {
         until: MonoTime,
         member: Option<Member>,
     },
     /// Taken by the poll that is being read; its claim begins with the answer.
     Taken,
-    /// An entry about it is being written.
+    /// The record's dead-letter entry is being written or deleted.
     Writing,
 }
 
 impl Delivery {
-    /// Times a member was told of it: the delivery being read is not one of them yet.
+    /// How many deliveries reached a member, which excludes one whose poll is still being read.
     pub fn told(&self) -> u32 {
         match self.state {
             DeliveryState::Taken => self.attempts.saturating_sub(1),
@@ -66,14 +66,14 @@ pub(super) struct AfterGap {
 #[derive(Debug)]
 pub struct Group {
     pub(super) limits: GroupLimits,
-    /// Bounds of the shard's log as last told; the tail is what may be shown to readers.
+    /// The bounds of the shard's log as last reported; `tail` is the end of the readable records.
     pub(super) base: u64,
     pub(super) tail: u64,
     /// The position as last written or about to be written.
     pub(super) position: u64,
     /// The next offset that was never handed out.
     pub(super) next: u64,
-    /// Trimmed offsets just below `next` that nobody was told of.
+    /// How many offsets just below `next` were skipped without a member being told yet.
     pub(super) skipped: u64,
     pub(super) after_gap: Option<AfterGap>,
     /// Unsettled records at or past the position. What lies below `next` and is not here is finished.
@@ -85,7 +85,7 @@ pub struct Group {
     pub(super) dead: BTreeSet<u64>,
     /// Finished records at or past `next`, which only a restored group has.
     pub(super) ahead: Ranges,
-    /// Of unfinished records, those not handed out since the group was read from its logs included.
+    /// Failed deliveries of unfinished records, including counts restored from the log.
     pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
     pub(super) cursor: CursorWriter,
@@ -99,7 +99,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// The group as its logs say it is; a group nobody has heard of begins at the log's base.
+    /// Restores a group from its logs. A group without a stored position starts at the log's base.
     pub fn new(
         limits: GroupLimits,
         now: MonoTime,
@@ -110,7 +110,7 @@ impl Group {
         Self::resume(limits, now, restored, Progress::default(), base, tail)
     }
 
-    /// [`Self::new`] with what was stored behind the position.
+    /// As [`Self::new`], with the progress that was stored with the position.
     pub(crate) fn resume(
         limits: GroupLimits,
         now: MonoTime,
@@ -174,7 +174,7 @@ impl Group {
         self.run_polls(now);
     }
 
-    /// Something is asked of the group; the answer carries `ticket`.
+    /// Handles a request; its answer carries `ticket`.
     pub fn on_request(&mut self, now: MonoTime, ticket: u64, op: GroupOp) {
         self.last_asked = now;
         if self.deleting.is_some() {
@@ -221,7 +221,7 @@ impl Group {
     /// When [`Self::on_time`] has something to do.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let claims = self.due.first().map(|(at, _)| *at);
-        // While a poll is read the others wait for its end, whatever the time.
+        // While one poll's records are being read, the other polls do not time out.
         let is_reading = self.active.is_some() || self.deleting.is_some();
         let polls = self.polls.iter().filter(|_| !is_reading);
         let polls = polls.map(|poll| poll.until).min();
@@ -231,8 +231,8 @@ impl Group {
             .min()
     }
 
-    /// Whether the group may be forgotten: nobody asked for a while, no claim stands, and nothing is
-    /// pending.
+    /// Whether the group may be dropped from memory: it has had no recent request, and has no claims or pending
+    /// work.
     pub fn is_idle(&self, now: MonoTime) -> bool {
         now.since(self.last_asked) >= self.limits.idle
             && self.is_still()
@@ -240,7 +240,7 @@ impl Group {
             && self.describe().in_flight == 0
     }
 
-    /// Whether nothing of the group is on its way: no write, no read, no poll.
+    /// Whether no write, read or poll of the group is pending.
     pub fn is_still(&self) -> bool {
         self.polls.is_empty()
             && self.active.is_none()
@@ -249,7 +249,7 @@ impl Group {
             && self.deleting.is_none()
     }
 
-    /// Records the group keeps in memory, and polls: what its memory is made of.
+    /// How many records, ranges and polls the group holds, as a measure of its memory.
     pub fn held(&self) -> usize {
         self.unsettled() + self.dead.len() + self.ahead.iter().len() + self.polls.len()
     }
@@ -265,8 +265,8 @@ impl Group {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
 
-    /// The group goes away under everybody who waits: they are all told why. Nothing else may be
-    /// done with it afterwards.
+    /// Fails every waiting request with `why`. The group must not be used afterwards, except to poll those
+    /// answers.
     pub fn end(&mut self, why: GroupRefusal) {
         let mut tickets = self.poll_tickets();
         let writing = self.cursor.writing.take();
@@ -275,7 +275,7 @@ impl Group {
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
-        // One whose position is on its way already is among the waiters of the cursor.
+        // A deletion in its last step is already among the cursor's waiters.
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {
@@ -321,7 +321,7 @@ impl Group {
             (&delivery.state, &state),
             (DeliveryState::Taken, DeliveryState::Writing)
         ) {
-            // Its poll will not tell of it: that delivery does not count.
+            // The poll will not return this record, so the delivery does not count.
             delivery.attempts = delivery.attempts.saturating_sub(1);
         }
         let old = std::mem::replace(&mut delivery.state, state.clone());
@@ -385,9 +385,9 @@ impl Group {
         self.ready.insert(offset);
     }
 
-    /// Retention outranks the group: what it trimmed is skipped and the position moves past.
+    /// Skips the records that retention has trimmed, and moves the position past them.
     fn trim(&mut self, base: u64) {
-        // A group that is being forgotten has nothing to move.
+        // A group that is being deleted has no position to move.
         if base <= self.base || self.deleting.is_some() {
             return;
         }
@@ -402,7 +402,7 @@ impl Group {
         let redriven: Vec<u64> = self.redriven.range(..base).map(|(at, _)| *at).collect();
         for offset in redriven {
             self.drop_delivery(offset);
-            // What remains of it is its entry; nobody waits for that to go.
+            // Delete the trimmed record's dead-letter entry in the background.
             self.write_entry(offset, EntryWrite::Tidy);
         }
         self.failures = self.failures.split_off(&base);

@@ -1,25 +1,26 @@
-//! One consumer group of one stream shard: who has which record, and how far the group has come.
+//! One consumer group of one stream shard: which member has claimed which record, and the group's
+//! position.
 //!
-//! The members of a group share the records of a shard. A poll claims records; an ack finishes
-//! one; a nack, or a claim that lapses, owes it again; a record that was delivered too often is a
-//! dead letter. The group's *position* is the lowest offset not finished. It and the dead letters
-//! are in logs, as is the progress past the position; claims are in memory only and are rebuilt from
-//! those, which costs a delivery again and never a record.
+//! The members of a group share the records of a shard. A poll claims records and an ack finishes
+//! one. After a nack or an expired claim the record is *owed*: due for redelivery. A record that was
+//! delivered too often becomes a dead letter. The group's *position* is the lowest offset that is not
+//! finished. The position, the progress past it and the dead letters are stored in logs. Claims are
+//! kept only in memory, so losing them causes redeliveries but never loses a record.
 //!
-//! The machine is told the time, the bounds of the shard's log, requests, what reads brought and
-//! what became of writes; it says what to answer, read and write. It does neither itself.
+//! The state machine does no I/O. Its inputs are the time, the bounds of the shard's log, requests,
+//! and the results of reads and writes. Its outputs are answers, reads and writes.
 //!
 //! Invariants:
-//! * GRP-1: the position never passes a record that is not acked, dead-lettered or trimmed, and
-//!   never falls except by a seek.
-//! * GRP-2: a dead letter's entry is durable before the position passes it, and before anybody is
-//!   told of it.
-//! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record
-//!   are answered only when their record is durable.
+//! * GRP-1: the position never passes a record that is not acked, dead-lettered or trimmed, and never
+//!   falls except by a seek.
+//! * GRP-2: a dead letter's entry is durable before the position passes it, and before any client
+//!   learns of it.
+//! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record are
+//!   answered only when their record is durable.
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
-//! * GRP-5: memory is bounded by the limits: a finished record takes none, so a group costs what
-//!   its unsettled records, dead letters and waiting polls cost.
-//! * GRP-6: a range that is stored as finished holds only what the position may pass.
+//! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
+//!   take any; finished records do not.
+//! * GRP-6: a range that is stored as finished holds only records that the position may pass.
 
 mod admin;
 pub mod entry;
@@ -43,7 +44,7 @@ pub use machine::Group;
 /// The bounds of one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupLimits {
-    /// How long a claim stands when the poll does not say.
+    /// How long a claim lasts if the poll does not specify it.
     pub claim: Duration,
     /// The longest claim, delay or extension; longer ones are cut to it.
     pub longest_claim: Duration,
@@ -53,20 +54,20 @@ pub struct GroupLimits {
     pub longest_wait: Duration,
     /// Most records of one poll.
     pub poll_records: usize,
-    /// Payload bytes of one poll, the first record apart.
+    /// The most payload bytes of one poll; the first record may exceed it.
     pub poll_bytes: usize,
-    /// Reads made for one poll.
+    /// The most log reads for one poll.
     pub poll_reads: u32,
-    /// Records handed out or owed and not finished; past it nothing new is handed out.
+    /// The most records that are claimed or owed; at the limit no new record is delivered.
     pub unsettled: usize,
-    /// Dead letters kept; past it records that ought to become one stay unsettled.
+    /// The most dead letters; at the limit, records that should become one stay unsettled.
     pub dead_letters: usize,
-    /// Polls that wait at once.
+    /// The most polls that wait at once.
     pub waiting_polls: usize,
-    /// How long a group that nobody asks for stays in memory.
+    /// How long a group without requests stays in memory.
     pub idle: Duration,
-    /// How long after a failed write of its own accord the group tries again. Acks past the position
-    /// are written after a quarter of it.
+    /// The delay before a failed background write is retried. Acks past the position are written
+    /// after a quarter of it.
     pub write_retry: Duration,
 }
 
@@ -89,12 +90,12 @@ impl Default for GroupLimits {
     }
 }
 
-/// A member of a group, and where it speaks from.
+/// A member of a group, and its connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// Principal and consumer name.
     pub name: Arc<str>,
-    /// The connection; a claim of another one is an older one's.
+    /// The member's connection. Its claims with another value were made on an older connection.
     pub session: u64,
 }
 
@@ -104,14 +105,14 @@ pub struct Poll {
     pub max_records: usize,
     /// How long to wait for work; cut to the limit.
     pub wait: Duration,
-    /// How long the claims stand; `None` or zero is the group's own.
+    /// How long the claims last; `None` or zero means the group's default.
     pub visibility: Option<Duration>,
     pub member: Option<Member>,
-    /// Owes the member's claims from other connections again, first.
+    /// Before polling, release the member's claims from other connections for redelivery.
     pub reclaim: bool,
 }
 
-/// Where a seek goes, with the log's bounds already looked at.
+/// The target of a seek.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeekTo {
     Earliest,
@@ -119,7 +120,7 @@ pub enum SeekTo {
     Offset(u64),
 }
 
-/// What is asked of a group.
+/// A request to a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupOp {
     Poll(Poll),
@@ -129,7 +130,7 @@ pub enum GroupOp {
     Nack {
         offset: u64,
         delay: Duration,
-        /// The delivery meant; 0 is whichever stands.
+        /// The delivery count of the claim to release; 0 matches the current claim.
         attempts: u32,
     },
     Extend {
@@ -137,7 +138,7 @@ pub enum GroupOp {
         attempts: u32,
         by: Duration,
     },
-    /// Gives up on a record that was handed out.
+    /// Moves a delivered record to the dead-letter list.
     DeadLetter {
         offset: u64,
     },
@@ -161,28 +162,28 @@ pub enum GroupOp {
 pub struct Delivered {
     pub offset: u64,
     pub payload: Bytes,
-    /// Deliveries, this one included.
+    /// How often the record has been delivered, including this time.
     pub attempts: u32,
-    /// Offsets just below this one that were trimmed before the group came to them.
+    /// How many records just below this one were trimmed before the group reached them.
     pub skipped_before: u64,
-    /// When it was appended, in microseconds since 1970, and by whom; if the driver said.
+    /// The append time in microseconds since 1970, and the publisher, if the driver supplied them.
     pub time_us: Option<u64>,
     pub publisher: Option<String>,
 }
 
-/// Where a group stands.
+/// A group's position and counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupInfo {
     /// The durable position; `None` for a group that never moved.
     pub committed: Option<u64>,
     pub tail: u64,
     pub in_flight: u64,
-    /// Handed out before and waiting for another delivery.
+    /// How many records await redelivery.
     pub owed: u64,
     pub dead_letters: u64,
 }
 
-/// What a request came to.
+/// The result of a request to a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupReply {
     Records(Vec<Delivered>),
@@ -233,21 +234,22 @@ pub enum GroupAction {
     },
     /// Read records of the shard's log; at least one if there is any. One read at a time.
     Read { from: u64, max_bytes: usize },
-    /// Write the position to the cursor log; `None` deletes it. One write at a time.
+    /// Write the position to the cursor log; `None` deletes it. At most one such write is in flight.
     WriteCursor { position: Option<u64> },
-    /// Write an entry to the dead-letter log; `None` deletes it. One write an offset at a time.
+    /// Write an entry to the dead-letter log; `None` deletes it. At most one write for each offset is
+    /// in flight.
     WriteEntry {
         offset: u64,
         entry: Option<DeadEntry>,
     },
 }
 
-/// What a group's logs say of it.
+/// A group's state as read from its logs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
     pub position: Option<u64>,
     pub entries: Vec<(u64, DeadEntry)>,
-    /// Entries past the position that may be about records which are gone: they do not count, and the
-    /// group has them deleted, so that they never come to lie below it.
+    /// Dead-letter entries past the position that may refer to records lost in a failover. They are
+    /// ignored, and deleted before the position can pass them and make them valid.
     pub stale: Vec<u64>,
 }

@@ -13,9 +13,9 @@ use crate::proto::MonoTime;
 
 /// Bytes of one read of a poll.
 const READ_BYTES: usize = 1 << 20;
-/// What a record takes of the room for an answer besides its payload.
+/// The bytes that a record takes in an answer, beyond its payload.
 const RECORD_ROOM_BYTES: usize = 128;
-/// The same of an offset in a list of dead letters.
+/// The bytes that one offset takes in a list of dead letters.
 const OFFSET_ROOM_BYTES: usize = 16;
 
 /// A poll that waits for work, or for its turn.
@@ -37,9 +37,9 @@ pub(super) struct ActivePoll {
     taken: Vec<Delivered>,
     bytes: usize,
     reads: u32,
-    /// Where the read on its way begins.
+    /// The first offset of the read in flight.
     from: u64,
-    /// Nobody waits for it any more: what it claims is given back.
+    /// The poll was cancelled, so the records that it takes are released again.
     is_cancelled: bool,
 }
 
@@ -65,8 +65,8 @@ impl Group {
             .for_each(|it| it.room = room);
     }
 
-    /// The room for all that a poll could take, if its first read has brought more than it has room for. A poll that
-    /// has made room before takes what fits.
+    /// `NeedsRoom` with the estimated size of a full answer, if the poll's first read does not fit its reserved
+    /// room. A poll that already reserved more than usual takes what fits.
     fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
@@ -107,7 +107,7 @@ impl Group {
         });
     }
 
-    /// Nobody waits for this poll any more. Not answered.
+    /// Cancels a poll, which then gets no answer.
     pub fn cancel(&mut self, ticket: u64) {
         self.polls.retain(|poll| poll.ticket != ticket);
         if let Some(active) = &mut self.active {
@@ -115,14 +115,14 @@ impl Group {
         }
     }
 
-    /// Answers every poll that waits with what there is: nothing.
+    /// Answers every waiting poll with no records.
     pub fn end_waits(&mut self) {
         for poll in std::mem::take(&mut self.polls) {
             self.answer(poll.ticket, Ok(GroupReply::Records(Vec::new())));
         }
     }
 
-    /// Takes out everybody who waits for records.
+    /// Removes all polls and returns the tickets that still need an answer.
     pub(super) fn poll_tickets(&mut self) -> Vec<u64> {
         let waiting = std::mem::take(&mut self.polls);
         let active = self.active.take().filter(|active| !active.is_cancelled);
@@ -131,7 +131,7 @@ impl Group {
         waiting.chain(active).collect()
     }
 
-    /// The member's claims from other connections are owed again.
+    /// Releases the member's claims from other connections for redelivery.
     fn reclaim(&mut self, now: MonoTime, by: &Member) {
         let claims = self.open.iter().chain(&self.redriven);
         let theirs: Vec<u64> = claims
@@ -190,7 +190,7 @@ impl Group {
         }
     }
 
-    /// The next offset that may be handed out: what is owed before what is new.
+    /// The next offset to deliver; redeliveries come before new records.
     fn next_work(&mut self) -> Option<u64> {
         if let Some(offset) = self.ready.first().filter(|at| **at < self.tail) {
             return Some(*offset);
@@ -199,7 +199,7 @@ impl Group {
         (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
     }
 
-    /// New records that were dealt with before the group was rebuilt are passed over.
+    /// Advances `next` past the records that were finished or dead-lettered before the group was restored.
     fn pass_finished(&mut self) {
         let before = self.next;
         while self.next < self.tail {
@@ -233,7 +233,7 @@ impl Group {
         };
         active.reads += 1;
         active.from = from;
-        // One byte asks for one record.
+        // A read returns at least one record, so a limit of one byte reads exactly one.
         let max_bytes = match is_run && active.poll.max_records - active.taken.len() > 1 {
             true => READ_BYTES,
             false => 1,
@@ -242,7 +242,7 @@ impl Group {
             .push_back(GroupAction::Read { from, max_bytes });
     }
 
-    /// What a read brought: records from `first_offset` on.
+    /// Completes a [`GroupAction::Read`] with the records from `first_offset` on.
     pub fn on_records(&mut self, now: MonoTime, first_offset: u64, records: Vec<Bytes>) {
         self.on_labelled(now, first_offset, records, std::iter::empty());
     }
@@ -270,7 +270,7 @@ impl Group {
                 continue;
             }
             if offset == self.next && label.is_some_and(|it| it.is_copy()) {
-                // A copy of state is no event. A poll reads on until it has found one.
+                // A copy record of the stream's state is not an event, so the poll reads on until it finds one.
                 (self.next, self.skipped) = (offset + 1, self.skipped + 1);
                 if active.taken.is_empty() {
                     active.reads = 0;
@@ -297,7 +297,7 @@ impl Group {
             || active.reads >= self.limits.poll_reads;
         let did_take = active.taken.len() > before;
         match self.next_work() {
-            // A place that was read and brought nothing is not read again.
+            // An offset whose read yielded no record is not read again.
             Some(from) if !is_full && !active.is_cancelled && (did_take || from != active.from) => {
                 self.active = Some(active);
                 self.read_on(from);
@@ -355,11 +355,11 @@ impl Group {
                 self.give_back(record.offset);
             }
         } else if records.is_empty() && poll.until > now {
-            // Nothing to take: it waits on, still the first.
+            // No record is available, so the poll keeps waiting at the front of the queue.
             if self.next_work().is_none() {
                 return self.polls.push_front(poll);
             }
-            // The log says there is a record and does not bring it.
+            // The log's bounds promise a record that the read did not return.
             self.answer(poll.ticket, Err(GroupRefusal::ReadFailed));
         } else {
             for record in &mut records {
@@ -420,7 +420,7 @@ impl Group {
             .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Taken))
     }
 
-    /// Takes a delivery back that nobody was told of.
+    /// Undoes a delivery that never reached a member.
     fn give_back(&mut self, offset: u64) {
         if let Some(delivery) = self.delivery_mut(offset) {
             delivery.attempts -= 1;

@@ -1,8 +1,8 @@
-//! What a group stores behind its position: counts of failed deliveries, the records it has finished out of
-//! order, and how many trimmed records it has still to report.
+//! The progress that a group stores with its position: counts of failed deliveries, the records finished out
+//! of order, and how many trimmed records it has yet to report.
 //!
-//! All of it goes with every write of the position, so a seek replaces it in one step, and by itself shortly
-//! after it changed. Nobody waits for it: a crash costs a record another delivery.
+//! Progress is part of every write of the position, so a seek replaces it atomically. It is also written
+//! shortly after it changes. No request waits for it: losing it in a crash only causes redeliveries.
 //!
 //! The value is a row of 12-byte cells. A count is an offset and a number. The rest is a byte string, four
 //! bytes in each cell whose offset is [`NO_OFFSET`]. Releases that know only counts drop such cells when they
@@ -36,7 +36,8 @@ pub(crate) type Failures = BTreeMap<u64, u32>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub failures: Failures,
-    /// At or past the position. Each gap is an unsettled record, so their limit bounds the ranges.
+    /// Finished records at or past the position. Each gap is an unsettled record, so their limit bounds the
+    /// number of ranges.
     pub finished: Ranges,
     /// Records just below the position that were trimmed before the group came to them.
     pub skipped: u64,
@@ -130,7 +131,7 @@ impl Group {
         }
     }
 
-    /// Writes what has changed without further delay, because the group is about to end here.
+    /// Writes unsaved progress at once, because this broker is about to stop serving the group.
     pub(crate) fn save(&mut self) {
         // A full disk is a reason for a hand-over, and must not keep it busy with failing writes.
         if !self.cursor.has_failed {

@@ -6,7 +6,7 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
 /// How long a client is asked to wait for room.
 const ROOM_WAIT_MS: u64 = 500;
-/// How long a client is asked to wait for a write that is on its way.
+/// How long a client is asked to wait for a write in flight.
 const BUSY_WAIT_MS: u64 = 50;
 
 impl GroupRefusal {

@@ -1,4 +1,5 @@
-//! Finishing records: acks, nacks, lapsed claims, dead letters, and the position's way to its log.
+//! Finishes records (acks, nacks, expired claims, dead letters), and writes the group's position to
+//! its log.
 
 use std::time::Duration;
 
@@ -9,14 +10,14 @@ use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
 use crate::proto::cache::CacheFailure;
 use crate::proto::MonoTime;
 
-/// An entry on its way to the dead-letter log.
+/// A write to the dead-letter log that is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryWrite {
     /// The record becomes a dead letter; `waiter` asked for it.
     Bury {
         waiter: Option<u64>,
     },
-    /// A redriven record was acked: its entry goes.
+    /// Deletes the entry of a redriven record that was acked.
     Finish {
         waiter: u64,
     },
@@ -26,9 +27,9 @@ pub(super) enum EntryWrite {
     Discard {
         waiter: u64,
     },
-    /// The entry of a record that was trimmed, or was another one, goes.
+    /// Deletes the entry of a record that was trimmed, or lost in a failover.
     Tidy,
-    /// The entry of a group that is deleted goes.
+    /// Deletes an entry of a group that is being deleted.
     Delete,
 }
 
@@ -43,7 +44,7 @@ impl EntryWrite {
 }
 
 impl EntryWrite {
-    /// Who waits for it.
+    /// The ticket of the request that waits for this write.
     pub fn waiter(self) -> Option<u64> {
         match self {
             Self::Bury { waiter } => waiter,
@@ -55,7 +56,7 @@ impl EntryWrite {
     }
 }
 
-/// A position on its way to the cursor log, and who waits for it.
+/// A write of the position that is in flight, and the requests that wait for it.
 #[derive(Debug)]
 pub(super) struct CursorWrite {
     /// `None` forgets the group.
@@ -64,7 +65,8 @@ pub(super) struct CursorWrite {
     pub waiters: Vec<(u64, AfterWrite)>,
 }
 
-/// The position's way to the cursor log: one write at a time, what comes meanwhile goes with the next.
+/// Writes the position to the cursor log, one write at a time. Changes made meanwhile go into the next
+/// write.
 #[derive(Debug)]
 pub(super) struct CursorWriter {
     /// The durable position.
@@ -77,7 +79,7 @@ pub(super) struct CursorWriter {
     pub writing: Option<CursorWrite>,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
-    /// What is stored behind the position changed since the last write began.
+    /// The progress stored with the position has changed since the last write began.
     pub has_progress: bool,
     /// Who waits for the next write.
     pub waiting: Vec<(u64, AfterWrite)>,
@@ -136,10 +138,10 @@ impl Group {
         }
         let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
         if is_durable || offset >= self.position || offset < self.base {
-            // Finished for good, or out of order: then it is stored with the next write.
+            // The ack is already durable, or was out of order and is stored with the next write.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
-        // Its position is on its way, or its write failed.
+        // The position has passed the record, but its write is in flight or has failed.
         self.cursor.waiting.push((ticket, AfterWrite::Settled));
         self.cursor.is_dirty = true;
         self.write_cursor();
@@ -173,7 +175,7 @@ impl Group {
         attempts: u32,
         by: Duration,
     ) {
-        // A delivery that is meant by its number only; 0 is none.
+        // An extension must name its delivery, so 0 is not a wildcard here.
         if let Err(refusal) = self.check_claim(offset, attempts.max(1)) {
             return self.answer(ticket, Err(refusal));
         }
@@ -194,7 +196,8 @@ impl Group {
         self.bury(now, offset, Some(ticket));
     }
 
-    /// Whether the record was handed out and is not finished, in the delivery meant.
+    /// Checks that the record was delivered and is not finished. A nonzero `attempts` must match the
+    /// current claim.
     fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
         if self.is_past_tail(offset) {
             return Err(GroupRefusal::PastTail);
@@ -220,7 +223,7 @@ impl Group {
         }
     }
 
-    /// Claims whose time is up are owed again, delays that are over end.
+    /// Releases the expired claims and delays for redelivery.
     pub(super) fn lapse(&mut self, now: MonoTime) {
         while let Some(&(at, offset)) = self.due.first() {
             if at > now {
@@ -230,7 +233,8 @@ impl Group {
         }
     }
 
-    /// The delivery came to nothing: another one, or none any more.
+    /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered if its
+    /// attempts are used up.
     pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration) {
         let is_spent = self
             .delivery(offset)
@@ -251,19 +255,20 @@ impl Group {
     /// Starts to make a dead letter of a record.
     fn bury(&mut self, now: MonoTime, offset: u64, waiter: Option<u64>) {
         let buried = self.entry_writes.values();
-        let on_its_way = buried
+        let in_flight = buried
             .filter(|write| matches!(write, EntryWrite::Bury { .. }))
             .count();
-        let is_full = self.dead.len() + on_its_way >= self.limits.dead_letters;
+        let is_full = self.dead.len() + in_flight >= self.limits.dead_letters;
         if is_full || self.entry_writes.contains_key(&offset) {
             let refusal = match is_full {
                 true => GroupRefusal::DeadLettersFull,
                 false => GroupRefusal::Busy,
             };
             match waiter {
-                // The claim stands.
+                // The member keeps its claim.
                 Some(ticket) => self.answer(ticket, Err(refusal)),
-                // Stays unsettled and is tried again: no record is given up without its entry.
+                // Retry later: the position must not pass a record whose dead-letter entry is not
+                // stored.
                 None => self.put_off(now, offset),
             }
             return;
@@ -287,7 +292,7 @@ impl Group {
             .push_back(GroupAction::WriteEntry { offset, entry });
     }
 
-    /// What became of the write of an entry.
+    /// Completes a [`GroupAction::WriteEntry`].
     pub fn on_entry_written(
         &mut self,
         now: MonoTime,
@@ -318,7 +323,7 @@ impl Group {
                 self.answer(waiter, Ok(GroupReply::Settled));
             }
             (EntryWrite::Finish { waiter }, Err(failure)) => {
-                // Handed out once more, unless that was the last time.
+                // The ack was not stored, so the record is redelivered or dead-lettered again.
                 self.owe_again(now, offset, Duration::ZERO);
                 self.answer(waiter, Err(GroupRefusal::Log(failure)));
             }
@@ -347,7 +352,7 @@ impl Group {
         self.run_polls(now);
     }
 
-    /// Moves the position to the lowest record that is not finished, and on its way to the log.
+    /// Moves the position to the lowest unfinished record, and starts writing it.
     pub(super) fn advance(&mut self) {
         let lowest = self.lowest_open();
         if lowest > self.position {
@@ -357,8 +362,8 @@ impl Group {
         self.write_cursor();
     }
 
-    /// Writes the position if it moved and no write is on its way. What is durable already is not
-    /// written again.
+    /// Writes the position if it changed and no write is in flight. A value that is already durable is
+    /// not written again.
     pub(super) fn write_cursor(&mut self) {
         if self.cursor.writing.is_some() || !self.cursor.is_dirty {
             return;
@@ -392,7 +397,7 @@ impl Group {
             .push_back(GroupAction::WriteCursor { position });
     }
 
-    /// What became of the write of the position.
+    /// Completes a [`GroupAction::WriteCursor`].
     pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), CacheFailure>) {
         let Some(CursorWrite {
             position,
@@ -429,7 +434,8 @@ impl Group {
         if self.deleting.is_some() {
             self.on_deleted_cursor(result);
         }
-        // Whoever asked meanwhile waits for a write of their own; a failed one rests first.
+        // After a failure the next write waits for the retry delay, unless requests are waiting for
+        // it.
         if result.is_ok() || !self.cursor.waiting.is_empty() {
             self.write_cursor();
         }

@@ -153,7 +153,7 @@ impl DiallerHandshake {
         }
     }
 
-    /// When [`Self::on_time`] has something to say.
+    /// When the handshake times out.
     pub fn deadline(&self) -> Option<MonoTime> {
         match self.state {
             State::AwaitingHelloOk { deadline } => Some(deadline),

@@ -160,7 +160,7 @@ impl ListenerHandshake {
         self.dropped_answers
     }
 
-    /// When [`Self::on_time`] has something to say.
+    /// When the handshake times out.
     pub fn deadline(&self) -> Option<MonoTime> {
         match self.state {
             State::Waiting { deadline } => Some(deadline),

@@ -1,4 +1,4 @@
-//! The greeting of an internal connection: Hello, answered by HelloOk.
+//! The handshake (*greeting*) of a connection between brokers: Hello, answered by HelloOk.
 //!
 //! [`ListenerHandshake`] is the accepting side, [`DiallerHandshake`] the dialling side. Neither
 //! carries requests; both decide whether requests may flow at all.

@@ -1,20 +1,25 @@
-//! What a broker answers before it touches a log.
+//! The ownership checks that a broker makes before it touches a log.
 //!
-//! Three questions, each with a fixed order of checks: may this forward be applied here
-//! ([`admit_forward`]); where does a client's request go ([`route_local`]); may this replicate
-//! message be looked at ([`check_replication`]). Nothing here parses, verifies a token or writes.
+//! There are three, each with a fixed order: whether a forwarded request may be applied here
+//! ([`admit_forward`]), where a client's request goes ([`route_local`]), and whether a replication
+//! message is accepted ([`check_replication`]). Nothing here parses, verifies a token or writes.
 //!
 //! Invariants:
-//! * OWN-1: `Serve` only at equal generation, as owner, ready, with an allowing credential.
-//! * OWN-2: the credential is looked at last, and only if everything before it passed: who owns a
-//!   shard is told to any greeted peer, and a verification is not spent on a misrouted request.
-//! * OWN-3: a broker never forwards for a peer.
+//! * OWN-1: a forward is served only by the owner, at the same generation, when the shard is ready and
+//!   the credential allows it.
+//! * OWN-2: the credential is checked last. Any peer that completed the handshake may learn who owns a
+//!   shard, and no verification is spent on a misrouted request.
+//! * OWN-3: a broker never forwards a request that a peer forwarded to it.
 
 use crate::ids::{Generation, NodeId};
 
 use super::outcome::{PeerCode, RetryClass, Target};
 
-/// Who leads a shard, as this broker's view has it.
+/// The error detail by which a forwarding broker distinguishes an invalid or expired token from one that
+/// lacks a permission.
+pub(crate) const INVALID_CREDENTIAL: &str = "credential does not verify";
+
+/// Who leads a shard according to this broker's catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner<'a> {
     Me,
@@ -33,7 +38,7 @@ pub enum Serving {
     Opening,
     /// The shard is being handed over: its write fence is closed.
     Fenced,
-    /// This broker may no longer lead as far as it can prove.
+    /// The lease has expired, so this broker cannot prove that it still leads.
     LeaseLapsed,
     /// A flush failed earlier; final until a restart.
     StorageFailed,
@@ -44,7 +49,7 @@ pub enum Serving {
 pub struct ShardView<'a> {
     pub owner: Owner<'a>,
     pub generation: Generation,
-    /// Looked at only when the owner is this broker.
+    /// Meaningful only when the owner is this broker.
     pub serving: Serving,
 }
 
@@ -56,15 +61,15 @@ pub enum Load {
     Shedding,
 }
 
-/// What came of checking the client's credential.
+/// The result of checking the client's credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CredentialVerdict {
     Allowed,
-    /// A legacy kind, which carries none.
+    /// The request is of a legacy message kind, which carries no credential.
     Missing,
-    /// It does not verify: wrong key, expired, wrong tenant.
+    /// The token does not verify: wrong key, expired, wrong tenant.
     Invalid,
-    /// It verifies but does not allow this action here.
+    /// The token verifies but does not allow this action here.
     NotAllowed,
 }
 
@@ -124,7 +129,7 @@ pub fn admit_forward(
     match check_credential() {
         CredentialVerdict::Allowed => ForwardAdmission::Serve,
         CredentialVerdict::Missing => refuse(PeerCode::Unauthorized, "credential missing"),
-        CredentialVerdict::Invalid => refuse(PeerCode::Unauthorized, "credential does not verify"),
+        CredentialVerdict::Invalid => refuse(PeerCode::Unauthorized, INVALID_CREDENTIAL),
         CredentialVerdict::NotAllowed => {
             refuse(PeerCode::Unauthorized, "credential does not allow this")
         }
@@ -145,7 +150,7 @@ fn serving_refusal(serving: Serving) -> Option<(PeerCode, &'static str)> {
     }
 }
 
-/// The names of a forward are checked above the codec: empty ones are malformed.
+/// Rejects a forwarded request with an empty name as malformed, which the codec does not check.
 pub fn names_are_complete(tenant: &str, namespace: &str, name: &str) -> Result<(), &'static str> {
     match (tenant.is_empty(), namespace.is_empty(), name.is_empty()) {
         (true, _, _) => Err("tenant is empty"),
@@ -155,18 +160,18 @@ pub fn names_are_complete(tenant: &str, namespace: &str, name: &str) -> Result<(
     }
 }
 
-/// Why a client's request goes nowhere; surely nothing was applied.
+/// Why a client's request cannot be routed. It was certainly not applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RouteRefusal {
     /// Unknown tenant, namespace, stream or cache.
     NotFound,
     /// The shard has no owner.
     NotAssigned,
-    /// This broker owns it and cannot serve it now.
+    /// This broker owns the shard but cannot serve it now.
     NotServing(Serving),
     /// A bounded queue is full.
     Shedding,
-    /// The token does not allow it.
+    /// The token does not allow the request.
     Forbidden,
 }
 
@@ -236,12 +241,12 @@ pub struct ReplicaSetView<'a> {
     pub replicas: &'a [NodeId],
 }
 
-/// Checks of a replicate message that come after decoding and before its checksum: generation,
-/// then membership. They change nothing on disk or in memory.
+/// Checks a replication message's generation, then membership. It runs after decoding and before the
+/// checksum, and changes nothing.
 ///
-/// `accepted` is the newest generation this broker has ever accepted for the log, from disk.
-/// Generation comes before membership so that a new member whose view lags says "retry shortly"
-/// rather than "never", and an out-of-date leader is told to stop even by a broker that left.
+/// `accepted` is the newest generation that this broker has persisted for the log. The generation is
+/// checked first so that a new member with a stale catalog answers with a retryable error, and so that
+/// even a broker that left the replica set fences an outdated leader.
 pub fn check_replication(
     me: &NodeId,
     sender: &str,

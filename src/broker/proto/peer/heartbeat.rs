@@ -29,7 +29,7 @@ impl Heartbeat {
         self.missed >= PINGS_TO_SILENCE
     }
 
-    /// Once in each period of silence.
+    /// True once every [`PINGS_TO_SILENCE`] missed pings while the peer is silent.
     pub fn is_redial_due(&self) -> bool {
         self.is_silent() && self.missed.is_multiple_of(PINGS_TO_SILENCE)
     }

@@ -106,7 +106,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         &self.peer
     }
 
-    /// Where the link stands.
+    /// The link's state.
     pub fn phase(&self) -> LinkPhase {
         match self.state {
             State::Idle => LinkPhase::Idle,
@@ -346,7 +346,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The driver gave up on a request before one byte of it was written.
+    /// The driver abandoned a request before writing any byte of it.
     pub fn on_unwritten(
         &mut self,
         epoch: ConnectionEpoch,

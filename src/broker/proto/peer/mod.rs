@@ -1,4 +1,4 @@
-//! One core's link to one peer: when to dial, what may be sent now, what became of the rest.
+//! One core's link to one peer: when to dial, which requests may be sent, and the outcome of each.
 //!
 //! [`PeerLink`] decides; the driver owns the QUIC connection, encodes, and reports back. A link
 //! has at most one connection, and each core keeps its own link, so an answer comes back to the
@@ -99,7 +99,7 @@ pub enum Answer<R> {
 }
 
 impl<R> Answer<R> {
-    /// The shape to hold against the request's family.
+    /// The answer's shape, to check against the request's family.
     pub fn shape(&self) -> AnswerShape {
         match self {
             Self::HelloOk { .. } => AnswerShape::HelloOk,
@@ -182,7 +182,7 @@ pub enum LinkReport {
     },
 }
 
-/// Where a link stands, for status reports.
+/// A link's state, for status reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LinkPhase {
     Idle,

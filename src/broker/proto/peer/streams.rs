@@ -7,18 +7,33 @@
 
 use std::ops::Range;
 
+use crate::proto::shares::Tenant;
+
 /// Streams a connection can have at most.
 pub const MAX_STREAMS: usize = 8;
 
-/// Streams of a connection with the one kept for replication.
-pub const ALL_STREAMS: usize = MAX_STREAMS + 1;
-/// The stream kept for what is shipped to followers: nothing else is placed on it, so that neither
-/// waits behind the other.
+/// Streams of a connection that are kept for replication.
+const REPLICATION_STREAMS: usize = 8;
+
+/// Streams of a connection, with those kept for replication.
+pub const ALL_STREAMS: usize = MAX_STREAMS + REPLICATION_STREAMS;
+/// The first stream kept for replication. No forward is placed on those, so that neither waits behind the other.
 pub const REPLICATION_SLOT: StreamSlot = StreamSlot(MAX_STREAMS as u8);
 
 /// One of a connection's streams; 0 is the one that greets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamSlot(pub u8);
+
+impl StreamSlot {
+    /// The stream for a tenant's replication. It never changes, so the batches of a log stay in order.
+    pub(crate) fn of_replication(Tenant(number): Tenant) -> Self {
+        Self(REPLICATION_SLOT.0 + (number.saturating_sub(1) % REPLICATION_STREAMS) as u8)
+    }
+
+    fn is_for_replication(self) -> bool {
+        (MAX_STREAMS..ALL_STREAMS).contains(&usize::from(self.0))
+    }
+}
 
 /// Unanswered bytes on each stream.
 #[derive(Debug, Clone)]
@@ -41,7 +56,7 @@ impl Streams {
     /// Chooses a stream and adds the request to it.
     pub fn place(&mut self, bytes: u32, pin: Option<StreamSlot>) -> StreamSlot {
         let slot = match pin {
-            Some(pin) if usize::from(pin.0) < self.count || pin == REPLICATION_SLOT => pin,
+            Some(pin) if usize::from(pin.0) < self.count || pin.is_for_replication() => pin,
             Some(_) | None => self.least_loaded(bytes),
         };
         self.unanswered_bytes[usize::from(slot.0)] += u64::from(bytes);
@@ -86,6 +101,17 @@ impl Streams {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenants_replicate_on_different_streams() {
+        let mut streams = Streams::new(2, 1000);
+        let mut place = |it| {
+            streams
+                .place(1, Some(StreamSlot::of_replication(Tenant(it))))
+                .0
+        };
+        assert_eq!([1, 2, 8, 9, 1].map(&mut place), [8, 9, 15, 8, 8]);
+    }
 
     #[test]
     fn small_requests_never_queue_behind_large_ones() {

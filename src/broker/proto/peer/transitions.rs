@@ -120,7 +120,8 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.note_refusal(now, &sent, error.code);
                 SendResult::Error(error)
             }
-            // No family a request can have allows it; the table has said so already.
+            // Cannot happen: no request's family allows `HelloOk`, so the in-flight table has
+            // rejected it.
             Answer::HelloOk { .. } => SendResult::Unknown(UnknownCause::ProtocolViolation),
         };
         self.done(sent.token, sent.kind, result);
@@ -135,10 +136,9 @@ impl<T: Copy, R> PeerLink<T, R> {
             PeerCode::UnsupportedKind => {
                 self.legacy_only |= is_forward && sent.kind == ForwardKind::Authorized;
             }
-            // A records batch may be damaged on its way and is sent again on this connection; a
-            // put or an add is answered so for its value (a sum out of range), which a client
-            // chooses and must not cost the link. Anything else unreadable means that the two
-            // sides disagree about a layout.
+            // Keep the link: a replicated batch may have been damaged in transit and is resent, and
+            // a client can provoke `Malformed` with the value of a put or an add. For any other
+            // request it means that the two brokers disagree about a message layout.
             PeerCode::Malformed
                 if matches!(sent.family, Family::ReplicateRecords | Family::Cache) => {}
             PeerCode::Malformed => {

@@ -1,4 +1,5 @@
-//! Requests and answers of replication as frames, for the broker and the simulator alike.
+//! Converts replication requests and answers to and from wire frames, for the broker and the
+//! simulator.
 
 use bytes::{Bytes, BytesMut};
 
@@ -13,7 +14,7 @@ use crate::wire::internal::{
     MarkedRecords, Message, Rebuild, Records, ReplicaLog, ShardRef,
 };
 
-/// A leader's request with the names it travels under.
+/// A leader's request, with the correlation id, shard and log that its frame carries.
 #[derive(Debug)]
 pub(crate) struct RequestFrame {
     pub correlation: CorrelationId,
@@ -58,7 +59,7 @@ impl RequestFrame {
         Self::new(m.correlation, m.shard, m.log, body)
     }
 
-    /// `None` for what is no leader's request.
+    /// `None` if the message is not a replication request.
     pub fn of_extension(extension: Extension) -> Option<Self> {
         Some(match extension {
             Extension::Records(m) => Self::of_records(m.records, m.commit),
@@ -160,8 +161,8 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    /// Extensions count as records, whose `Malformed` leaves the link open: some peers say that
-    /// of every kind they do not know.
+    /// The request's family. Extensions count as records, where a `Malformed` answer leaves the
+    /// link open: some peers give that answer to every kind they do not know.
     pub(crate) fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,
@@ -210,7 +211,8 @@ impl Answered {
                 expected: error.expected_offset.0,
             },
             SendResult::NotSent(_) => Self::NotSent,
-            // No other answer is of this request's family; the link has seen to that.
+            // The link passes on only answers of the request's family, so these replies cannot
+            // occur.
             SendResult::Ok(
                 PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
             )

@@ -1,14 +1,14 @@
 //! The generation history of a log: which leader's generation its records were appended under.
 //!
-//! Pure values and the upkeep rules; storage keeps the same list on disk and applies the same rules to
-//! the same events. A lost or shortened history costs automatic repair, never correctness.
+//! Storage keeps the same list on disk and updates it by the same rules. If a history is lost or
+//! shortened, a divergence may not be repaired automatically, but correctness is unaffected.
 //!
 //! Invariant HIST-1: entries ascend strictly in generation and weakly in start; no start exceeds the tail
 //! of the log they belong to.
 
 use crate::ids::{Generation, NodeId};
 
-/// Entries kept; the oldest go first.
+/// The most entries kept; the oldest are dropped first.
 pub const MAX_HISTORY_ENTRIES: usize = 1024;
 
 /// Records from `start` up to the next entry's start were appended under `generation`.
@@ -29,8 +29,8 @@ pub struct Newest {
     pub generation: Generation,
     /// Where its records start.
     pub start: u64,
-    /// Where the run of one leader that it belongs to starts: nobody compared anything at the boundaries
-    /// inside a run. Never above `start`.
+    /// Where the run of consecutive entries with the same leader starts; never above `start`. Logs are
+    /// not compared at the generation boundaries inside a run.
     pub run_start: u64,
 }
 
@@ -63,7 +63,7 @@ impl History {
         &self.entries
     }
 
-    /// Whether nothing is known.
+    /// Whether the history has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -73,7 +73,8 @@ impl History {
         self.entries.last()
     }
 
-    /// `generation` begins at the log's tail: what began at or past it left no records and goes.
+    /// Records that `generation` begins at `tail`. Entries that start at or past `tail` have no records
+    /// and are dropped.
     ///
     /// A generation that does not exceed the newest entry's is not recorded twice.
     pub fn begin(&mut self, generation: Generation, tail: u64, leader: NodeId) {
@@ -92,18 +93,18 @@ impl History {
         self.forget_oldest();
     }
 
-    /// The log was cut back to `tail`.
+    /// The log was truncated to `tail`.
     pub fn truncate(&mut self, tail: u64) {
         let kept = self.entries.partition_point(|entry| entry.start < tail);
         self.entries.truncate(kept);
     }
 
-    /// The log was placed or discarded.
+    /// The log was bootstrapped or rebuilt.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
 
-    /// The log's base rose to `base`: an entry none of whose records are left goes.
+    /// The log's base rose to `base`: drops the entries that have no records left, except the newest.
     pub fn raise_base(&mut self, base: u64) {
         let gone = self
             .entries
@@ -170,7 +171,7 @@ mod tests {
         begin(&mut h, 1, 0, "a");
         begin(&mut h, 2, 10, "b");
         assert_eq!(h, history(&[(1, 0, "a"), (2, 10, "b")]));
-        // First record under 4 at 10: what began at or past it goes.
+        // Generation 4 begins at 10, which drops the entry that starts there.
         begin(&mut h, 4, 10, "c");
         assert_eq!(h, history(&[(1, 0, "a"), (4, 10, "c")]));
         begin(&mut h, 4, 12, "c");
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn an_idle_generation_is_not_the_newest_with_records() {
-        // Worked example 9: node a led 2 and 3, and wrote nothing in 3.
+        // Node a led generations 2 and 3, and wrote nothing in 3.
         let h = history(&[(1, 0, "x"), (2, 10, "a"), (3, 15, "a")]);
         assert_eq!(newest(&h, 15), Some((2, 10, 10)));
         assert_eq!(newest(&h, 16), Some((3, 15, 10)), "one run of one leader");

@@ -1,17 +1,18 @@
-//! Copies of a shard's logs on other brokers: what leaders and followers decide.
+//! Replication of a shard's logs: the decisions of leaders and followers.
 //!
-//! A shard has several logs ([`ReplicaLogKey`]); each is copied on its own, with the leader's offsets.
-//! The machines here take requests, answers, completions of disk work and the time, and return what
-//! must be done. The broker's driver and the simulator drive the very same machines.
+//! A shard has several logs ([`ReplicaLogKey`]). Each is replicated separately and keeps the leader's
+//! offsets. The state machines here take requests, answers, disk completions and the time, and return
+//! actions. The broker and the simulator run the same machines.
 //!
-//! * [`types`]: keys, views, requests and answers, shared by both sides.
-//! * `frames`: those requests and answers as they travel.
-//! * [`history`]: which leader wrote which part of a log, and the rules of its upkeep.
-//! * [`follower`]: one follower's copy of one log.
-//! * [`leader`]: one shard this broker leads: shipping, the mark, opening.
+//! * [`types`]: keys, assignments, requests and answers, shared by both sides.
+//! * `frames`: converts those requests and answers to and from wire messages.
+//! * [`history`]: which leader wrote which part of a log.
+//! * [`follower`]: one follower's replica of one log.
+//! * [`leader`]: one shard that this broker leads: opening, shipping and the commit offset.
 //!
-//! Words: *generation* is the number of an assignment; *base* the first offset held; *tail* one past the
-//! last record; *durable tail* one past the last synced record. A range excludes its end.
+//! Terms: the *generation* numbers a shard's assignments, like Raft's term. The *base* is the log start
+//! offset, the *tail* the log end offset, and the *durable tail* one past the last synced record. A
+//! range excludes its end.
 
 pub mod follower;
 pub(crate) mod frames;

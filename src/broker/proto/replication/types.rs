@@ -1,4 +1,4 @@
-//! What both sides of replication speak about: keys, views, positions, requests and answers.
+//! The types that leaders and followers share: keys, assignments, log states, requests and answers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -50,8 +50,8 @@ pub const fn kind_of(log: ReplicaLog) -> ShardKind {
     }
 }
 
-/// The logs of a shard in the order in which they are shipped: the main log, which everybody waits for,
-/// then dead letters before cursors, so that no position is ahead of the entries it passed.
+/// The logs of a shard in shipping order. The main log is first, because clients wait for it. Dead letters precede
+/// group positions, so that no replica has a position without the dead letters it passed.
 pub const fn logs_of(kind: ShardKind) -> &'static [ReplicaLog] {
     match kind {
         ShardKind::Stream => &[
@@ -63,13 +63,14 @@ pub const fn logs_of(kind: ShardKind) -> &'static [ReplicaLog] {
     }
 }
 
-/// Whether this is the log that acknowledgements of the shard are about; the others never gate it.
+/// Whether this is a shard's main log, as opposed to a companion log.
 pub const fn is_main(log: ReplicaLog) -> bool {
     matches!(log, ReplicaLog::Stream | ReplicaLog::Cache)
 }
 
-/// Whether the log says the same without its head once that was written anew: it is compacted by its leader
-/// alone, its followers taking its base over. A stream's follower trims by the limits, and no further than its leader.
+/// Whether the log is compacted: it stores a state, whose live records are rewritten at the tail before the old ones
+/// are trimmed. Only the leader compacts, and followers adopt its base. A stream's follower instead trims by the
+/// retention limits, and no further than its leader.
 pub const fn is_a_state(log: ReplicaLog) -> bool {
     match log {
         ReplicaLog::Cache
@@ -105,7 +106,7 @@ pub struct ReplicaView {
 }
 
 impl ReplicaView {
-    /// How many holders make a majority, the leader counted.
+    /// How many replicas make a majority, including the leader.
     pub fn majority(&self) -> usize {
         self.replicas.len() / 2 + 1
     }
@@ -116,7 +117,7 @@ impl ReplicaView {
     }
 }
 
-/// What storage says about a log: its positions and what must survive a restart.
+/// A log's offsets and persistent replication state, as storage reports them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogState {
     /// First offset held.
@@ -134,7 +135,7 @@ pub struct LogState {
 }
 
 impl LogState {
-    /// What a leader is told of the log once all of it is synced.
+    /// The status to send to a leader once the whole log is synced.
     pub(crate) fn status(&self) -> ReplicaStatus {
         let newest = self.history.last();
         ReplicaStatus {
@@ -147,51 +148,51 @@ impl LogState {
     }
 }
 
-/// What a leader asks of a follower's copy of one log.
+/// A leader's request to a follower about one log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicateRequest {
     /// Which log.
     pub key: ReplicaLogKey,
     /// The generation the sender leads at.
     pub generation: Generation,
-    /// What it asks.
+    /// The operation.
     pub body: ReplicateBody,
 }
 
 /// The kinds of request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicateBody {
-    /// Store these records, the first at `first_offset`. None at all is a probe.
+    /// Store these records, the first at `first_offset`. An empty batch is a probe.
     Records {
         /// Where the batch starts in the leader's log.
         first_offset: u64,
-        /// As it travelled.
+        /// The batch checksum as sent; not verified yet.
         checksum: u64,
         /// The records in order.
         payloads: Payloads,
     },
-    /// Start an empty copy where the leader's log starts; removes nothing.
+    /// Start an empty log at the leader's base. Never removes a record.
     Bootstrap {
         /// First offset the leader holds.
         base_offset: u64,
     },
-    /// Discard the copy and start another.
+    /// Discard the log and start an empty one.
     Rebuild {
-        /// Where the new copy starts.
+        /// The base of the new log.
         base_offset: u64,
     },
     /// [`Self::Records`] with the leader's commit offset.
     Committed {
         /// Where the batch starts in the leader's log.
         first_offset: u64,
-        /// As it travelled.
+        /// The batch checksum as sent; not verified yet.
         checksum: u64,
         /// The records in order.
         payloads: Payloads,
         /// One past the last record that a majority holds.
         commit: u64,
     },
-    /// Say what the replica holds.
+    /// Report the log's offsets and newest generation.
     Status {
         /// The sender is open for writes: refuse its older connections, and enter its generation
         /// into the history if the whole log is known to equal the sender's.
@@ -226,7 +227,7 @@ impl ReplicateBody {
         }
     }
 
-    /// Bytes of its records as they travel.
+    /// The encoded size of a batch's records and metadata, in bytes.
     pub(crate) fn wire_bytes(&self) -> usize {
         self.batch().map_or(0, |(.., it)| {
             it.as_wire().len() + it.marks().map_or(0, Marks::wire_bytes)
@@ -245,7 +246,7 @@ impl ReplicateBody {
         Some(*commit)
     }
 
-    /// A batch with that commit offset; any other request as it is.
+    /// Attaches the commit offset to a batch; returns any other request unchanged.
     pub(crate) fn with_commit(self, commit: Option<u64>) -> Self {
         match (self, commit) {
             (
@@ -265,7 +266,7 @@ impl ReplicateBody {
         }
     }
 
-    /// Records with the checksum that belongs to them.
+    /// A batch of records, with its checksum computed.
     pub fn records(first_offset: u64, payloads: Payloads) -> Self {
         Self::Records {
             first_offset,
@@ -278,21 +279,21 @@ impl ReplicateBody {
 /// What a follower answers; exactly one for each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicateAnswer {
-    /// Everything below is on the follower's stable storage and equal to the leader's log.
+    /// The log below `durable_offset` is on the follower's stable storage and equals the leader's.
     Ok {
         /// One past the last such record: the next offset to send.
         durable_offset: u64,
     },
-    /// Not done.
+    /// The request was refused.
     Refused {
-        /// Why, as the leader acts on it.
+        /// The reason, which decides what the leader does next.
         code: PeerCode,
         /// With [`PeerCode::LogGap`] the offset to send from; otherwise a hint.
         expected_offset: u64,
-        /// For people.
+        /// A human-readable explanation.
         detail: &'static str,
     },
-    /// What the replica holds.
+    /// The answer to a status request.
     Status(ReplicaStatus),
 }
 

@@ -1,13 +1,16 @@
-//! How far retention may trim a stream shard, and what has to be copied to the end of its log first.
+//! Carries a stream's state past retention: decides how far a shard may be trimmed, and what must first
+//! be copied to the tail of its log.
 //!
-//! Retention is held at the first record that holds a current value or a remembered producer. When more
-//! is due, a round copies what is needed below that, and raises the hold once the copies are replicated.
+//! The *hold* stops retention at the first record with a current value or a remembered producer. When
+//! retention is due beyond it, a round appends copy records of that state, and raises the hold once they
+//! are replicated.
 //!
 //! Costs:
-//! * A log without commits and producers is not held. Of such a log only what an earlier leader or
-//!   process wrote is read, once, as it becomes due.
-//! * Copies are copied again only to let an event go, so an idle log comes to rest.
-//! * A round copies only when the one before is paid for: by as many bytes of clients, or by time.
+//! * A log without commits and producers has no hold. Only the records that an earlier leader or process
+//!   wrote are read, once, as they become due.
+//! * Copy records are copied again only if that lets an event be trimmed, so an idle log stops growing.
+//! * Copying is rate-limited: a round copies only after clients have written as many bytes as the
+//!   previous round did, or enough time has passed.
 
 use std::time::Duration;
 
@@ -18,23 +21,23 @@ use super::label::Label;
 use crate::proto::MonoTime;
 use crate::wire::internal::RecordRole;
 
-/// What a shard may copy in a second besides as much as its clients write.
+/// How many bytes a shard may copy per second, in addition to as many as its clients write.
 const FREE_BYTES_PER_S: u64 = 1 << 20;
-/// How often a log in which nothing moves is looked at, for producers that have expired.
+/// How often an unchanged log is checked for expired producers.
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
-/// Replication that takes longer is reported.
+/// A wait for replication that lasts longer than this is reported as an [`Obstacle`].
 const REPLICATION_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Offsets of the log, and the time.
+/// The log's offsets and the current time, as input to [`Carry`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CarryView {
     pub base: u64,
-    /// Retention would trim below this.
+    /// Without the hold, retention would trim below this offset.
     pub due: u64,
     pub tail: u64,
     /// Readers see the records below this.
     pub readable: u64,
-    /// Whoever may lead next holds the records below this.
+    /// Every possible next leader holds the records below this.
     pub replicated: u64,
     pub now: MonoTime,
     pub wall_us: u64,
@@ -43,15 +46,15 @@ pub(crate) struct CarryView {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CarryStep {
     Wait,
-    /// The index has to read the log to its start.
+    /// The index must first scan the log back to its base.
     Scan,
-    /// Read there, for [`Carry::on_records`].
+    /// Read the log at this offset and pass the records to [`Carry::on_records`].
     Read(u64),
-    /// Append these at the tail, and tell [`Carry::on_appended`] or [`Carry::on_refused`].
+    /// Append these copy records, then call [`Carry::on_appended`] or [`Carry::on_refused`].
     Append(Vec<Vec<u8>>),
 }
 
-/// Why records that are due stay.
+/// Why records that retention would trim have to stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     OldFollower,
@@ -76,39 +79,41 @@ impl Obstacle {
 enum Phase {
     #[default]
     Resting,
-    /// Of the records below `below`, those from `next` on and these producers are left.
+    /// State below offset `below` is being copied. Still to do are the values from offset `next` on, and
+    /// `producers`.
     Copying {
         next: u64,
         below: u64,
         producers: Vec<u64>,
     },
-    /// The records below `end` replace all that is needed below `hold`.
+    /// The copy records end at `end`. Once they are replicated, the hold moves to `hold`.
     Releasing { hold: u64, end: u64 },
 }
 
-/// Lives as long as its [`StreamIndex`].
+/// The retention hold and the copying of one stream shard. Lives as long as its [`StreamIndex`].
 #[derive(Debug, Default)]
 pub(crate) struct Carry {
     hold: u64,
-    /// The unread record at the hold is a commit or a producer's.
+    /// The record at the hold is not indexed yet, and belongs to a commit or a producer.
     must_scan: bool,
     phase: Phase,
-    /// What was read for copies, until they can be appended.
+    /// Records read for copying, kept until appending is allowed.
     read: Option<ReadBatch>,
-    /// The end of the last copies. The next wait until it is readable.
+    /// The end offset of the latest copy records. The next ones wait until these are readable.
     copied_end: u64,
     waits_since: MonoTime,
-    /// Bytes copied and not paid for.
+    /// Bytes copied that client writes and elapsed time have not offset yet.
     debt: u64,
     ticked_at: MonoTime,
     may_begin: bool,
-    /// What was due and the tail at the last round that left nothing to do, and its time.
+    /// The due offset and the tail at the last round that was not rate-limited, and the time of that
+    /// round.
     rested: Option<((u64, u64), MonoTime)>,
     obstacle: Option<Obstacle>,
 }
 
 impl Carry {
-    /// Retention may trim nothing from here on.
+    /// Retention must not trim records at or above this offset.
     pub fn hold(&self) -> u64 {
         self.hold
     }
@@ -232,7 +237,8 @@ impl Carry {
     }
 
     fn end_round(&mut self, index: &StreamIndex, log: &CarryView) {
-        // Producers are copied from memory, which can be done once the trim has made room.
+        // Producers are copied from memory, so on a full disk they can be copied after the trim has made
+        // room.
         let producer = match self.obstacle {
             Some(Obstacle::DiskFull) => None,
             _ => index.first_producer(log.wall_us),
@@ -251,7 +257,8 @@ impl Carry {
         let Phase::Releasing { hold, end } = self.phase else {
             return;
         };
-        // A value may be far older than what even a `leader` stream can lose at a failover.
+        // Values wait for replication even on a `leader` stream: they may be far older than the newest
+        // records, which is all that a failover may lose.
         let safe = match index.has_commits() {
             true => log.replicated.min(log.readable),
             false => log.readable,
@@ -269,7 +276,7 @@ impl Carry {
         }
     }
 
-    /// What [`CarryStep::Read`] brought. `is_full` says that the core has no memory for further keys.
+    /// Completes a [`CarryStep::Read`]. `is_full` says that the core has no memory for further keys.
     pub fn on_records(
         &mut self,
         index: &mut StreamIndex,
@@ -297,7 +304,8 @@ impl Carry {
         (self.copied_end, self.waits_since) = (index.end(), log.now);
     }
 
-    /// The round ends with what it has copied. Without an obstacle the refusal is a passing one.
+    /// An append was refused, so the round ends with what it has copied. `why` is `None` for a transient
+    /// refusal.
     pub fn on_refused(&mut self, index: &StreamIndex, log: &CarryView, why: Option<Obstacle>) {
         (self.obstacle, self.rested) = (why.or(self.obstacle), None);
         self.end_round(index, log);

@@ -57,12 +57,13 @@ impl<'a> CommitRecord<'a> {
         put(out, value);
     }
 
-    /// What follows the changes that have been taken.
+    /// The bytes after the changes that the iterator has consumed.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.changes
     }
 
-    /// A record in another layout is an event as a whole. Followers refuse those: see [`Self::is_valid`].
+    /// Parses a commit. A record with another layout is treated as one event without changes; followers
+    /// refuse such records (see [`Self::is_valid`]).
     pub fn read(record: &'a [u8]) -> Self {
         Self::split(record).unwrap_or(Self {
             event: record,
@@ -84,7 +85,7 @@ impl<'a> CommitRecord<'a> {
         })
     }
 
-    /// What the commit leaves under a key that it changes; `None` if it deletes it.
+    /// The value that the commit leaves under `key`; `None` if it deletes the key or does not change it.
     pub fn value_of(self, key: &str) -> Option<&'a [u8]> {
         self.filter(|(changed, _)| *changed == key).last()?.1
     }

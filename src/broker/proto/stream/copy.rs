@@ -1,13 +1,13 @@
-//! A copy: a record that restates current values and producers, so that retention may trim the originals.
-//! It takes an offset and is no event.
+//! Copy records, which repeat current values and producer states so that retention may trim the originals.
+//! A copy record takes an offset but is not delivered as an event.
 //!
 //! ```text
 //! a commit with an empty event and a put for each key | 2 | events end u64 | last commit + 1, or 0: u64 |
 //! the version of each key: u64 | producers
 //! ```
 //!
-//! Numbers are little-endian. Its label is a commit's, with a publisher that no token can name. An older
-//! follower refuses the record for what follows the puts.
+//! Numbers are little-endian. The record is labelled as a commit, with a publisher that no token can name.
+//! A follower of an older version refuses it because of the bytes after the puts.
 
 use bytes::{Buf, BufMut};
 
@@ -15,21 +15,21 @@ use super::commit::CommitRecord;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
 
-/// Follows the puts, in the place of a further change.
+/// The byte that ends the puts, in place of another change's operation code.
 const TRAILER: u8 = 2;
 
 pub(crate) const COPY_MARK: Mark<'static> = Mark {
     role: RecordRole::Commit,
-    // Not UTF-8.
+    // Not UTF-8, so no token can name this publisher.
     publisher: Some(b"\xFFcopy"),
 };
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct CopyRecord<K> {
-    /// Only copies lie between this offset and the record.
+    /// Only copy records lie between this offset and this record.
     pub events_end: u64,
     pub last_commit: Option<u64>,
-    /// Each with its version.
+    /// Each key with its version.
     pub keys: Vec<(K, u64)>,
     pub producers: Vec<Snapshot>,
 }

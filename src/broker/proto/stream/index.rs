@@ -1,9 +1,10 @@
-//! What a leader knows of one stream shard's producers and state.
+//! A leader's in-memory index of one stream shard's idempotent producers and key-value state.
 //!
-//! It knows all it has appended itself. What lies below it reads backwards, and only as far as a
-//! question needs: the newest record about a producer or a key is the first that it meets.
+//! The index covers everything that this leader appended. Older records are read backwards, and only as
+//! far as a lookup needs, because the first record found for a producer or key is its newest.
 //!
-//! That way it has to remember deleted keys too. Where those fill its memory, it replays the log forwards.
+//! Reading backwards means remembering deleted keys too. If those fill the memory, the log is replayed
+//! forwards instead.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,26 +22,27 @@ use crate::proto::cache::CacheFailure;
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
-/// Producers of one copy, which then has 700 KiB at most.
+/// The most producers in one copy record, which keeps it below 700 KiB.
 const PRODUCERS_PER_COPY: usize = 512;
-/// What the storage takes for a copy besides its payload, about.
+/// The approximate storage overhead of a copy record, beyond its payload.
 const COPY_OVERHEAD_BYTES: u64 = 128;
 
 /// Bounds of the indexes of one core.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IndexLimits {
-    /// Producers remembered, each once for every shard it writes to.
+    /// The most producers remembered; a producer counts once for each shard that it writes to.
     pub producers: usize,
-    /// Memory of the state's keys.
+    /// The most memory, in bytes, for the keys of the streams' state.
     pub state_bytes: usize,
-    /// How far back a producer's first batch is looked for: the further of the two.
+    /// How far back the log is searched for a duplicate of a producer's first batch: `recent_bytes` or
+    /// `recent`, whichever reaches further.
     pub recent_bytes: u64,
     pub recent: Duration,
-    /// How long after its last batch a producer is carried past retention.
+    /// How long after its last batch a producer's state is still copied past retention.
     pub producer_life: Duration,
-    /// Bytes of keys and values in one copy, unless it has only one.
+    /// The most bytes of keys and values in one copy record, unless it has only one key.
     pub copy_bytes: usize,
-    /// Records of the first range that is read.
+    /// How many records the backward scan reads in its first range.
     pub first_range: u64,
 }
 
@@ -66,23 +68,24 @@ pub struct Sequenced {
     pub batches: Vec<Payloads>,
 }
 
-/// The offset of a stored batch if it has one, or why it was not stored.
+/// The outcome of a producer's batch: its first offset (`None` if its records are not consecutive), or why
+/// it was refused.
 pub type Produced = Result<Option<u64>, RefusedReason>;
 
 /// What to append for some [`Sequenced`] batches.
 pub(crate) struct Plan {
     verdicts: Vec<Verdict>,
     pub labels: Labels,
-    /// Records to append.
+    /// The number of records to append.
     pub records: usize,
-    /// The duplicates among the batches lie below.
+    /// The stored originals of duplicate batches lie below this offset.
     pub duplicates_end: u64,
 }
 
-/// Where a key of the state stands.
+/// The result of looking up a key in a stream's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateAt {
-    /// The offset of the commit that wrote it; `None` if it has no value.
+    /// The offset of the commit that wrote the key; `None` if it has no value.
     pub version: Option<u64>,
     /// The offset of the record that holds its value.
     pub held_at: Option<u64>,
@@ -90,7 +93,7 @@ pub struct StateAt {
     pub as_of: Option<u64>,
 }
 
-/// The copies of one run that have been read or appended.
+/// A run of consecutive copy records, as far as they have been read or appended.
 #[derive(Debug, Default)]
 struct CopyRun {
     end: u64,
@@ -104,14 +107,14 @@ pub(crate) struct StreamIndex {
     scan: Scan,
     producers: Producers,
     keys: Keys,
-    /// Runs of consecutive copies by their first offset.
+    /// Runs of consecutive copy records, by their first offset.
     copies: BTreeMap<u64, CopyRun>,
-    /// Nothing but plain records has been met.
+    /// Only plain records have been seen: no commit, producer batch or copy record.
     is_plain: bool,
     last_commit: Option<u64>,
-    /// Keys of older commits were left out for want of memory.
+    /// Keys of older commits were left out for lack of memory.
     lacks_keys: bool,
-    /// What is left of the replay, once one has begun.
+    /// The offsets that the forward replay has yet to read, once it has begun.
     replay: Option<Range<u64>>,
     end: u64,
 }
@@ -134,7 +137,7 @@ impl Plan {
         payloads
     }
 
-    /// What each batch comes to if the records are appended at `at`.
+    /// The outcome of each batch if the records are appended at offset `at`.
     pub fn outcomes(&self, of: &Sequenced, mut at: u64) -> Vec<Produced> {
         let outcome = |(verdict, batch): (&Verdict, &Payloads)| match *verdict {
             Verdict::Append { skip, begun_at } => {
@@ -157,7 +160,7 @@ impl Plan {
 }
 
 impl StreamIndex {
-    /// Of a log that has only plain records from `end` on.
+    /// An empty index of a log that has only plain records from `end` on.
     pub fn new(end: u64, limits: IndexLimits) -> Self {
         Self {
             limits,
@@ -173,7 +176,7 @@ impl StreamIndex {
         }
     }
 
-    /// Only plain records lie at or above it.
+    /// The offset from which the log holds only plain records.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -186,7 +189,7 @@ impl StreamIndex {
         self.keys.bytes()
     }
 
-    /// Whether keys were left out for want of memory.
+    /// Whether keys were left out for lack of memory.
     pub fn lacks_keys(&self) -> bool {
         self.lacks_keys
     }
@@ -200,17 +203,17 @@ impl StreamIndex {
         self.producers.forget_oldest();
     }
 
-    /// The records that have not been read end here.
+    /// The offset below which the log has not been scanned.
     pub fn unread_end(&self) -> u64 {
         self.scan.below
     }
 
-    /// Whether a log that starts at `base` has been read whole.
+    /// Whether a log that starts at `base` has been scanned completely.
     pub fn knows_all(&self, base: u64) -> bool {
         self.scan.below <= base
     }
 
-    /// Whether the records that are known include no commit, no producer's batch and no copy.
+    /// Whether the records seen so far include no commit, producer batch or copy record.
     pub fn is_plain(&self) -> bool {
         self.is_plain
     }
@@ -223,7 +226,8 @@ impl StreamIndex {
             .then(|| (self.events_end(tail)..=tail).contains(&expected))
     }
 
-    /// `None` until more of the log, which starts at `base`, has been read.
+    /// Decides for each batch whether to append it, answer it as a duplicate or refuse it. `None` until
+    /// more of the log, which starts at `base`, has been scanned.
     pub fn plan(&self, of: &Sequenced, publisher: &str, base: u64, now_us: u64) -> Option<Plan> {
         let is_recent = self.scan.done_bytes < self.limits.recent_bytes
             || self.scan.reached_us > before(now_us, self.limits.recent);
@@ -283,7 +287,7 @@ impl StreamIndex {
         }
     }
 
-    /// Whether a commit would make the index larger.
+    /// Whether the commit `record` names a key that the index does not hold yet.
     pub fn lacks_key_of(&self, record: &[u8]) -> bool {
         CommitRecord::read(record).any(|(key, _)| self.keys.get(key).is_none())
     }
@@ -301,9 +305,10 @@ impl StreamIndex {
         (self.last_commit, self.end, self.is_plain) = (Some(offset), offset + 1, false);
     }
 
-    /// `None` until more of the log has been read.
+    /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
+    /// out for lack of memory.
     pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
-        // A replay that has not ended knows only the changes since it began.
+        // During a replay, only the changes appended since it began are reliable.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
         let is_sure =
             |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);
@@ -325,7 +330,8 @@ impl StreamIndex {
         (self.scan.below > base).then(|| self.scan.next_read(base))
     }
 
-    /// What was read at [`Self::next_read`]. With `is_full` no further keys are taken, now or later.
+    /// Indexes the records read at [`Self::next_read`]. With `is_full` no further keys are added, now or
+    /// later.
     pub fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
         for found in self.scan.on_records(batch) {
             self.is_plain = false;
@@ -363,14 +369,15 @@ impl StreamIndex {
     }
 }
 
-/// What [`super::Carry`] needs.
+/// The operations that [`super::Carry`] uses.
 impl StreamIndex {
-    /// The records that have not been read are plain.
+    /// Ends the scan, because the caller knows that the unread records are plain.
     pub(super) fn skip_unread(&mut self) {
         self.scan = Scan::new(0, self.limits.first_range);
     }
 
-    /// Forgets the keys, to find them again without the deleted ones. False if that has been tried.
+    /// Clears the keys to rebuild them by a forward replay, which needs no entries for deleted keys.
+    /// Returns false if a replay has been tried before.
     pub(super) fn begin_replay(&mut self, base: u64) -> bool {
         let is_first = self.replay.is_none();
         if is_first {
@@ -386,7 +393,7 @@ impl StreamIndex {
         (!left.is_empty()).then_some(left.start)
     }
 
-    /// With `is_full` the replay fails.
+    /// Applies the next records of the forward replay. With `is_full` the replay fails.
     pub(super) fn on_replayed(&mut self, batch: &ReadBatch, is_full: bool) {
         self.lacks_keys = is_full;
         let Some(left) = self.replay.as_mut().filter(|_| !is_full) else {
@@ -424,13 +431,13 @@ impl StreamIndex {
         self.keys.first_record(from)
     }
 
-    /// The first record that a producer needs which has not expired.
+    /// The lowest offset that an unexpired producer still needs.
     pub(super) fn first_producer(&self, now_us: u64) -> Option<u64> {
         let since_us = before(now_us, self.limits.producer_life);
         self.producers.needs(since_us).map(|(_, at)| at).min()
     }
 
-    /// Those that need a record below `end`, in an order that repeats.
+    /// The unexpired producers that need a record below `end`, sorted so that runs are deterministic.
     pub(super) fn producers_below(&self, end: u64, now_us: u64) -> Vec<u64> {
         let since_us = before(now_us, self.limits.producer_life);
         let needs = self.producers.needs(since_us).filter(|(_, at)| *at < end);
@@ -439,14 +446,14 @@ impl StreamIndex {
         ids
     }
 
-    /// One past the last record below `end` that is no copy.
+    /// One past the last record below `end` that is not a copy record.
     pub(super) fn events_end(&self, end: u64) -> u64 {
         let run = self.copies.range(..end).next_back();
         run.filter(|(_, it)| it.end >= end)
             .map_or(end, |(start, _)| *start)
     }
 
-    /// Bytes of the copies in a log that starts at `base`, about.
+    /// The approximate bytes of copy records in a log that starts at `base`.
     pub fn copied_bytes(&self, base: u64) -> u64 {
         let kept = |run: &CopyRun| {
             run.bytes.div_ceil(run.records) * run.records.min(run.end.saturating_sub(base))
@@ -455,7 +462,7 @@ impl StreamIndex {
     }
 
     pub(super) fn on_trimmed(&mut self, base: u64) {
-        // The last run may still tell where the events end.
+        // Keep the last run, which `events_end` may still need.
         while self.copies.len() > 1 {
             match self.copies.first_entry().filter(|it| it.get().end <= base) {
                 Some(run) => run.remove(),
@@ -472,7 +479,8 @@ impl StreamIndex {
         }
     }
 
-    /// Copies, for the offsets from `tail` on, of the current values among the records below `end`.
+    /// Encodes copy records, to be appended at `tail`, of the current values in `batch` below offset
+    /// `end`.
     pub(super) fn copy_values(&self, batch: &ReadBatch, end: u64, tail: u64) -> Vec<Vec<u8>> {
         let (mut copies, mut copy) = (Vec::new(), self.empty_copy(tail));
         let (mut values, mut bytes) = (Vec::new(), 0);
@@ -487,7 +495,7 @@ impl StreamIndex {
                 let Some((place, value)) = place.zip(value) else {
                     continue;
                 };
-                // With two lengths, the operation and the version.
+                // 17 bytes for the two lengths, the operation code and the version.
                 let size = key.len() + value.len() + 17;
                 if bytes > 0 && bytes + size > self.limits.copy_bytes {
                     copies.push(copy.encode(&values));
@@ -502,7 +510,8 @@ impl StreamIndex {
         copies
     }
 
-    /// A copy, for the offset `tail`, of some producers that it takes out of `ids`.
+    /// Removes up to `PRODUCERS_PER_COPY` producers from `ids` and encodes them as one copy record, to be
+    /// appended at `tail`.
     pub(super) fn copy_producers(&self, ids: &mut Vec<u64>, tail: u64) -> Option<Vec<u8>> {
         let mut copy = self.empty_copy(tail);
         let taken = ids.drain(ids.len().saturating_sub(PRODUCERS_PER_COPY)..);
@@ -510,7 +519,7 @@ impl StreamIndex {
         (!copy.producers.is_empty()).then(|| copy.encode(&[]))
     }
 
-    /// A copy was appended.
+    /// Indexes a copy record that was appended at offset `at`.
     pub(super) fn on_copy(&mut self, at: u64, record: &[u8]) {
         let Some(copy) = CopyRecord::<&str>::decode(record) else {
             return;

@@ -4,19 +4,19 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use crate::proto::cache::KeyMap;
 
-/// Memory of one entry of a B-tree, about.
+/// The approximate memory of one entry of `Keys::records`.
 const RECORD_BYTES: usize = 24;
 
 /// Where a key's value is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The offset of the commit that wrote it.
+    /// The offset of the commit that wrote the value.
     pub version: u64,
-    /// The offset of that commit, or of the newest copy.
+    /// The offset of the record that holds the value: that commit, or the newest copy record.
     pub at: u64,
 }
 
-/// Hides older values of a key while the log is read backwards.
+/// A tombstone, which hides older values of a key while the log is read backwards.
 const DELETED: Place = Place {
     version: u64::MAX,
     at: u64::MAX,

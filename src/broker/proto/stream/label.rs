@@ -1,6 +1,7 @@
-//! The label of a stream's record: its mark as it travels, then on a follower the leader's time.
+//! The label stored with a stream's record: its metadata ([`Mark`]) in wire encoding, followed on a
+//! follower by the leader's timestamp.
 //!
-//! A leader stores no time of its own there: that of the storage is the record's.
+//! A leader stores no timestamp in the label, because its storage already records the append time.
 
 use std::ops::Range;
 
@@ -11,10 +12,10 @@ use super::commit::CommitRecord;
 use super::copy::COPY_MARK;
 use crate::wire::internal::{Mark, Marks, RecordRole};
 
-/// Room for the label of a plain record.
+/// The largest size of a plain record's label.
 pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 
-/// What is known of stored records besides their payloads.
+/// The decoded metadata and timestamp of stored records.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Label<'a> {
     pub mark: Mark<'a>,
@@ -36,7 +37,7 @@ impl<'a> Label<'a> {
         runs.flat_map(|(records, stamp)| std::iter::repeat_n(Self::of(stamp), records.len()))
     }
 
-    /// Whether the records are copies of state and producers, which no reader is given.
+    /// Whether the records are copy records of state and producers, which readers never see.
     pub fn is_copy(&self) -> bool {
         self.mark == COPY_MARK
     }
@@ -47,7 +48,7 @@ impl<'a> Label<'a> {
     }
 }
 
-/// The label of what a principal has published without a producer.
+/// Encodes into `room` the label of records published without an idempotent producer.
 pub(crate) fn plain_label<'a>(publisher: &str, room: &'a mut [u8; PLAIN_LABEL_BYTES]) -> &'a [u8] {
     let mut rest = &mut room[..];
     let (role, publisher) = (RecordRole::Plain, Some(publisher.as_bytes()));
@@ -65,7 +66,7 @@ pub(crate) struct Labels {
 }
 
 impl Labels {
-    /// With room for the first labels of so many batches of a producer.
+    /// Empty labels, with capacity for the first label of each of `batches` producer batches.
     pub(super) fn with_capacity(batches: usize, publisher_bytes: usize) -> Self {
         const OPENS_BYTES: usize = 22;
         Self {
@@ -75,7 +76,7 @@ impl Labels {
         }
     }
 
-    /// Those of a replicated batch from its record `skip` on.
+    /// The labels of a replicated batch, without its first `skip` records.
     pub fn of_marks(marks: &Marks, skip: usize) -> Self {
         let (mut labels, mut last) = (Self::default(), (Mark::default(), None));
         for (index, label) in marks.iter().skip(skip).enumerate() {
@@ -87,7 +88,7 @@ impl Labels {
         labels
     }
 
-    /// The label of the records from `index` on.
+    /// Sets the label of the records from `index` on.
     pub fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
         let start = self.bytes.len();
         mark.put(&mut self.bytes);
@@ -98,12 +99,12 @@ impl Labels {
         self.runs.push((index, start..self.bytes.len()));
     }
 
-    /// The latest of the times in them.
+    /// The latest timestamp in these labels.
     pub fn latest_time_us(&self) -> Option<u64> {
         self.latest_time_us
     }
 
-    /// As the storage takes them.
+    /// The labels in the form that storage takes: the index of a run's first record, and its label.
     pub fn runs(&self) -> Vec<(usize, &[u8])> {
         let runs = self.runs.iter();
         runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))
@@ -111,9 +112,9 @@ impl Labels {
     }
 }
 
-/// The marks and times with which stored records travel.
+/// Encodes the metadata and timestamps of stored records for replication.
 pub(crate) fn marks_of(batch: &ReadBatch) -> Marks {
-    // One allocation, if the marks are of the usual size: the times first, then the marks.
+    // One allocation holds the timestamps and then the metadata, if that is of the usual size.
     let times_bytes = 8 * batch.records.len();
     let mut bytes = Vec::with_capacity(5 * times_bytes);
     bytes.resize(times_bytes, 0);

@@ -1,11 +1,12 @@
-//! What a stream's log says beyond its payloads: publishers, times, idempotent producers, and the state
-//! that commits build. `docs/streams.md` describes it for users.
+//! What a stream's log stores besides payloads: publishers, timestamps, idempotent producers, and the
+//! key-value state that atomic commits build. `docs/streams.md` describes it for users.
 //!
 //! Invariants:
-//! * STREAM-1: the log is the only source. A leader that reads it comes to the answers of the leader
-//!   that wrote it, as far as the bounds of [`IndexLimits`] allow.
+//! * STREAM-1: the log is the only source of truth. A leader that reads it gives the same answers as the
+//!   leader that wrote it, within the bounds of [`IndexLimits`].
 //! * STREAM-2: each record of a producer's batch is appended once.
-//! * STREAM-3: retention trims no current value and no remembered producer before its copy is replicated.
+//! * STREAM-3: retention trims no current value and no remembered producer before the copy record that
+//!   preserves it is replicated.
 
 mod carry;
 mod commit;

@@ -1,7 +1,8 @@
-//! The last batches of each idempotent producer of one shard, and what follows from them for the next.
+//! The latest batches of each idempotent producer of one shard, and whether its next batch is new, a duplicate
+//! or an error.
 //!
-//! A crash or a change of leader can leave only the first records of a batch in the log. Its resend
-//! stores the others, as a batch of their own under the same sequence.
+//! A crash or a change of leader can leave only the first records of a batch in the log. When the batch is
+//! resent, the rest is stored as a separate batch under the same sequence number.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -12,18 +13,19 @@ use super::scan::Run;
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::internal::Payloads;
 
-/// Batches remembered of each producer, as the client protocol says.
+/// How many batches are remembered for each producer, as the client protocol specifies.
 const REMEMBERED: u64 = 64;
 
 /// What to do with a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Append its records but the first `skip`, which are stored: from `begun_at` on, if in one piece.
+    /// Append the batch except its first `skip` records, which are already stored: from `begun_at` on, if they
+    /// are consecutive.
     Append {
         skip: usize,
         begun_at: Option<u64>,
     },
-    /// It is stored, below `end` at the latest. Without an offset its records are not consecutive.
+    /// The batch is already stored, below `end`. `offset` is `None` if its records are not consecutive.
     Duplicate {
         offset: Option<u64>,
         end: u64,
@@ -38,11 +40,12 @@ impl Verdict {
     };
 }
 
-/// How much of the log below is still to be read.
+/// What remains of the log for the backward scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
-    /// Only records too old to be searched for a first batch, which every new producer would wait for.
+    /// Only old records. They are not searched for a producer's first batch, or every new producer would wait
+    /// for the whole scan.
     Old,
     Recent,
 }
@@ -63,17 +66,18 @@ pub(super) struct Producer {
     next: u64,
     /// Oldest first.
     batches: VecDeque<Batch>,
-    /// One past its last record.
+    /// One past the offset of the producer's last record.
     end: u64,
-    /// Bytes under the checksum of the oldest batch, while older ones may still be found.
+    /// The number of checksummed bytes of the oldest known batch; `None` once no older batch can be found.
     oldest_bytes: Option<u64>,
-    /// When its newest batch was appended.
+    /// When the producer's newest batch was appended.
     time_us: u64,
-    /// The offset of its newest copy, which stands for all batches below; 0 without one.
+    /// The offset of the newest copy record of this producer, which replaces all its earlier batches; 0 if there
+    /// is none.
     copied_at: u64,
 }
 
-/// A producer as a copy holds it.
+/// A producer's state as stored in a copy record.
 #[derive(Debug, Clone)]
 pub(super) struct Snapshot {
     id: u64,
@@ -127,7 +131,7 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     by_id: HashMap<u64, Producer>,
-    /// Some were forgotten: older records would show them as they once were.
+    /// Some producers were evicted. The scan must not add any more, or it would restore their outdated state.
     has_forgotten: bool,
 }
 
@@ -138,7 +142,7 @@ fn checksum_of_first(payloads: &Payloads, count: usize) -> u32 {
 }
 
 impl Producer {
-    /// A batch was appended at `at` as [`Verdict::Append`] said.
+    /// Records a batch that was appended at offset `at` after a [`Verdict::Append`].
     pub fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64, now_us: u64) {
         self.time_us = now_us;
         let batches = &mut self.batches;
@@ -162,13 +166,15 @@ impl Producer {
         (self.next, self.end) = (sequence.saturating_add(1), at + u64::from(len - skip));
     }
 
-    /// The first record that a new leader needs to know it, unless it has been silent since `since_us`.
+    /// The lowest offset that a new leader needs to restore this producer; `None` if it has not written since
+    /// `since_us`.
     fn first_needed(&self, since_us: u64) -> Option<u64> {
         let oldest = self.batches.front().filter(|_| self.time_us >= since_us)?;
         Some(oldest.first.max(self.copied_at))
     }
 
-    /// A batch below all that are known. Its stored records end at `end`, and have `bytes` under their checksum.
+    /// Adds a batch that the backward scan found below all known ones. Its stored records end at offset `end`,
+    /// and its checksum covers `bytes` bytes.
     fn on_older(&mut self, sequence: u64, mut batch: Batch, end: u64, mut bytes: u64) {
         let Some(later_bytes) = self.oldest_bytes.take() else {
             return;
@@ -197,7 +203,7 @@ impl Producers {
         self.by_id.len()
     }
 
-    /// `None` until more of the log has been read.
+    /// The verdict on a batch; `None` until more of the log has been scanned.
     pub fn decide(
         &self,
         id: u64,
@@ -238,7 +244,7 @@ impl Producers {
         let batch = batches[at as usize];
         let (len, stored) = (batch.len as usize, batch.stored as usize);
         if payloads.len() != len || checksum_of_first(payloads, stored) != batch.crc {
-            // What was found so far may be only the rest of it.
+            // The stored batch found so far may be only the second part of a split one.
             return match may_learn && at == 0 && payloads.len() > len {
                 true => None,
                 false => refuse(RefusedReason::SequenceReused),
@@ -258,12 +264,13 @@ impl Producers {
         }
     }
 
-    /// A producer that has appended something.
+    /// The state of a producer that has appended a batch, created if necessary.
     pub fn entry(&mut self, id: u64) -> &mut Producer {
         self.by_id.entry(id).or_default()
     }
 
-    /// The log holds these records of a batch of `len`, below all that is known so far.
+    /// The backward scan found `run`, the stored part of a batch of `len` records, below all records known so
+    /// far.
     pub fn on_found(&mut self, (id, sequence, len): (u64, u64, u32), run: Run) {
         if self.has_forgotten {
             return;
@@ -279,7 +286,7 @@ impl Producers {
             .on_older(sequence, batch, run.end(), run.bytes);
     }
 
-    /// The log holds a copy of a producer at `at`, below all that is known so far.
+    /// The backward scan found a producer's snapshot in the copy record at `at`, below all records known so far.
     pub fn on_found_copy(&mut self, at: u64, copy: &Snapshot) {
         if self.has_forgotten {
             return;
@@ -288,7 +295,7 @@ impl Producers {
         for (sequence, batch) in (0..copy.next).rev().zip(copy.batches.iter().rev()) {
             producer.on_older(sequence, *batch, copy.end, 0);
         }
-        // The copy has all that its leader knew.
+        // The snapshot holds all that its leader knew, so older batches are not looked for.
         (producer.oldest_bytes, producer.copied_at) = (None, producer.copied_at.max(at));
     }
 
@@ -318,12 +325,12 @@ impl Producers {
         })
     }
 
-    /// A copy of a producer was appended at `at`.
+    /// A copy record with this producer's snapshot was appended at `at`.
     pub fn on_copied(&mut self, at: u64, copy: &Snapshot) {
         self.entry(copy.id).copied_at = at;
     }
 
-    /// Forgets the quarter that has been silent longest.
+    /// Evicts the quarter of the producers that have been idle longest.
     pub fn forget_oldest(&mut self) {
         let mut ends: Vec<u64> = self.by_id.values().map(|it| it.end).collect();
         if !ends.is_empty() {

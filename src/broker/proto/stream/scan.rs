@@ -1,7 +1,7 @@
-//! Reads a log backwards for producers' batches, commits and copies.
+//! Scans a log backwards for producer batches, commits and copy records.
 //!
-//! The storage reads forwards, so the scan takes a range of offsets at a time, notes what is in it without
-//! keeping payloads, and hands that over newest first. Ranges grow while their records are small.
+//! Storage reads only forwards, so the scan takes one range of offsets at a time, notes what is in it without
+//! keeping payloads, and returns that newest first. Ranges grow while their records are small.
 
 use crc32fast::Hasher;
 use storage_uring::ReadBatch;
@@ -12,9 +12,9 @@ use super::label::Label;
 use crate::wire::internal::RecordRole;
 
 const MAX_RANGE_RECORDS: u64 = 1 << 16;
-/// A range that held more is followed by a smaller one.
+/// After a range with more bytes than this, the next range is halved.
 const RANGE_BYTES: u64 = 4 << 20;
-/// What the storage takes for a record besides its payload.
+/// The storage overhead of a record, beyond its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 16;
 
 /// Consecutive records of one batch.
@@ -22,10 +22,10 @@ const RECORD_OVERHEAD_BYTES: u64 = 16;
 pub(super) struct Run {
     pub first: u64,
     pub count: u32,
-    /// The batch checksum, and the bytes under it.
+    /// The batch checksum of these records, and how many bytes it covers.
     pub crc: Hasher,
     pub bytes: u64,
-    /// When the first was appended.
+    /// When the first record was appended.
     pub time_us: u64,
 }
 
@@ -44,25 +44,25 @@ impl Run {
 
 #[derive(Debug)]
 pub(super) enum Found {
-    /// With producer, sequence and length, unless its first record lies below the range.
+    /// A producer's batch, with its producer id, sequence and length unless its first record lies below the range.
     Batch(Option<(u64, u64, u32)>, Run),
-    /// Its offset, and the keys it changes, each with whether it is deleted.
+    /// A commit's offset and the keys that it changes, each with whether it is deleted.
     Commit(u64, Vec<(Box<str>, bool)>),
-    /// Its offset and its length.
+    /// A copy record's offset, length in bytes and contents.
     Copy(u64, usize, Box<CopyRecord<Box<str>>>),
 }
 
 #[derive(Debug)]
 pub(super) struct Scan {
-    /// Everything from here on has been handed over.
+    /// The records from this offset on have been scanned.
     pub below: u64,
-    /// Bytes of that.
+    /// The stored size of the records scanned so far.
     pub done_bytes: u64,
     /// When the record at `below` was appended.
     pub reached_us: u64,
     range_records: u64,
     range: Option<ScanRange>,
-    /// The records at `below` that continue a batch.
+    /// The records from `below` on that continue a batch whose first record has not been reached yet.
     unopened: Option<Run>,
 }
 

@@ -1,7 +1,7 @@
 //! The first offset at or after a time: a binary search over reads of the log.
 //!
-//! Times rise with offsets unless a leader's clock was behind. Then the answer is one of the places where
-//! they pass the time.
+//! Timestamps rise with offsets unless a leader's clock was behind. In that case the result is one of the
+//! offsets at which they cross the requested time.
 
 use storage_uring::ReadBatch;
 
@@ -10,9 +10,9 @@ use super::label::Label;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TimeSearch {
     at_us: u64,
-    /// Records below are older.
+    /// The records below this offset are older than `at_us`.
     low: u64,
-    /// This record is young enough, or is the end.
+    /// The record at this offset is not older than `at_us`, or this is the end of the log.
     high: u64,
     end: u64,
 }
@@ -33,7 +33,7 @@ impl TimeSearch {
         (self.low < self.high).then(|| self.low + (self.high - self.low) / 2)
     }
 
-    /// At least one record, read at [`Self::next_read`].
+    /// Narrows the search with the records, at least one, that were read at [`Self::next_read`].
     pub fn on_records(&mut self, batch: &ReadBatch) {
         let older = Label::of_each(batch)
             .take_while(|it| it.time_us < self.at_us)
@@ -51,7 +51,7 @@ impl TimeSearch {
         self.low = base;
     }
 
-    /// `None` if no record is that young.
+    /// The result; `None` if every record is older than the requested time.
     pub fn offset(&self) -> Option<u64> {
         (self.low < self.end).then_some(self.low)
     }

@@ -1,5 +1,5 @@
-//! Holds a history against the stream's log, which gives the order of its writes, and against what the
-//! watcher was told.
+//! Checks a history of operations against the stream's log, which gives the order of the writes, and against the
+//! events that the watcher received.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use super::register::versions;
 use super::{operation_of, Ask, Operation, Outcome, Watched};
 use crate::wire::client::messages::{CacheCondition, StreamRecord};
 
-/// Exactly once, and linearizable. Returns how many batches are not in one piece.
+/// Checks that writes are stored exactly once and that the history is linearizable. Returns the number of batches
+/// whose records are not contiguous.
 pub(super) fn stream(
     history: &[Operation],
     log: &[StreamRecord],
@@ -15,7 +16,7 @@ pub(super) fn stream(
     has_copies: bool,
 ) -> Result<u64, String> {
     let mut offsets = vec![Vec::new(); history.len()];
-    // By offset; none for a copy.
+    // The operation stored at each offset; `None` where retention has appended a copy of older state.
     let mut ids = Vec::new();
     for record in log {
         let (offset, next) = (record.offset, ids.len() as u64);
@@ -58,7 +59,7 @@ pub(super) fn stream(
         Ask::Append { change, .. } => change,
         _ => None,
     };
-    // One past the last commit that was known to anybody when an operation began.
+    // The offset after the last commit that any client had seen when the operation began.
     let known_end = |of: &Operation| {
         let before = history
             .iter()
@@ -71,13 +72,13 @@ pub(super) fn stream(
         });
         commits.max().map_or(0, |offset| offset + 1)
     };
-    // The log up to there is what somebody had sent by the operation's end.
+    // Whether every record below `end` had been sent by the time the operation ended.
     let is_sent = |end: u64, of: &Operation| {
         let last = ids.iter().take(end as usize).flatten().last();
         (has_copies || end <= ids.len() as u64)
             && last.is_none_or(|id| history[*id].began < of.ended)
     };
-    // Whether a writer that expects one offset may write at another: only copies lie between them.
+    // Whether a write that expects one offset may land at `at`: only retention's copies lie between the two.
     let meets = |expected: &Option<u64>, at: u64| {
         expected.is_none_or(|it| {
             let mut between = ids.iter().take(at as usize).skip(it as usize);
@@ -113,7 +114,7 @@ pub(super) fn stream(
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }
-            // A log that holds neither a commit nor a copy any more does not tell the last commit.
+            // Once every commit and every copy of one is trimmed, the answer has no `as_of` offset.
             (Ask::State { key }, Outcome::Read(None, None)) if has_copies => (known_end(operation)
                 ..=ids.len() as u64)
                 .any(|end| value_at(*key, end).is_none() && is_sent(end, operation)),
@@ -133,7 +134,8 @@ pub(super) fn stream(
     Ok(split)
 }
 
-/// No change twice, and none missing: each is a write whose condition the one before it fulfils.
+/// Checks that the watcher saw no change twice and missed none: each event is a conditional write whose condition
+/// the previous event fulfils.
 pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), String> {
     let versions = versions(history)?;
     // The lock's version as the watcher knows it; unknown after a resnapshot, whose values may repeat.

@@ -1,8 +1,8 @@
-//! Programs that rely on more than a publish: idempotent producers, holders of a lock, writers of
-//! commits, and a watcher. They do no I/O, so the simulator and the tests with real brokers run the same
-//! ones, on one `quorum` stream and one `quorum` cache of one shard each.
+//! Client programs that need stronger guarantees than a plain publish: idempotent producers, lock holders, writers of
+//! commits, and a watcher. They do no I/O, so the simulator and the tests with real brokers run the same programs, on
+//! one `quorum` stream and one `quorum` cache of one shard each.
 //!
-//! Every write carries a number of its own, by which [`Applications::check`] finds it again.
+//! Every write carries a unique number, by which [`Applications::check`] finds it in the log.
 
 mod check;
 mod register;
@@ -25,9 +25,9 @@ const PIPELINE: usize = 3;
 pub enum Next {
     /// More answers are to come.
     Wait,
-    /// It has all, and may ask again on this stream.
+    /// Every request is answered; the program may send more on this stream.
     Ask,
-    /// It wants a new connection: to this broker, or else to any.
+    /// The program wants a new connection: to the named broker, or to any if `None`.
     Leave(Option<String>),
 }
 
@@ -38,7 +38,7 @@ enum Ask {
         sequence: u64,
         records: u64,
     },
-    /// With the key it writes and whether it deletes it; without one it is a `publish_if`.
+    /// A commit, whose `change` is a key and whether to delete it. Without a change it is a `publish_if`.
     Append {
         change: Option<(u64, bool)>,
         expected: Option<u64>,
@@ -53,13 +53,13 @@ enum Ask {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Outcome {
-    /// Not answered, or not so that anything follows.
+    /// No answer arrived, or the answer leaves open whether the operation took effect.
     Unknown,
     Refused,
     Stored(Option<u64>),
-    /// The condition did not hold: the shard's next offset, or the key's version.
+    /// The condition failed. Holds the shard's next offset, or the key's version.
     Unmet(Option<u64>),
-    /// The write whose value it is, its version, and the last commit.
+    /// The operation that wrote the value and the value's version, if found; then the offset of the last commit.
     Read(Option<(usize, u64)>, Option<u64>),
 }
 
@@ -67,7 +67,7 @@ enum Outcome {
 struct Operation {
     ask: Ask,
     outcome: Outcome,
-    /// On a clock that ticks with every request and answer.
+    /// Logical time, which advances with every request and answer.
     began: u64,
     ended: u64,
 }
@@ -76,12 +76,12 @@ struct Operation {
 struct Program {
     /// Operations without an answer. A producer keeps them until they are acknowledged.
     open: VecDeque<usize>,
-    /// A producer's next sequence; the offset or version that another last heard of.
+    /// For a producer, its next sequence. For other programs, the last offset or version that they saw.
     known: Option<u64>,
     steps: u64,
 }
 
-/// What the watcher was told.
+/// An event that the watcher received.
 #[derive(Debug)]
 enum Watched {
     Resnapshot,
@@ -98,7 +98,7 @@ pub struct Applications {
     /// Bytes added to each cached value, so that its log is compacted.
     padding: usize,
     is_ending: bool,
-    /// Retention runs, so some offsets hold copies and no events.
+    /// Retention is on, so some offsets hold copies of state, which readers do not see.
     has_copies: bool,
     faults: Vec<String>,
 }
@@ -116,7 +116,7 @@ fn operation_of(record: &[u8]) -> Option<(usize, u64)> {
 
 impl Applications {
     pub const PROGRAMS: usize = 8;
-    /// The one whose answers also come on an event stream.
+    /// The number of the watcher, the only program that also reads an event stream.
     pub const WATCHER: usize = 7;
 
     pub fn new(padding: usize) -> Self {
@@ -126,7 +126,7 @@ impl Applications {
         }
     }
 
-    /// For a stream under retention.
+    /// Tells the checker that retention is on, so offsets may have gaps.
     pub(crate) fn with_copies(self) -> Self {
         Self {
             has_copies: true,
@@ -134,12 +134,12 @@ impl Applications {
         }
     }
 
-    /// From now on nothing new is written.
+    /// Stops the programs from starting new operations.
     pub fn end(&mut self) {
         self.is_ending = true;
     }
 
-    /// Whether every batch is acknowledged, and the watcher has seen every put that is.
+    /// Whether every batch is acknowledged, and the watcher has seen every acknowledged put.
     pub fn is_settled(&self) -> bool {
         let put = |it: &Operation| match (&it.ask, &it.outcome) {
             (Ask::PutIf(_), Outcome::Stored(version)) => Some(version.unwrap_or(0) + 1),
@@ -150,7 +150,8 @@ impl Applications {
         has_seen_all && self.programs.iter().all(|it| it.open.is_empty())
     }
 
-    /// The program's next requests, without tenant, namespace and name. The lock's and the watcher's go to the cache.
+    /// The program's next requests, without tenant, namespace and name. Those of the lock holders and the watcher are
+    /// for the cache, the others for the stream.
     pub fn requests(&mut self, number: usize) -> Vec<Value> {
         if number == Self::WATCHER {
             let from = self.programs[number].known.unwrap_or(0);
@@ -323,8 +324,8 @@ impl Applications {
         Some(Next::Wait)
     }
 
-    /// Holds the history against the stream's records. Without `has_leases` a deposed leader may answer
-    /// reads, and what only reads is not held to real time. Returns how often the rarer things happened.
+    /// Checks the history against the stream's records. Without `has_leases` a deposed leader may answer reads, so
+    /// reads may be stale. Returns named counts of rare events, to show what the run covered.
     pub fn check(
         &self,
         log: &[StreamRecord],

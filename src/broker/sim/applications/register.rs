@@ -1,12 +1,12 @@
-//! Whether the lock's history is that of one register: a search for an order of its operations that
-//! keeps to real time.
+//! Checks that the lock's history is linearizable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Ask, Operation, Outcome};
+use crate::sim::linearizability::{search, Verdict};
 use crate::wire::client::messages::CacheCondition;
 
-/// The put that each version belongs to, as far as answers say. A put has one, through compactions too.
+/// Maps each version seen in an answer to its put. A put must keep one version, even through compactions.
 pub(super) fn versions(history: &[Operation]) -> Result<BTreeMap<u64, usize>, String> {
     let (mut by_version, mut by_put) = (BTreeMap::new(), BTreeMap::new());
     for (id, operation) in history.iter().enumerate() {
@@ -26,7 +26,8 @@ pub(super) fn versions(history: &[Operation]) -> Result<BTreeMap<u64, usize>, St
     Ok(by_version)
 }
 
-/// The register after an operation, if that can have had its outcome. It holds the put's number.
+/// The register's value after operation `id`, or `None` if its recorded outcome is impossible from the value
+/// `held`. A value is the number of the put that holds the lock.
 fn after(
     held: Option<usize>,
     id: usize,
@@ -34,7 +35,7 @@ fn after(
     versions: &BTreeMap<u64, usize>,
 ) -> Option<Option<usize>> {
     let is = |version: Option<u64>| match version.map(|it| versions.get(&it)) {
-        // Only a put without an answer can have a version that nobody has learnt.
+        // A version that no answer has shown can only belong to a put whose outcome is unknown.
         Some(None) => held.is_some_and(|put| history[put].outcome == Outcome::Unknown),
         put => held == put.flatten().copied(),
     };
@@ -63,39 +64,14 @@ pub(super) fn check(history: &[Operation], has_leases: bool) -> Result<(), Strin
         _ => false,
     };
     let all: Vec<usize> = (0..history.len()).filter(counts).collect();
-    // A state: how many have been let in, those of them that have no place yet, and the register.
-    let mut open = vec![(0, Vec::<usize>::new(), None)];
-    let (mut seen, mut furthest) = (BTreeSet::new(), 0);
-    while let Some((mut next, mut unplaced, held)) = open.pop() {
-        let first_end = |ids: &[usize]| {
-            ids.iter()
-                .map(|id| history[*id].ended)
-                .min()
-                .unwrap_or(u64::MAX)
-        };
-        while let Some(&id) = all
-            .get(next)
-            .filter(|id| history[**id].began < first_end(&unplaced))
-        {
-            unplaced.push(id);
-            next += 1;
-        }
-        // What is left has no answer, and may never have happened.
-        if first_end(&unplaced) == u64::MAX {
-            return Ok(());
-        }
-        furthest = furthest.max(next);
-        if !seen.insert((next, unplaced.clone(), held)) {
-            continue;
-        }
-        for (at, &id) in unplaced.iter().enumerate() {
-            if let Some(held) = after(held, id, history, &versions) {
-                let mut rest = unplaced.clone();
-                rest.remove(at);
-                open.push((next, rest, held));
-            }
-        }
-    }
+    let spans = Vec::from_iter(all.iter().map(|id| history[*id].began..history[*id].ended));
+    let verdict = search(&spans, usize::MAX, |held, unordered| {
+        let apply = |at: &usize| Some((*at, after(*held, all[*at], history, &versions)?));
+        unordered.ready.iter().filter_map(apply).collect()
+    });
+    let Verdict::FailsWithin(furthest) = verdict else {
+        return Ok(());
+    };
     let last: Vec<_> = all[furthest.saturating_sub(6)..furthest]
         .iter()
         .map(|id| (id, &history[*id]))
@@ -109,7 +85,7 @@ pub(super) fn check(history: &[Operation], has_leases: bool) -> Result<(), Strin
 mod tests {
     use super::*;
 
-    /// One after the other.
+    /// Builds a history in which no two answered operations overlap.
     fn history(steps: Vec<(Ask, Outcome)>) -> Vec<Operation> {
         let timed = |((ask, outcome), began): ((Ask, Outcome), u64)| {
             let ended = if outcome == Outcome::Unknown {

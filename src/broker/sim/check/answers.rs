@@ -1,5 +1,6 @@
-//! What an answer promises a client: committed where a majority is required, in the order of its
-//! stream, and for a read, what the log said while the request was in flight.
+//! Checks of the answers that clients get: a write is committed where a majority is required,
+//! publishes keep the order of their client stream, and a read matches the log at some time while
+//! the request was in flight.
 
 use super::readings::{fold, Said};
 use super::{CacheEffect, Ended, Judge, Watched};
@@ -10,7 +11,7 @@ use crate::proto::outcome::Appended;
 use crate::sim::core::Work;
 use crate::sim::disk::{Journal, LogKey, SimLog};
 
-/// What an owner found for a key, and the end of the log that says so.
+/// The result of a leader's cache lookup, with the log end offset at which that result was true.
 #[derive(Debug)]
 pub(super) struct Lookup {
     key: String,
@@ -20,7 +21,8 @@ pub(super) struct Lookup {
 }
 
 impl Judge {
-    /// A read of a cache must be what its durable log says, folded record by record.
+    /// Checks that a cache read equals a replay of the durable log.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn on_cache(
         &mut self,
         node: usize,
@@ -32,7 +34,8 @@ impl Judge {
         self.on_lookup((node, at, None), 0, key, effect, journal);
     }
 
-    /// The same for an owner that may have taken the completions only up to `applied`.
+    /// Like `on_cache`, for a leader whose index may reflect the log only up to the offset
+    /// `applied`.
     pub(crate) fn on_lookup(
         &mut self,
         (node, at, applied): (usize, LogKey, Option<u64>),
@@ -73,7 +76,7 @@ impl Judge {
         }
     }
 
-    /// The newest generation at which a read can have got its answer.
+    /// The newest generation whose leader can have produced the answer to this read.
     pub(super) fn generation_of_read(&self, watched: &Watched) -> Option<u64> {
         let (Some(Ended::Cached(reply)), Work::Cache(request)) =
             (&watched.ended, &watched.request.work)
@@ -134,7 +137,9 @@ impl Judge {
         }
     }
 
-    /// Acknowledged publishes of one client stream lie in its order, wherever offsets are final.
+    /// I39: acknowledged publishes of one client stream have offsets in the order of sending. On a
+    /// `leader` shard a failover can reuse offsets, so only publishes of one generation are
+    /// compared.
     fn check_order(&mut self, id: u64, needs_majority: bool) {
         let this = &self.requests[&id];
         let offset = |it: &Watched| match it.ended {

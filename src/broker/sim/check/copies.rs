@@ -1,4 +1,4 @@
-//! What a follower may do to its copy, and what it may say about it.
+//! Checks of a follower: the changes that it makes to its log, and its answers to the leader.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::sim::catalog::SimCatalog;
 use crate::sim::disk::{Change, Journal, LogImage, LogKey};
 
 impl Judge {
-    /// A follower's copy is about to change.
+    /// Checks a change that a follower is about to make to its log.
     pub fn on_follower_change(
         &mut self,
         catalog: &SimCatalog,
@@ -21,7 +21,8 @@ impl Judge {
     ) {
         if matches!(change, Change::Accept { generation } if *generation <= journal.seen(key).accepted())
         {
-            // Known already: asked for to learn when everything before it is durable.
+            // The generation is accepted already. The follower repeats it only to learn when earlier writes are
+            // durable.
             return;
         }
         let answered_at = self.replication.answered_at.get(&(node, key)).copied();
@@ -51,10 +52,10 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
-                    // A copy that was trimmed to its tail and moves ahead takes back nothing up to there.
+                    // An empty log that restarts at a higher offset keeps its answers up to its old tail valid.
                     let moves_ahead = image.base() == image.tail() && image.tail() < *base;
                     let kept = moves_ahead.then_some(image.tail());
-                    // An earlier leader may yet get what was true when it was answered.
+                    // Answers to earlier generations stay: they were true when sent, and may still arrive.
                     self.forget_answers_from(node, key, generation, kept);
                 }
                 // A former leader may hold nothing but records that were never committed.
@@ -63,7 +64,7 @@ impl Judge {
                     let known = self.refilled.entry((node, key)).or_default();
                     *known = end.max(*known);
                 }
-                self.forget_given_up(node, key, image.base());
+                self.forget_trimmed(node, key, image.base());
                 self.on_placed(node, key, generation);
             }
             Change::Append { first, records, .. } => {
@@ -75,7 +76,7 @@ impl Judge {
         }
     }
 
-    /// What a follower stores is what its leader has at that very offset.
+    /// I17, I18: every record that a follower stores equals its leader's record at the same offset.
     fn check_placed(
         &mut self,
         node: usize,
@@ -92,7 +93,7 @@ impl Judge {
         let Some((offset, record)) = stray else {
             return;
         };
-        // Stored before, and now a second time?
+        // I18 if the leader has the record at an earlier offset, so that this is a duplicate.
         let is_again = (leader.base..offset).any(|at| leader.get(at) == Some(record));
         let seen = format!("n{node} {key:?} at {generation} stores another record at {offset}");
         self.fail(if is_again { 18 } else { 17 }, seen);
@@ -122,8 +123,8 @@ impl Judge {
             }
         }
         let image = journal.seen(key);
-        // Behind a difference nothing is what was committed, whatever its bytes: a delete of the same key
-        // may have come to lie at the same offset of a suffix that nobody else has.
+        // Compare only the first dropped record. Past a divergence, equal bytes prove nothing: an uncommitted suffix
+        // can by chance have a delete of the same key at the same offset.
         let dropped = self.replication.committed.get(&key).and_then(|committed| {
             let first = to.max(image.base()).max(committed.base);
             let record = image.record(first);
@@ -137,25 +138,27 @@ impl Judge {
         verified.1 = verified.1.min(to);
     }
 
-    /// A process has died: what it had been told is forgotten.
+    /// Forgets what a dead process knew only in memory: its commit offsets, and that it was fenced.
     pub(super) fn forget_process(&mut self, node: usize) {
         self.replication.fenced.retain(|(of, _, _)| *of != node);
         self.replication.marks.retain(|(of, _, _), _| *of != node);
     }
 
-    /// An operator or a dead disk has put an older image of a log in its place.
+    /// The log was replaced by an older image of it, through a restore or a lost disk.
     pub(crate) fn on_log_replaced(&mut self, node: usize, key: LogKey, generation: u64) {
         self.replication.verified.remove(&(node, key));
         self.replication.accepted.remove(&(node, key));
         self.on_placed(node, key, generation);
     }
 
-    /// What was known of a copy is gone with it.
+    /// Forgets all answers of a replica whose log has been discarded.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn forget_copy(&mut self, node: usize, key: LogKey) {
         self.forget_answers_from(node, key, 0, None);
     }
 
-    /// Forgets a copy's answers to the generations from `first` on, except those up to the offset `kept`.
+    /// Forgets a replica's answers to generations from `first` on, unless they confirm no more than the offset
+    /// `kept`.
     fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64, kept: Option<u64>) {
         self.replication.verified.remove(&(node, key));
         for ((of, generation), answered) in &mut self.replication.answered {
@@ -165,7 +168,7 @@ impl Judge {
         }
     }
 
-    /// A follower answers.
+    /// Checks a follower's answer against its disk and its leader's log.
     pub fn on_follower_answer(
         &mut self,
         catalog: &SimCatalog,
@@ -237,7 +240,7 @@ impl Judge {
                 .entry((key, generation))
                 .or_default();
             let answered = of_generation.entry(node).or_default();
-            // A copy that was given up counts anew.
+            // A rebuild discards the log, so earlier answers no longer count.
             *answered = match is_rebuild {
                 true => durable_offset,
                 false => (*answered).max(durable_offset),

@@ -1,4 +1,4 @@
-//! The life of one request: attempts, and the one end it has.
+//! Checks of a request's lifetime: its attempts are bounded, and it ends exactly once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use crate::sim::core::Work;
 use crate::sim::env::CoreAt;
 use crate::sim::workload::Request;
 
-/// Sends of one request at most.
+/// The most attempts of one request.
 const SEND_BUDGET: u32 = 5;
-/// On etcd it also looks for a leader every 25 ms for 3 s.
+/// Further attempts with etcd, where a request looks for a new leader every 25 ms for 3 s.
 const FAILOVER_SENDS: u32 = 120;
-/// The whole life of a request: the last attempt begins within span and holds (2.25 s), waits for
-/// a connection (2 s) and for its answer (5 s).
+/// The longest life of a request: its last attempt begins within 2.25 s, and waits 2 s for a
+/// connection and 5 s for the answer.
 const LIFE_BOUND_US: u64 = 10_000_000;
 
 impl Judge {
@@ -34,7 +34,7 @@ impl Judge {
         self.requests.insert(request.id, watched);
     }
 
-    /// An attempt begins, sent or not.
+    /// Counts an attempt, whether or not it reaches the network.
     pub fn on_send(&mut self, id: u64) {
         let Some(watched) = self.requests.get_mut(&id) else {
             return;
@@ -46,14 +46,15 @@ impl Judge {
         }
     }
 
-    /// An attempt is written to a broker, resolved at a generation.
+    /// Records that an attempt was sent to `node`, which the sender took for the leader of
+    /// `generation`.
     pub fn on_transmit(&mut self, id: u64, node: usize, generation: u64) {
         if let Some(watched) = self.requests.get_mut(&id) {
             watched.written_to.insert((node, generation));
         }
     }
 
-    /// The one answer a client gets.
+    /// Checks how a request ends for its client. It may end only once.
     pub fn on_end(&mut self, id: u64, now_us: u64, ended: Ended) {
         let Some(watched) = self.requests.get_mut(&id) else {
             return self.fail(40, format!("an answer to request {id}, which nobody sent"));

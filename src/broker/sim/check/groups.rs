@@ -1,6 +1,6 @@
-//! What consumer groups promise: no record lost, none passed before it is finished, no dead letter
-//! passed before its entry is durable, no delivery of what is stored as finished, no trimmed record
-//! passed in silence, bounded deliveries, one answer a request.
+//! Checks of consumer groups. No record is lost. The position passes only finished records, durable
+//! dead letters, and trimmed records that it counts as skipped. A record stored as finished is not
+//! delivered again, deliveries are bounded, and each request gets one answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,40 +17,43 @@ use crate::sim::core::{GroupLife, GROUP_LIMITS};
 use crate::sim::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::sim::env::CoreAt;
 
-/// What is known of one group.
+/// The checker's state for one group.
 #[derive(Debug, Default)]
 struct GroupWatch {
-    /// Records a member was given.
+    /// Records that were delivered to a member.
     given: BTreeSet<(u64, Bytes)>,
-    /// Records that a member has said it is done with, or asked to have discarded. By what they
-    /// hold: a failover may put another record at an offset.
+    /// Records that a member has acked or discarded. The key includes the bytes, because a failover
+    /// may put another record at an offset.
     finished: BTreeSet<(u64, Bytes)>,
-    /// What an entry was written about, by its offset and generation. Not by where generations
-    /// begin in the history beside a copy: one that was caught up says of all it holds that it is
-    /// of the leader it came from, however old the record and its entry are.
+    /// The record that each dead letter refers to, with the entry's offset and generation. A
+    /// replica's generation history cannot tell this: a replica that caught up files all its
+    /// records under the generation of the leader that sent them, however old they are.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
-    /// Deliveries in one life of the group.
+    /// Number of deliveries, by core, load of the group, and offset.
     told: BTreeMap<(CoreAt, u64, u64), u32>,
-    /// Where the stream began at an owner of the group: what lies below it was trimmed.
+    /// The highest log start offset of the stream at any leader of the group. Records below it were
+    /// trimmed.
     trimmed: u64,
-    /// The owner and the end of the stream when the group said after healing that nothing is left.
+    /// The leader and the stream's end offset when, after faults had stopped, the group reported
+    /// nothing left to do.
     drained: Option<(usize, u64)>,
 }
 
-/// What the judge knows of consumer groups.
+/// The checker's state for consumer groups.
 #[derive(Debug, Default)]
 pub struct GroupsWatch {
     groups: BTreeMap<GroupAt, GroupWatch>,
     asked: BTreeMap<u64, CoreAt>,
     /// Acks and discards in flight: they also finish a record that is delivered before they arrive.
     finishing: BTreeMap<u64, (GroupAt, u64)>,
-    /// Shards that were led from a companion that was being copied: nothing is promised of them.
+    /// Shards whose leader opened with a companion log that was still being rebuilt. I46 does not
+    /// hold for them.
     partial: BTreeSet<usize>,
 }
 
 impl GroupWatch {
-    /// Whether a record is done with, or one of these letters is about it.
+    /// Whether the record was acked or discarded, or one of these dead letters refers to it.
     fn is_settled(&self, offset: u64, record: &Bytes, letters: &Letters) -> bool {
         let entries = letters.range((offset, Generation(0))..=(offset, Generation(u64::MAX)));
         let mut about = entries.map(|(at, generation)| (*at, *generation, record.clone()));
@@ -59,11 +62,11 @@ impl GroupWatch {
     }
 }
 
-/// Offset and generation of the entries of a group.
+/// Offset and generation of each dead letter of a group.
 type Letters = BTreeSet<(u64, Generation)>;
 
 impl Judge {
-    /// A member asks its group for something.
+    /// Records a request that a member sends to its group.
     pub fn on_group_ask(&mut self, owner: CoreAt, at: GroupAt, ticket: u64, op: &GroupOp) {
         self.groups.asked.insert(ticket, owner);
         let group = self.groups.groups.entry(at).or_default();
@@ -86,7 +89,7 @@ impl Judge {
         }
     }
 
-    /// A group is about to write an entry of a record.
+    /// Records which record a dead letter refers to, just before the group writes the entry.
     pub fn on_group_entry(
         &mut self,
         at: GroupAt,
@@ -100,7 +103,8 @@ impl Judge {
         }
     }
 
-    /// An owner has read a group from its logs: what its position passed is finished, or listed.
+    /// I46: when a leader loads a group from its logs, each record that the group has passed is
+    /// finished or a dead letter.
     pub fn on_group_made(
         &mut self,
         node: usize,
@@ -133,7 +137,8 @@ impl Judge {
         }
     }
 
-    /// The one answer it gets.
+    /// Checks the answer to a group request, and the records that it delivers.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn on_group_answer(
         &mut self,
         (owner, of): (CoreAt, GroupLife),
@@ -181,7 +186,7 @@ impl Judge {
         let stream = key_of(at.shard, SimLog::Stream);
         let image = journal.on_disk(stream);
         let stored = image.and_then(|i| i.record(offset));
-        // Read before it was trimmed.
+        // The record may have been trimmed since it was read.
         let is_trimmed = image.is_some_and(|image| offset < image.base);
         if offset >= tail || (stored != Some(&record.payload) && !is_trimmed) {
             let seen = format!("{owner:?} {at:?} hands out {offset} of {tail}; disk: {stored:?}");
@@ -216,7 +221,7 @@ impl Judge {
         }
     }
 
-    /// A position is durable in its owner's log.
+    /// Checks a group position that has become durable in the leader's cursor log.
     pub(super) fn on_cursor_durable(
         &mut self,
         node: usize,
@@ -241,7 +246,8 @@ impl Judge {
             self.count("group_positions", 1);
             // On etcd a write that was not committed in time is repeated.
             let may_repeat = self.promises.is_on;
-            // After a failover it may have to go back to what is still there.
+            // After a failover the position may go back, because the new leader's log can be
+            // shorter.
             let is_back = before.is_some_and(|before| {
                 before.offset > position || (before == written && !may_repeat)
             });
@@ -286,7 +292,7 @@ impl Judge {
         }
         self.count("group_ranges", progress.finished.iter().len() as u64);
         self.count("group_skips", has_skipped.into());
-        // A copy may be of a position that was written about records which are gone.
+        // Compaction may append an old position again, whose records a failover has since replaced.
         for passed in progress
             .finished
             .iter()
@@ -296,7 +302,8 @@ impl Judge {
         }
     }
 
-    /// A broker opens a stream: each group's position must be one it may have with these letters.
+    /// I46: when a broker opens a stream, each group's position passes only finished records and
+    /// dead letters.
     pub(super) fn on_opened_groups(&mut self, node: usize, key: LogKey, journal: &Journal) {
         let letters = key_of(key.shard, SimLog::GroupDeadLetters);
         let letters_image = journal.on_disk(letters);
@@ -347,7 +354,7 @@ impl Judge {
         }
     }
 
-    /// After healing the group has come to the end of the stream.
+    /// Records that the group has reached the end of the stream after faults have stopped.
     pub fn on_group_drained(&mut self, node: usize, at: GroupAt, tail: u64) {
         self.count("groups_drained", 1);
         let group = self.groups.groups.entry(at).or_default();
@@ -362,7 +369,8 @@ impl Judge {
         finishing.retain(|ticket, _| asked.contains_key(ticket));
     }
 
-    /// Every record of a drained group was given to a member, or is a dead letter.
+    /// Checks that every group request was answered, and that every record of a drained group was
+    /// delivered or is a dead letter.
     pub(super) fn groups_at_the_end(
         &mut self,
         nodes: usize,
@@ -412,12 +420,13 @@ fn key_of(shard: usize, log: SimLog) -> LogKey {
 struct Written {
     offset: u64,
     generation: Generation,
-    /// Of the whole value: a position is written again only with other progress behind it.
+    /// Checksum of the whole value. The same position may be written again only if the rest of the
+    /// value differs.
     checksum: u32,
 }
 
 impl Written {
-    /// What it says of the records that are there now.
+    /// The position, capped at the offset where its generation ends in the stream's present log.
     fn about(self, ends: &KnownEnds) -> u64 {
         self.offset.min(ends.end_of(self.generation))
     }
@@ -428,7 +437,7 @@ fn ends_of(stream: Option<&LogImage>) -> KnownEnds {
     KnownEnds::of(history.map(|entry| (Generation(entry.generation), entry.start)))
 }
 
-/// The group, the position and the whole value of a record of a cursor log.
+/// Decodes a record of a cursor log into its group, its position and its whole value.
 fn position_of(record: &[u8]) -> Option<(usize, Written, &[u8])> {
     let ValueRecord::Put { key, value, .. } = ValueRecord::decode(record).ok()? else {
         return None;
@@ -472,8 +481,8 @@ fn position_in(image: &LogImage, end: u64, group: usize) -> Option<Written> {
     positions.find(|it| it.0 == group).map(|it| it.1)
 }
 
-/// What a dead-letter log knows or knew of a group. Deletes say nothing: who discards a record, or
-/// acks it after a redrive, has said so.
+/// Every dead letter of a group that the log still has a put for. Deletes are ignored: a discard,
+/// or an ack after a redrive, marks the record as finished anyway.
 fn letters_in(image: &LogImage, group: usize) -> Letters {
     let keys = image.records.iter().filter_map(|record| {
         let ValueRecord::Put { key, value, .. } = ValueRecord::decode(record).ok()? else {

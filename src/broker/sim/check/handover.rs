@@ -1,27 +1,29 @@
-//! What a successor must hold to which a shard is moved while its leader lives (I36).
+//! I36: the successor in a planned move holds everything that the old leader held when the replica set was
+//! narrowed.
 
 use std::collections::BTreeMap;
 
 use super::Judge;
 use crate::sim::disk::{Journal, LogImage, LogKey};
 
-/// A planned move, as far as it concerns who leads next.
+/// The checker's state for one planned move.
 #[derive(Debug)]
 struct Handover {
     /// What the leader held durably when it was first seen open with the successor as its one follower.
     noted: Vec<(LogKey, LogImage)>,
-    /// The generation that was written for the successor, and the successor.
+    /// The successor's generation and node, once the operator has named it.
     switched: Option<(u64, usize)>,
 }
 
-/// The planned moves by their shards.
+/// The planned moves, by shard.
 #[derive(Debug, Default)]
 pub struct Handovers {
     by_shard: BTreeMap<usize, Handover>,
 }
 
 impl Judge {
-    /// The operator sees the leader open, with its successor as its one follower, for the first time.
+    /// Notes the leader's durable logs when the operator first sees it open with the successor as its only
+    /// follower.
     pub fn on_narrowed(&mut self, shard: usize, keys: &[LogKey], journal: &Journal) {
         let noted = keys.iter().map(|key| (*key, durable_part(*key, journal)));
         let handover = Handover {
@@ -31,7 +33,8 @@ impl Judge {
         self.handovers.by_shard.insert(shard, handover);
     }
 
-    /// The operator names the successor: it must hold all that was noted, of the main log and of every companion.
+    /// Checks, when the operator names the successor, that it holds all noted records of the main and companion
+    /// logs.
     pub fn on_switch(&mut self, shard: usize, (generation, to): (u64, usize), journal: &Journal) {
         let Some(handover) = self.handovers.by_shard.get_mut(&shard) else {
             let seen = format!("shard {shard} goes to n{to}, and its leader was never seen open");
@@ -52,14 +55,14 @@ impl Judge {
         }
     }
 
-    /// Whether a broker opens a shard as the successor it was named in a planned move, and nothing else.
+    /// Whether a planned move, and not a failover, made `node` the leader of this generation.
     pub(super) fn is_handed_over(&self, shard: usize, generation: u64, node: usize) -> bool {
         let handover = self.handovers.by_shard.get(&shard);
         handover.is_some_and(|handover| handover.switched == Some((generation, node)))
     }
 }
 
-/// A log on a disk, as far as its process may call it durable.
+/// The durable prefix of a log.
 fn durable_part(key: LogKey, journal: &Journal) -> LogImage {
     let mut image = journal.on_disk(key).cloned().unwrap_or_default();
     let durable = journal.durable_tail(key).saturating_sub(image.base) as usize;
@@ -67,7 +70,7 @@ fn durable_part(key: LogKey, journal: &Journal) -> LogImage {
     image
 }
 
-/// The first record of these that a copy does not have. What either of the two gave up is not missed.
+/// The first offset of `noted` that the replica lacks. Records that either side has trimmed are not compared.
 fn first_lacked(noted: &LogImage, copy: Option<&LogImage>) -> Option<u64> {
     let base = copy.map_or(0, |copy| copy.base).max(noted.base);
     let mut offsets = base..noted.tail();

@@ -1,4 +1,4 @@
-//! What must be true when a run has healed and drained.
+//! The checks at the end of a run, after faults have stopped and the cluster has come to rest.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ impl Judge {
         self.check_requests(nodes, catalog);
     }
 
-    /// No request twice in one log, nothing that was refused, every batch in one piece.
+    /// Checks that a log holds no request twice and no refused request, and that each batch is contiguous.
     fn check_log(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let mut places: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (index, record) in image.records.iter().enumerate() {
@@ -76,7 +76,7 @@ impl Judge {
                 Some(Ended::Stored { node, at }) if at.first_written().is_some() => {
                     let holders: Vec<usize> = match catalog.is_replicated(shard) {
                         false => node.iter().copied().collect(),
-                        // What only its leader had acknowledged, a failover may lose.
+                        // A failover may lose a write that only the leader had acknowledged.
                         true if catalog.shards[shard].acknowledge == Acknowledge::Leader => {
                             continue
                         }
@@ -111,7 +111,7 @@ impl Judge {
         }
     }
 
-    /// Every copy of every log equals its leader's, and holds what was committed.
+    /// Checks that every replica of every log equals its leader's log and holds the committed records.
     fn check_copies(&mut self, nodes: &[Vec<Core>], catalog: &SimCatalog) {
         for shard in 0..catalog.shards.len() {
             if !catalog.is_replicated(shard) {
@@ -129,8 +129,7 @@ impl Judge {
                     let base = leader.map_or(0, |i| i.base).max(copy.map_or(0, |i| i.base));
                     let tails = [leader, copy].map(|i| i.map_or(0, LogImage::tail));
                     if base > tails[0] {
-                        // Retention took its copy further than the leader's log goes: there is
-                        // nothing to compare before that has grown as far.
+                        // The follower has trimmed past the leader's end offset, so the logs do not overlap.
                         continue;
                     }
                     let record = |image: Option<&LogImage>, offset| {

@@ -1,12 +1,11 @@
-//! What must always be true, checked against what is seen from outside the machines.
+//! The invariant checkers, which observe the brokers' state machines from outside.
 //!
-//! Numbers are those of the invariants of `docs/simulation.md`. A [`Judge`] hears of sends,
-//! appends, completions and answers as they happen; [`last`] looks at the disks when a run is over.
+//! Invariants are numbered as in `docs/simulation.md`. The [`Judge`] is notified of sends, appends, completions and
+//! answers as they happen; [`last`] inspects the disks when a run is over.
 
 mod answers;
 mod copies;
 mod forwards;
-mod given_up;
 pub mod groups;
 mod handover;
 pub mod last;
@@ -15,6 +14,7 @@ pub mod readings;
 pub mod refusals;
 pub mod replication;
 pub mod subscribers;
+mod trimmed;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +29,12 @@ use super::workload::{RecordMark, Request};
 use crate::proto::cache::record::{CounterRecord, ValueRecord};
 use crate::proto::cache::CacheReply;
 use crate::proto::outcome::{Appended, Target};
-use given_up::GivenUp;
 use groups::GroupsWatch;
 use handover::Handovers;
 use readings::ReadingWatch;
 use replication::ReplicationWatch;
 use subscribers::SubscribersWatch;
+use trimmed::Trimmed;
 
 /// A broken invariant: its number, and what was seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Violation {
     pub seen: String,
 }
 
-/// How a request ended, as its client is told.
+/// How a request ended for its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
     /// Stored on that broker at those offsets.
@@ -52,7 +52,7 @@ pub enum Ended {
         at: Appended,
     },
     Cached(CacheReply),
-    /// Surely not applied.
+    /// Certainly not applied.
     Refused,
     /// It may have been applied.
     Indeterminate,
@@ -60,7 +60,7 @@ pub enum Ended {
     Gone,
 }
 
-/// What a cache operation came to at its owner.
+/// The result of a cache read at the shard's leader.
 #[derive(Debug)]
 pub enum CacheEffect {
     Get { found: Option<Bytes>, now_ms: u64 },
@@ -70,9 +70,9 @@ pub enum CacheEffect {
 /// Why a leader appends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// Somebody asked for it.
+    /// For a client's request.
     Request,
-    /// Of its own accord: copies of what is live, deletes of what has expired.
+    /// For the leader's own maintenance: live values that compaction appends again, and deletes of expired keys.
     Upkeep,
 }
 
@@ -83,9 +83,9 @@ struct Watched {
     started_us: u64,
     sends: u32,
     written_to: BTreeSet<(usize, u64)>,
-    /// Appends of this request by an owner, in the whole cluster.
+    /// How often any leader has appended this request.
     appends: u32,
-    /// Where an owner has called its records durable.
+    /// The leaders that reported its records durable, and the offsets.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
     /// How many requests and cache lookups there had been when it was sent.
@@ -95,7 +95,7 @@ struct Watched {
     generation: u64,
 }
 
-/// Hears everything that can be held against the machines.
+/// The checker: is notified of everything that the brokers do, and collects violations of the invariants.
 #[derive(Debug, Default)]
 pub struct Judge {
     pub violations: Vec<Violation>,
@@ -103,32 +103,33 @@ pub struct Judge {
     /// Requests of the append being submitted.
     appending: BTreeSet<u64>,
     appending_to: Option<(LogKey, u64, usize)>,
-    /// How long each broker stood still altogether.
+    /// Total time for which each broker was paused.
     pub paused_us: BTreeMap<usize, u64>,
     pub acked_records: u64,
     pub acked_cache_writes: u64,
     pub acked_quorum: u64,
-    /// Brokers from before credentials: they check none.
+    /// Which brokers model an old release that does not check credentials.
     pub legacy_nodes: Vec<bool>,
-    /// A producer's resend has the bytes of the uncommitted records that it replaces, and other marks.
+    /// Idempotent producers run. A resend has the same bytes as the uncommitted records that it replaces, so equal
+    /// bytes do not prove that a truncated record was committed.
     pub has_resends: bool,
     pub refused: u64,
     pub indeterminate: u64,
     pub gone: u64,
     pub replication: ReplicationWatch,
     pub readings: ReadingWatch,
-    given_up: GivenUp,
+    trimmed: Trimmed,
     pub groups: GroupsWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// The former ends of rebuilt replicas that could not be compared: emptied by retention, or older peers.
+    /// Former end offsets of replicas that were rebuilt without a comparison, because retention had emptied them or
+    /// they run an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
 
 impl Judge {
-    /// A judge who has seen nothing yet.
     pub fn new(legacy_nodes: Vec<bool>) -> Self {
         Self {
             legacy_nodes,
@@ -145,7 +146,7 @@ impl Judge {
         self.requests.len()
     }
 
-    /// The broker a client is connected to has died: nobody answers it any more.
+    /// A broker has died: the pending requests of its clients will never be answered.
     pub fn on_node_gone(&mut self, node: usize) {
         self.forget_process(node);
         self.forget_group_asks(node);
@@ -157,7 +158,7 @@ impl Judge {
         }
     }
 
-    /// An owner is about to append records as the leader of a generation.
+    /// Checks records that a broker is about to append as the leader of a generation.
     pub fn on_append(
         &mut self,
         catalog: &SimCatalog,
@@ -170,7 +171,7 @@ impl Judge {
             let seen = format!("n{node} appends to {key:?} at {generation}, which it never led");
             self.fail(37, seen);
         }
-        // A copy carries the mark of the request that wrote the value.
+        // A value that compaction appends again still has its request's id, and must not count as a duplicate.
         self.appending = match origin {
             Origin::Request => self.requests_begun(key, records),
             Origin::Upkeep => BTreeSet::new(),
@@ -216,7 +217,7 @@ impl Judge {
         }
     }
 
-    /// The append was not taken after all.
+    /// Undoes the last `on_append`, because the storage refused the append.
     pub fn on_append_refused(&mut self) {
         if let Some((key, generation, count)) = self.appending_to.take() {
             self.leader_records((key, generation))
@@ -247,7 +248,7 @@ impl Judge {
         self.on_append_refused();
     }
 
-    /// An owner has been told that its records are durable.
+    /// Checks that records which the storage has reported durable to a leader are on its disk.
     pub fn on_durable(
         &mut self,
         node: usize,
@@ -297,7 +298,7 @@ impl Judge {
         firsts.filter_map(|it| self.request_of(key, it)).collect()
     }
 
-    /// Whose record this is, if it says.
+    /// The id of the request that wrote this record, if the record contains one.
     fn request_of(&self, key: LogKey, record: &[u8]) -> Option<u64> {
         match key.log {
             SimLog::Stream => RecordMark::read(record).map(|mark| mark.request),
@@ -313,7 +314,7 @@ impl Judge {
         }
     }
 
-    /// A forward follows a redirect.
+    /// I39: a forward must not follow a redirect to a broker and generation that it has already tried.
     pub fn on_redirect(&mut self, id: u64, catalog: &SimCatalog, target: &Target) {
         let Some(node) = catalog.node_by_name(target.node.as_str()) else {
             return;

@@ -1,5 +1,5 @@
-//! What answers promise across a failover on etcd: on `quorum` shards counters and group positions are
-//! exact (I49), and no deposed leader answers a request that was sent after its successor's answer (I56).
+//! Guarantees across a failover with etcd. On `quorum` shards, acknowledged counter adds and group positions
+//! survive (I49). A deposed leader answers no request that was sent after its successor's first answer (I56).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,20 @@ use crate::sim::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
-    /// Counts new promises and removals from disks.
+    /// Rises with each new acknowledgement and each removal from a disk, after which the replicas are checked
+    /// again.
     pub changes: u64,
     /// Shard, offset and request of the acknowledged additions.
     additions: Vec<(usize, u64, u64)>,
-    /// Where each broker has moved a group's position from since it loaded the group.
+    /// The offsets from which each broker has advanced a group's position since it loaded the group.
     pub(super) moved_from: BTreeMap<(usize, GroupAt), BTreeSet<u64>>,
     positions: BTreeMap<GroupAt, u64>,
-    /// When each generation of a shard first answered a guarded operation.
+    /// When each generation of a shard first answered an operation that needs the leader's lease.
     first_served_us: BTreeMap<(usize, u64), u64>,
 }
 
 impl Judge {
-    /// A client has its answer.
+    /// Records what the answer to a request guarantees, and checks I56.
     pub(crate) fn note_promise(&mut self, catalog: &SimCatalog, id: u64, now_us: u64) {
         let watched = &self.requests[&id];
         let (shard, op) = (watched.request.shard, watched.request.forward_op());
@@ -70,11 +71,11 @@ impl Judge {
         }
     }
 
-    /// An ack that has moved the position is confirmed only once that is safe.
+    /// If a confirmed ack advanced the group's position, that position must survive a failover from now on.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
         // Past a trimmed record the position moves without an ack.
         if self
-            .given_up
+            .trimmed
             .bases
             .get(&(node, crate::sim::core::stream_of(at.shard)))
             > Some(&offset)

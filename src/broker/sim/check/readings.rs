@@ -1,7 +1,7 @@
-//! What the logs with a state say: caches, counters, and what consumer groups keep.
+//! Checks of the compacted logs: caches, counters, group positions and dead letters.
 //!
-//! The judge keeps each replicated log whole, its given-up head included, as its leader of one
-//! generation has it. What a compacted log says must be what the whole one says.
+//! For each generation the checker keeps the leader's full log, trimmed records included. A replay of the compacted
+//! log must give the same state as a replay of the full one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,30 +12,30 @@ use super::Judge;
 use crate::proto::cache::record::{CounterRecord, ValueRecord};
 use crate::sim::disk::{Journal, LogImage, LogKey, SimLog};
 
-/// A log from `base` on: from 0, but for one that was read from a copy not made whole yet.
+/// A log with its trimmed records. `base` is 0 unless the leader opened with a log that was still being rebuilt.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Whole {
     base: u64,
     pub records: Vec<Bytes>,
 }
 
-/// How often the readings of logs did what they are for, by name.
+/// Named counts of checked events, which show what a run covered.
 pub type ReadingCounts = BTreeMap<&'static str, u64>;
 
-/// What the judge knows of the logs with a state.
+/// The checker's state for compacted logs.
 #[derive(Debug, Default)]
 pub struct ReadingWatch {
     pub(super) whole: BTreeMap<(LogKey, u64), Whole>,
-    /// Where compacted logs begin, and how far one must reach to say everything.
-    given_up: BTreeMap<(LogKey, u64), u64>,
-    /// Copies made anew, and how far each must reach to be what was discarded for it.
-    made_anew: BTreeMap<(usize, LogKey), u64>,
-    /// Records that leaders wrote of their own accord, and where.
+    /// For each compaction, by log and new start offset: the end offset of the live values that it appended again.
+    trimmed: BTreeMap<(LogKey, u64), u64>,
+    /// For each rebuilt replica, the end offset that it must reach to be complete again.
+    rebuilt: BTreeMap<(usize, LogKey), u64>,
+    /// Records that leaders appended for their own maintenance, with log and offset.
     pub(super) own: BTreeSet<(LogKey, u64, Bytes)>,
     pub counts: ReadingCounts,
 }
 
-/// What a log says of one key.
+/// The state of one key after a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Said {
     Value { bytes: Bytes, expires_at_ms: u64 },
@@ -45,7 +45,7 @@ pub(super) enum Said {
 type Fold = BTreeMap<String, Said>;
 
 impl Whole {
-    /// Whether a log is the end of a part of this one.
+    /// Whether `image` equals the records of this log at the same offsets.
     fn ends_in(&self, image: &LogImage) -> bool {
         let Some(from) = image.base.checked_sub(self.base) else {
             return false;
@@ -57,9 +57,9 @@ impl Whole {
 }
 
 impl ReadingWatch {
-    /// How far a log that begins at `base` must reach to say what it said before it was compacted.
+    /// The end offset that a log compacted up to `base` must reach to hold all its live values.
     pub(super) fn stands_for_the_head(&self, key: LogKey, base: u64) -> Option<u64> {
-        self.given_up.get(&(key, base)).copied()
+        self.trimmed.get(&(key, base)).copied()
     }
 }
 
@@ -68,7 +68,7 @@ impl Judge {
         *self.readings.counts.entry(what).or_default() += more;
     }
 
-    /// A broker begins to lead with this log: finds what it was before its head was given up.
+    /// Reconstructs the full log, trimmed records included, when a broker begins to lead with `image`.
     pub(super) fn begin_whole(&mut self, key: LogKey, generation: u64, image: &LogImage) {
         if key.log == SimLog::Stream {
             return;
@@ -93,34 +93,34 @@ impl Judge {
         self.readings.whole.insert((key, generation), whole);
     }
 
-    /// A companion begins at a cut and does not reach as far as what was written for it anew: a
-    /// follower that was given a new copy and has not got all of it. The main log must never be
-    /// led so; of a companion the protocol promises no more.
+    /// Whether a companion log starts at a compaction point but lacks some of the values that were appended again,
+    /// because its rebuild is unfinished. The protocol allows a leader with such a companion log, but never with
+    /// such a main log.
     pub(super) fn is_partial(&self, key: LogKey, image: &LogImage) -> bool {
         let held = self.readings.stands_for_the_head(key, image.base);
         !key.log.is_main() && held.is_some_and(|held| held > image.tail())
     }
 
-    /// A follower's copy is placed anew.
+    /// Records that a bootstrap or rebuild has restarted a follower's log.
     pub(super) fn on_placed(&mut self, node: usize, key: LogKey, generation: u64) {
         let leader = self.replication.leaders.get(&(key, generation));
         let tail = leader.map_or(0, super::replication::LeaderLog::tail);
-        self.readings.made_anew.insert((node, key), tail);
+        self.readings.rebuilt.insert((node, key), tail);
     }
 
-    /// Whether a copy is one that was made anew and has not got as far as its leader's log was.
+    /// Whether a rebuilt replica has not yet reached the end offset that its leader had when the rebuild began.
     pub(super) fn is_being_copied(
         &self,
         node: usize,
         key: LogKey,
         image: Option<&LogImage>,
     ) -> bool {
-        let must = self.readings.made_anew.get(&(node, key));
+        let must = self.readings.rebuilt.get(&(node, key));
         let tail = image.map_or(0, LogImage::tail);
         must.is_some_and(|must| *must > tail) || image.is_some_and(|i| self.is_partial(key, i))
     }
 
-    /// A broker opens a shard: what its logs say is what they said before anything was given up.
+    /// I44: when a broker opens a shard, a replay of each compacted log gives the same state as the full log.
     pub(super) fn on_opened_reading(
         &mut self,
         node: usize,
@@ -154,8 +154,8 @@ impl Judge {
         }
     }
 
-    /// A leader is about to delete an entry because its time is up: nothing younger may stand there,
-    /// on disk or on its way.
+    /// I43: the latest value of a key that a leader is about to expire, pending writes included, must be past its
+    /// TTL.
     pub fn on_expire(
         &mut self,
         node: usize,
@@ -185,7 +185,8 @@ impl Judge {
         }
     }
 
-    /// A leader gives up the head of a log it has compacted.
+    /// I44: a leader that trims a compacted log to `base` must keep the same state. The values that it appended
+    /// again end at `held`.
     pub fn on_give_up(
         &mut self,
         node: usize,
@@ -194,22 +195,22 @@ impl Judge {
         journal: &Journal,
     ) {
         self.count("compactions", 1);
-        self.readings.given_up.insert((key, base), held);
+        self.readings.trimmed.insert((key, base), held);
         let Some(image) = journal.seen(key).image() else {
             return self.fail(
                 44,
-                format!("n{node} gives up a part of {key:?}, which is empty"),
+                format!("n{node} trims a part of {key:?}, which is empty"),
             );
         };
         let durable = journal.durable_tail(key);
         if !(image.base..=durable).contains(&base) || held > durable {
-            let seen = format!("n{node} gives up {key:?} below {base}, held {held}: {durable}");
+            let seen = format!("n{node} trims {key:?} below {base}, held {held}: {durable}");
             return self.fail(44, seen);
         }
         self.says_the_same_from((node, key), image, base..durable);
     }
 
-    /// A follower gives up what its leader has given up: its own copy must hold what says the same.
+    /// I44: a follower that trims to its leader's compaction point must hold the values that were appended again.
     pub fn on_shortened(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
         if base > journal.durable_tail(key) {
             self.fail(6, format!("n{node} trims unsynced records of {key:?}"));
@@ -246,7 +247,7 @@ impl Judge {
         );
         if after != before {
             let seen = format!(
-                "n{node} gives up {key:?} below {}: {}",
+                "n{node} trims {key:?} below {}: {}",
                 range.start,
                 difference(&after, &before)
             );
@@ -255,7 +256,7 @@ impl Judge {
     }
 }
 
-/// What records say, whether or not a value has expired: that is for readers to decide.
+/// Replays records into the state of each key. Expired values are included, since readers filter them.
 pub(super) fn fold(log: SimLog, records: &[Bytes]) -> Fold {
     let mut fold = Fold::new();
     for record in records {
@@ -305,7 +306,7 @@ fn fold_sum(fold: &mut Fold, record: &[u8]) {
     }
 }
 
-/// The first key two folds say different things of.
+/// Describes the first key on which two replays differ.
 fn difference(is: &Fold, must: &Fold) -> String {
     let keys: BTreeSet<&String> = is.keys().chain(must.keys()).collect();
     let differs = keys.into_iter().find(|key| is.get(*key) != must.get(*key));

@@ -1,7 +1,7 @@
-//! I15, I22: a request that is refused by generation, membership or checksum changes nothing.
+//! I15, I22: a request that is refused for its generation, membership or checksum changes nothing.
 //!
-//! The judge reads the rules by itself and compares the machine with a copy of it from before the request,
-//! so that it does not matter which of the checks a mistaken machine makes too late.
+//! The checker applies the rules independently, and compares the follower's state machine with a clone from before
+//! the request. So it notices any check that the machine makes too late.
 
 use super::Judge;
 use crate::ids::{Generation, NodeId};
@@ -9,7 +9,7 @@ use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerR
 use crate::proto::replication::ReplicaView;
 use crate::sim::disk::LogKey;
 
-/// Why a request has to be refused before anything of it counts.
+/// Why a follower must refuse a request without any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusedFor {
     OldGeneration,
@@ -20,7 +20,7 @@ pub enum RefusedFor {
 }
 
 impl RefusedFor {
-    /// The invariant that is broken when it counts all the same.
+    /// The invariant that is broken if the request has an effect.
     const fn invariant(self) -> u8 {
         match self {
             Self::OldGeneration
@@ -32,8 +32,7 @@ impl RefusedFor {
     }
 }
 
-/// Why the request has to be refused; `None` when it has to be looked at. `accepted` is the highest generation the
-/// log has accepted.
+/// Why the request must be refused, or `None` if it must be processed. `accepted` is the log's accepted generation.
 pub fn refused_for(
     me: &NodeId,
     view: Option<&ReplicaView>,
@@ -57,7 +56,8 @@ pub fn refused_for(
 }
 
 impl Judge {
-    /// What a copy at rest made of a request that has to be refused: all it did, and what became of it.
+    /// Checks that an idle follower did nothing but answer a request that it must refuse, and that its state is
+    /// unchanged.
     pub fn on_refused_request(
         &mut self,
         (node, key): (usize, LogKey),

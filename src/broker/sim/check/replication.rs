@@ -1,7 +1,7 @@
-//! What replication promises, from what is seen of disks, answers and marks.
+//! Checks of replication, based on the disks, the followers' answers and the commit offsets.
 //!
-//! The judge keeps two pictures of its own: for each generation of each log what its leader's log
-//! is, and for each `Quorum` shard what any leader has ever called committed.
+//! The checker keeps two models: the leader's log for each generation of each log, and for each `Quorum` shard
+//! every record that any leader has committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +17,12 @@ use crate::sim::catalog::Acknowledge;
 use crate::sim::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::sim::ReplicationCounts;
 
-/// A log as its leader of one generation has it, from `base` on.
+/// The log of one generation's leader, from `base` on.
 #[derive(Debug, Default)]
 pub(super) struct LeaderLog {
     pub node: usize,
     pub base: u64,
-    /// Its tail when it began to lead: what is behind it wrote itself.
+    /// The end offset when the leader took over. It appended all later records itself.
     pub began: u64,
     records: Vec<Bytes>,
 }
@@ -37,16 +37,16 @@ impl LeaderLog {
     }
 }
 
-/// A follower as its leader's machine has it.
+/// A follower as the leader's state machine sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct Counted {
     pub node: usize,
     pub position: Option<u64>,
-    /// For any reason but a failed disk, which takes nothing back that was said before.
+    /// Halted for any reason except a failed disk, which leaves the follower's earlier answers valid.
     pub is_halted: bool,
 }
 
-/// Everything any leader of a shard has called committed.
+/// Every record that any leader of a shard has committed.
 #[derive(Debug, Default)]
 pub struct Committed {
     pub base: u64,
@@ -67,27 +67,27 @@ impl Committed {
     }
 }
 
-/// What the judge knows of replicated logs.
+/// The checker's state for replicated logs.
 #[derive(Debug, Default)]
 pub struct ReplicationWatch {
     pub(super) leaders: BTreeMap<(LogKey, u64), LeaderLog>,
     pub committed: BTreeMap<LogKey, Committed>,
     pub(super) opened: BTreeMap<(usize, u64), usize>,
-    /// The marks of each process; one that starts anew begins without.
+    /// The commit offset by broker, log and generation. A restarted process has none.
     pub(super) marks: BTreeMap<(usize, LogKey, u64), u64>,
     /// Highest offset each follower has answered, by log and generation.
     pub(super) answered: BTreeMap<(LogKey, u64), BTreeMap<usize, u64>>,
-    /// The highest place each follower has ever named, by log and generation, whatever became of its copy since.
+    /// The highest offset that each follower has ever reported, by log and generation. A rebuild does not reset it.
     pub(super) said: BTreeMap<(LogKey, u64, usize), u64>,
     /// Highest generation each broker has answered at.
     pub(super) answered_at: BTreeMap<(usize, LogKey), u64>,
-    /// Up to where a copy has been compared with a leader's log already.
+    /// For each replica, the generation and offset up to which it has been compared with the leader's log.
     pub(super) verified: BTreeMap<(usize, LogKey), (u64, u64)>,
     pub(super) accepted: BTreeMap<(usize, LogKey), u64>,
-    /// (leader, shard, generation) that have been told of a newer generation.
+    /// Leaders that have learnt of a newer generation, as (node, shard, generation).
     pub(super) fenced: BTreeSet<(usize, usize, u64)>,
     pub(super) halts: BTreeMap<(usize, LogKey, u64), HaltReason>,
-    /// The generations that each replica has had as its newest.
+    /// Every generation that has been the last entry in a replica's history.
     labels: BTreeSet<(usize, LogKey, u64)>,
     pub counts: ReplicationCounts,
 }
@@ -106,7 +106,7 @@ impl Judge {
         }
     }
 
-    /// A broker begins to lead: from here on its log is what followers must equal.
+    /// Records the logs with which a broker begins to lead. From now on its followers must match them.
     pub fn on_begin(&mut self, node: usize, keys: &[LogKey], generation: u64, journal: &Journal) {
         for key in keys {
             let image = journal.on_disk(*key).cloned().unwrap_or_default();
@@ -125,7 +125,7 @@ impl Judge {
         }
     }
 
-    /// The judge's pictures of the log that a leader appends to.
+    /// The checker's models of the log that a leader appends to.
     pub(super) fn leader_records(
         &mut self,
         of: (LogKey, u64),
@@ -160,8 +160,8 @@ impl Judge {
                 self.on_opened_groups(node, *key, journal);
             }
         }
-        // On etcd a paused leader may hear of its stored report only after it was replaced. I2, I50
-        // and I56 show that it commits and serves nothing.
+        // With etcd, a paused leader may learn that its report was stored only after it has been replaced. I2, I50
+        // and I56 check that it then commits and serves nothing.
         let later = (shard, generation + 1)..=(shard, u64::MAX);
         if self.promises.is_on && self.replication.opened.range(later).next().is_some() {
             return;
@@ -173,7 +173,7 @@ impl Judge {
         self.holds_committed(invariant, node, keys[0], journal.on_disk(keys[0]));
     }
 
-    /// Every committed record at or above the base must be there.
+    /// Checks that a replica holds every committed record at or above its log start offset.
     pub fn holds_committed(
         &mut self,
         invariant: u8,
@@ -194,7 +194,7 @@ impl Judge {
         }
     }
 
-    /// A leader publishes a mark.
+    /// Checks a new commit offset of a leader.
     pub fn on_mark(
         &mut self,
         node: usize,
@@ -242,7 +242,8 @@ impl Judge {
         self.commit(node, key, mark, journal);
     }
 
-    /// Another leader's record is committed only when all hold it, or a majority under this generation.
+    /// An inherited record may be committed only if all replicas hold it, or a majority holds it and has this
+    /// generation in its history (figure 8 of the Raft paper).
     fn check_inherited(
         &mut self,
         node: usize,
@@ -268,7 +269,8 @@ impl Judge {
         said.copied().unwrap_or(0)
     }
 
-    /// A majority has answered at least the mark, and nobody is counted with what it has not answered.
+    /// Checks that a majority has confirmed the commit offset, and that no follower is counted beyond what it
+    /// confirmed.
     fn check_majority(
         &mut self,
         node: usize,
@@ -313,7 +315,7 @@ impl Judge {
             records: Vec::new(),
         });
         if image.base > committed.tail() {
-            // A `Leader` shard may trim what its mark has not passed.
+            // A `Leader` shard may trim records that are not committed yet.
             *committed = Committed {
                 base: image.base,
                 records: Vec::new(),
@@ -331,7 +333,7 @@ impl Judge {
         }
     }
 
-    /// A message to a follower leaves.
+    /// Checks a message that a leader sends to a follower.
     pub fn on_ship(
         &mut self,
         (node, to): (usize, usize),
@@ -399,14 +401,14 @@ impl Judge {
             .insert((node, key, generation), reason);
     }
 
-    /// How far any leader has ever called a log committed.
+    /// The highest commit offset that any leader of the log has had.
     pub fn committed_tail(&self, key: LogKey) -> u64 {
         let committed = self.replication.committed.get(&key);
         committed.map_or(0, Committed::tail)
     }
 
-    /// An answer is given because the mark has passed `end`: the end of what was written, or how
-    /// far the state had come that was read.
+    /// I26: checks an answer that waited for the commit offset to reach `end`, which is the end of the write, or
+    /// the end of the log that a read saw.
     pub fn on_quorum_release(&mut self, key: LogKey, end: u64, reply: &PeerReply) {
         if let PeerReply::Appended(at) = reply {
             self.acked_quorum += at.last.0 - at.first.0 + 1;
@@ -418,7 +420,7 @@ impl Judge {
         }
     }
 
-    /// A log on a disk after a commit group, a crash, or at the end.
+    /// Checks a log's accepted generation and history on disk: after a commit group, after a crash, and at the end.
     pub fn on_disk(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let before = self.replication.accepted.entry((node, key)).or_default();
         let (was, is) = (*before, image.accepted);
@@ -447,7 +449,7 @@ impl Judge {
         }
     }
 
-    /// Records lie at or behind the start of their generation.
+    /// I13: no record lies before the start offset of its generation.
     pub(super) fn check_labels(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let early = image.generations.iter().enumerate().find(|(index, label)| {
             let offset = image.base + *index as u64;

@@ -1,5 +1,5 @@
-//! What subscribers are promised (I48): on a `Quorum` shard nothing at or past the mark, and at one offset the same
-//! bytes to every reader for ever; on any shard each offset once, in order, and durable where it comes from.
+//! Checks of subscriptions (I48). A subscriber gets each offset once, in order, and only when it is durable. On a
+//! `Quorum` shard it gets only committed records, and all readers get the same bytes at an offset.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::proto::subscription::{EndReason, Ended, StartRefusal};
 use crate::sim::core::stream_of;
 use crate::sim::disk::{Journal, LogKey};
 
-/// One subscription as the judge names it.
+/// Identifies one subscription.
 #[derive(Debug, Clone, Copy)]
 pub struct Subscribed {
     pub number: usize,
@@ -20,23 +20,23 @@ pub struct Subscribed {
     pub is_marked: bool,
 }
 
-/// Records on their way to a subscriber.
+/// Records that are being delivered to a subscriber.
 #[derive(Debug)]
 pub struct Handed<'a> {
     pub first: u64,
-    /// Offsets below the first that it is told to have no event.
+    /// The number of offsets before `first` that the broker reports as skipped.
     pub skipped: u64,
     pub records: &'a [Bytes],
 }
 
-/// What the judge knows of subscribers.
+/// The checker's state for subscribers.
 #[derive(Debug, Default)]
 pub struct SubscribersWatch {
-    /// What any reader of a `Quorum` shard was handed, by log and offset.
+    /// Every record that a reader of a `Quorum` shard has received, by log and offset.
     handed: BTreeMap<(LogKey, u64), Bytes>,
-    /// What each subscriber gets next.
+    /// The offset that each subscriber must get next.
     next: BTreeMap<usize, u64>,
-    /// Of all that was handed to subscribers, in order.
+    /// Hash of all deliveries to subscribers, in order.
     pub hash: u64,
 }
 
@@ -57,13 +57,13 @@ impl Judge {
         self.subscribers.next.insert(who.number, start);
     }
 
-    /// A subscriber may not begin where it asked to.
+    /// Counts a subscription that was refused for its start offset.
     pub fn on_start_refused(&mut self) {
         self.count("subscriptions_refused", 1);
     }
 
-    /// One that was handed records may not go on behind them at a leader that is open. The mark of a `Quorum` shard
-    /// may have a way to go yet, but the records are never gone again.
+    /// An open leader refuses to resume a subscription after the records that it has received. On a `Quorum` shard
+    /// the commit offset may still lag, but those records must exist.
     pub fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
         match refusal {
             StartRefusal::NotShownYet { .. } => {
@@ -76,12 +76,12 @@ impl Judge {
         }
     }
 
-    /// Records are handed to a subscriber.
+    /// Checks records that are delivered to a subscriber.
     pub fn on_handed(&mut self, who: Subscribed, handed: &Handed, journal: &Journal) {
         self.count("subscriber_deliveries", handed.records.len() as u64);
         self.subscribers.mix(who, handed);
         let next = self.subscribers.next.get(&who.number).copied();
-        // A simulated log has no place without a record.
+        // These runs have no gaps in their offsets.
         if next != Some(handed.first) || handed.skipped != 0 {
             let (first, skipped) = (handed.first, handed.skipped);
             let seen = format!("{who:?} gets {first} after {skipped} skipped, not {next:?}");
@@ -104,7 +104,7 @@ impl Judge {
         }
     }
 
-    /// A reader of a `Quorum` shard, of whatever kind, is handed a record.
+    /// Checks a record that any kind of reader receives from a `Quorum` shard.
     pub fn on_shown(&mut self, node: usize, (key, offset): (LogKey, u64), record: &Bytes) {
         let committed = self.replication.committed.get(&key);
         let is_known = committed.is_some_and(|committed| offset >= committed.base);
@@ -122,7 +122,7 @@ impl Judge {
         }
     }
 
-    /// A subscription is over, and its client told where to go on.
+    /// Checks the resume offset that a client is given when its subscription ends.
     pub fn on_subscription_ended(&mut self, who: Subscribed, ended: &Ended) {
         let next = self.subscribers.next.remove(&who.number);
         let resume = ended.resume_from.0;
@@ -137,7 +137,7 @@ impl Judge {
         }
     }
 
-    /// After healing a subscriber has come to the end of what may be read, or has not.
+    /// Checks that a subscriber has reached the end of the readable records after faults have stopped.
     pub fn on_last_place(&mut self, who: Subscribed, place: Option<u64>, durable: u64) {
         let end = match who.is_marked {
             true => self.committed_tail(stream_of(who.shard)),

@@ -1,4 +1,4 @@
-//! What brokers are told of the catalog, and what a leader's reports say.
+//! Checks of the catalog files that brokers accept.
 
 use super::Judge;
 use crate::sim::catalog::SimCatalog;
@@ -6,8 +6,8 @@ use crate::sim::disk::LogKey;
 use crate::sim::reports::Draft;
 
 impl Judge {
-    /// A process follows a catalog file, after the one it has followed so far. It answers for the files that it must
-    /// not follow; those the operator meant are the operator's.
+    /// I33, I34: checks a catalog version that a broker accepts after version `before`. Only files installed by
+    /// mistake are checked, since the operator's own versions are valid.
     pub fn on_view(
         &mut self,
         catalog: &SimCatalog,
@@ -36,8 +36,10 @@ impl Judge {
         }
     }
 
-    /// A leader wants a report stored: whom it names has answered all that it vouches for, and all that
-    /// this leader began with.
+    /// I25: each follower that a leader's report names has confirmed the report's commit offset and all records that
+    /// the leader inherited.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn on_report(&mut self, node: usize, key: LogKey, draft: &Draft) {
         let of_leader = (key, draft.generation);
         let began = self
@@ -56,7 +58,9 @@ impl Judge {
         }
     }
 
-    /// A copy is to be made anew while that is the stored report of its leader's generation.
+    /// I29: a leader must not rebuild a follower that the stored report of its generation names.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_unnamed(
         &mut self,
         (node, to): (usize, usize),
@@ -70,7 +74,9 @@ impl Judge {
         }
     }
 
-    /// A mark is published while the engine holds a report of that generation up to `stored`.
+    /// I25: a commit offset must not pass `stored`, the offset in the stored report of its generation.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_reported(
         &mut self,
         (node, key): (usize, LogKey),

@@ -1,7 +1,8 @@
-//! The clients of one core: requests become frames of the client protocol, and answers outcomes.
+//! The clients of one core: encodes their requests as frames of the client protocol, and decodes
+//! the answers.
 //!
 //! Publishes share one stream, whose order must hold. Every other request has a stream to itself,
-//! because a refusal names no request. Each subscriber has its own connection.
+//! because an error answer carries no request id. Each subscriber has its own connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use serde_json::{json, Value};
 
 use super::host::{conn_id, event_stream, CLIENT};
 use super::{Core, Work};
-use crate::driver::quic::{ConnId, PumpEvent, StreamId};
+use crate::driver::transport::{ConnId, PumpEvent, StreamId};
 use crate::ids::{Offset, ShardId, ShardKind};
 use crate::proto::cache::{CacheFailure, CacheReply, Operation};
 use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
@@ -37,13 +38,14 @@ pub(super) struct Clients {
     idle: Vec<usize>,
     publishes: BTreeMap<u64, Arc<Request>>,
     pending: BTreeMap<usize, Pending>,
-    /// What subscribers were sent: connection, bytes to take from the event stream, frame.
+    /// Frames for subscribers: the connection, the bytes that the frame occupies on the event
+    /// stream, and the frame.
     pub for_subscribers: Vec<(u32, usize, ToClient)>,
 }
 
 enum Pending {
     Cache(Arc<Request>),
-    /// With its ticket, and when it was sent.
+    /// The group, the request's ticket, and the time of sending in microseconds.
     Group(GroupAt, u64, u64),
 }
 
@@ -247,7 +249,7 @@ impl Core {
     pub(in crate::sim) fn disconnect(&mut self, env: &mut Env, conn: u32) {
         let (conn, reason) = (
             conn_id(conn, CLIENT),
-            crate::driver::quic::CloseReason::Reset,
+            crate::driver::transport::CloseReason::Reset,
         );
         self.io
             .borrow_mut()
@@ -311,7 +313,8 @@ impl Core {
                 let is_served = result
                     .as_ref()
                     .is_ok_and(|it| !matches!(it, GroupReply::Records(all) if all.is_empty()));
-                // With more cores, this one's catalog need not be that of the shard's core.
+                // Only with one core is this core's catalog version sure to be that of the shard's
+                // core.
                 if let Some(seen) =
                     seen.filter(|it| is_served && self.cores == 1 && it.leader == self.at.node)
                 {
@@ -374,7 +377,8 @@ fn cache_outcome(answer: Answer) -> Ended {
     })
 }
 
-/// Members tell apart only the answers that decide what they do next.
+/// Decodes only the answers that affect a member's next request; any other success counts as
+/// `Settled`.
 fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
     Ok(match answer {
         Answer::GroupRecords(it) => {

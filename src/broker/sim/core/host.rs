@@ -1,11 +1,10 @@
-//! The seams of the event loop, simulated: inputs wait in queues, and outputs are kept in order until
-//! the turn is over.
+//! The simulated implementation of the event loop's `Host` traits. Inputs wait in queues, and outputs are buffered
+//! in order until the turn is over.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,28 +13,25 @@ use rustls::pki_types::CertificateDer;
 
 use super::{observe, Core, MemberMsg};
 use crate::catalog::engine::notice::Notice;
-use crate::driver::core::host::{
-    Decision, Host, Limits, Mesh, Network, ReportOutcome, CLIENT_ENDPOINT,
-};
+use crate::driver::core::host::{Decision, Host, Limits, Mesh, Network, CLIENT_ENDPOINT};
 use crate::driver::core::{Control, LaneMsg};
-use crate::driver::quic::{
+use crate::driver::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
     StreamError, StreamId,
 };
-use crate::ids::{Generation, NodeId, ShardId};
+use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::sim::catalog::node_index;
 use crate::sim::disk::SimStorage;
 use crate::sim::env::{Env, Fault};
 use crate::sim::random::Choices;
-use crate::sim::reports::{Reports, SimGate};
 
-/// Kinds of connection, kept in the second half of a [`ConnId`].
+/// Kinds of connection, stored in the `generation` field of a [`ConnId`].
 pub(super) const DIALLED: u32 = 0;
 pub(super) const ACCEPTED: u32 = 1;
 pub(super) const CLIENT: u32 = 2;
 
-/// What a turn did to its surroundings or showed to the checkers.
+/// A deferred effect of a turn: a frame or message to send, or a decision to show to the checkers.
 pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
 
 /// What the event loop and the simulator exchange.
@@ -47,13 +43,10 @@ pub(super) struct Io {
     pub messages: VecDeque<(usize, LaneMsg)>,
     /// Free places in the queue to each core.
     pub room: Vec<usize>,
-    /// Lent for the turn.
-    pub reports: Reports,
-    pub report_outcomes: VecDeque<ReportOutcome>,
     pub events: VecDeque<PumpEvent>,
     /// The number that the network gives to its next connection.
     pub next_conn: u32,
-    /// Each with the number of storage changes that the turn had queued before it.
+    /// The turn's outputs, each with the number of storage changes that were queued before it.
     pub outputs: Vec<(usize, Output)>,
     conns: BTreeMap<(u32, u32), Conn>,
     serial: u64,
@@ -63,7 +56,7 @@ pub(super) struct Io {
 struct Conn {
     /// Unread bytes of each bidirectional stream.
     streams: Vec<Vec<Bytes>>,
-    /// Bytes of the event stream that its subscriber has not taken.
+    /// Bytes of the event stream that its subscriber has not read yet.
     untaken: usize,
     answered_pings: u64,
 }
@@ -87,7 +80,7 @@ impl Io {
         found.ok_or(StreamError::ConnectionClosed)
     }
 
-    /// A handshake is complete. The other end's name stands for its certificate.
+    /// Reports a completed handshake. The peer's name is passed in place of its certificate.
     pub fn connect(&mut self, conn: ConnId, name: &str) {
         self.conns
             .insert((conn.index, conn.generation), Conn::default());
@@ -106,7 +99,7 @@ impl Io {
         });
     }
 
-    /// Bytes arrive. As in QUIC, a stream opens all those before it.
+    /// Delivers bytes on a stream. As in QUIC, this also opens all streams with a lower index.
     pub fn receive(&mut self, conn: ConnId, index: usize, bytes: Bytes) {
         let Ok(state) = self.conn(conn) else { return };
         let known = state.streams.len();
@@ -136,7 +129,7 @@ pub(super) struct SimHost {
     pub io: Rc<RefCell<Io>>,
     pub storage: SimStorage,
     pub shards: Vec<ShardId>,
-    /// Stands for virtual time 0.
+    /// The instant that corresponds to virtual time 0.
     pub epoch: Instant,
     pub choices: Choices,
     pub limits: Limits,
@@ -161,7 +154,6 @@ impl Host for SimHost {
     type Network = Self;
     type Storage = SimStorage;
     type Mesh = Self;
-    type Gate = SimGate;
     const PUBLISHES_STATUS: bool = false;
 
     fn now(&self) -> Instant {
@@ -176,7 +168,7 @@ impl Host for SimHost {
         self.choices.number()
     }
 
-    /// Taken from the time, so that it rises over all cores.
+    /// Derived from the time, so that serials rise across all cores.
     fn next_connection_serial(&mut self) -> u64 {
         let mut io = self.io.borrow_mut();
         io.serial = io.serial.max(io.now_us << 8) + 1;
@@ -193,30 +185,11 @@ impl Host for SimHost {
         self.after_turn(|core, env| env.notify(core.at.node, notice));
     }
 
-    fn gate(&mut self, shard: &Arc<ShardId>, at: Generation, followers: &[NodeId]) -> SimGate {
-        let shard = self.index_of(shard);
-        let followers: Vec<usize> = followers.iter().map(node_index).collect();
-        let gate = SimGate::over(&self.io.borrow().reports, (shard, at.0), &followers);
-        let led = observe::Led::new(at.0, followers, gate.clone());
-        self.after_turn(move |core, env| {
-            core.seen.led.insert(shard, led);
-            let tail = core
-                .journal
-                .durable_tail(super::logs_of_shard(env, shard)[0]);
-            env.on_leader_made(shard, at.0, tail);
-        });
-        gate
-    }
-
-    fn poll_report(&mut self) -> Option<ReportOutcome> {
-        self.io.borrow_mut().report_outcomes.pop_front()
-    }
-
     fn limits(&self) -> Limits {
         self.limits
     }
 
-    fn observe(&mut self, decision: Decision<'_, SimGate>) {
+    fn observe(&mut self, decision: Decision<'_>) {
         observe::record(self, decision);
     }
 }
@@ -330,7 +303,7 @@ impl Network for SimHost {
         self.io.borrow().conns.len()
     }
 
-    // Clients leave a stream at its last frame, so they need not hear of its end.
+    // Simulated clients stop reading a stream at its last frame, so its end need not be delivered.
     fn finish(&mut self, _: ConnId, _: StreamId) -> Result<(), StreamError> {
         Ok(())
     }

@@ -26,15 +26,15 @@ pub enum CoreInput {
         side: Side,
         arrival: Arrival,
     },
-    /// A client connected to this core asks for something.
+    /// A request from a client that is connected to this core.
     Request(Arc<Request>),
-    /// The commit group in flight is over.
+    /// The write of the commit group in flight has ended.
     GroupEnds(GroupEnd),
     Lane {
         from: usize,
         message: LaneMsg,
     },
-    /// The process has read another catalog file.
+    /// The process has read the catalog file of this version.
     View(usize),
     /// The same as [`Self::DiskRead`].
     ReplicaRead {
@@ -53,7 +53,7 @@ pub enum CoreInput {
         from: u64,
         most: u64,
     },
-    /// A member of a consumer group asks for something.
+    /// A request from a member of a consumer group.
     Group {
         at: GroupAt,
         ticket: u64,
@@ -72,7 +72,8 @@ pub enum CoreInput {
         from: u64,
         most: u64,
     },
-    /// The engine has stored a leader's report, or the leader has to take it for not stored.
+    /// Ignored: no simulated leader waits for a report.
+    #[doc(hidden)]
     ReportAnswered {
         shard: usize,
         generation: u64,
@@ -84,12 +85,13 @@ pub enum CoreInput {
         key: LogKey,
         base: u64,
     },
-    /// One of the reads that wait for the disk is done.
+    /// One of the pending disk reads has completed.
     DiskRead,
     Member(MemberMsg),
 }
 
-/// What a broker's member tells a core; a catalog comes with its version.
+/// A control message from the broker's catalog member to a core, with the version number if it is a
+/// catalog.
 pub struct MemberMsg(
     pub(crate) Option<usize>,
     pub(crate) crate::driver::core::Control,
@@ -146,25 +148,25 @@ pub struct GroupLife {
     pub life: u64,
 }
 
-/// What an owner is asked to do.
+/// A request for a shard's leader.
 #[derive(Debug, Clone)]
 pub enum Work {
     Publish(Payloads),
     Cache(CacheRequest),
 }
 
-/// Why it was not done.
+/// Why a leader did not carry out a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServeRefusal {
-    /// The write or its sync failed: nobody knows.
+    /// The write or its sync failed, so the records may or may not be on the disk.
     StorageFailed,
     /// The log failed before; nothing was written.
     LogFailed,
-    /// Ownership changed between admission and append.
+    /// The shard's leader changed between admission and append.
     Moved,
-    /// A state is being rebuilt, or the shard is not open for writes.
+    /// A cache's index is being loaded, or the shard is not open for writes.
     Opening,
-    /// Written, and nobody knows whether it will stay.
+    /// The records were written, but may not survive a failover.
     Unknown,
     Overloaded,
     DiskFull,
@@ -183,7 +185,8 @@ impl ServeRefusal {
         }
     }
 
-    /// Whether nothing was written for sure.
+    /// Whether it is certain that nothing was written.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn is_certain(self) -> bool {
         !matches!(self, Self::StorageFailed | Self::Unknown)
     }

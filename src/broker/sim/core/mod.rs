@@ -1,7 +1,8 @@
 //! One core of a simulated broker: hosts the broker's own event loop.
 //!
-//! Inputs queue up until the loop gets a turn, at once or, like on a busy core, later and together.
-//! What the turn did is then replayed in order, for the network, the clients and the checkers.
+//! The loop gets a turn after each input or, to model a busy core, later for several inputs
+//! together. The turn's outputs are then replayed in order for the network, the clients and the
+//! checkers.
 
 mod clients;
 mod host;
@@ -21,19 +22,18 @@ use super::disk::{GroupEnd, Journal};
 use super::env::{CoreAt, Env, Fault};
 use super::faults::DiskCrash;
 use super::random::Choices;
-use crate::admin::{NodeInfo, SharedState};
-use crate::driver::core::host::ReportOutcome;
 use crate::driver::core::{Control, EventLoop, Setup};
 use crate::ids::{Generation, ShardId};
 use crate::metrics::{CoreMetrics, FrameFault, MetricsHub};
 use crate::proto::outcome::Target;
+use crate::shared::{NodeInfo, SharedState};
 use host::{Io, SimHost};
 
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
 pub use settings::GROUP_LIMITS;
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
-/// Messages in a cross-core queue at most, once faults have stopped.
+/// Capacity of a cross-core queue once faults have stopped.
 const HEALED_QUEUE_CAPACITY: usize = 256;
 
 /// One core for the life of a process; the journal outlives it.
@@ -71,7 +71,8 @@ impl std::fmt::Debug for Core {
 }
 
 impl Core {
-    /// A core over what its journal's disk holds. It runs from its first [`CoreInput::View`] on.
+    /// Creates a core on the disk of `journal`. Its event loop starts with the first
+    /// [`CoreInput::View`].
     pub fn start(env: &mut Env, at: CoreAt, cores: usize, journal: Journal) -> Self {
         Self {
             at,
@@ -128,26 +129,7 @@ impl Core {
             CoreInput::View(version) => {
                 self.next_view = self.next_view.max(self.view).max(Some(version))
             }
-            CoreInput::ReportAnswered {
-                shard,
-                generation,
-                id,
-                is_stored,
-            } => {
-                let led = self.seen.led.get(&shard);
-                if let Some(led) = led.filter(|led| led.generation == generation) {
-                    led.gate.on_answer(id, is_stored);
-                }
-                let (shard, generation) =
-                    (self.shards[shard].clone().into(), Generation(generation));
-                let outcome = ReportOutcome {
-                    shard,
-                    generation,
-                    id,
-                    is_stored,
-                };
-                self.io.borrow_mut().report_outcomes.push_back(outcome);
-            }
+            CoreInput::ReportAnswered { .. } => {}
             CoreInput::Trim { key, base } => {
                 if self.journal.trim(key, base) {
                     env.count_fault(Fault::RaisedBase);
@@ -172,21 +154,19 @@ impl Core {
 
     fn turn(&mut self, env: &mut Env) {
         self.prepare_turn(env);
-        self.io.borrow_mut().reports = std::mem::take(&mut env.reports);
         let version = self.next_view.take();
         if let Some(version) = version {
             let catalog = env.catalog.parsed(version);
             self.read_catalog(env, version, catalog);
         }
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
-        env.reports = std::mem::take(&mut self.io.borrow_mut().reports);
         self.replay(env);
         let led = (0..self.shards.len()).filter(|shard| self.leads_any(env, *shard));
         let led: Vec<_> = led.collect();
         if self.running.is_some() && env.sweep(self.at, &mut self.journal, &led) {
             self.replay(env);
         }
-        self.send_reports(env);
+        self.note_verified_leaders(env);
         self.start_io(env);
         let Some(Running {
             event_loop,
@@ -302,7 +282,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // Disk work that the storage has refused leads to no change.
+                // If the storage refused the follower's disk work, no change follows, so forget
+                // that work.
                 self.seen.follower_work = None;
                 output(self, env);
             }
@@ -317,15 +298,10 @@ impl Core {
         self.seen.copies.clear();
     }
 
-    fn send_reports(&mut self, env: &mut Env) {
+    fn note_verified_leaders(&mut self, env: &mut Env) {
         for shard in Vec::from_iter(self.seen.led.keys().copied()) {
             let is_verified = self.leader(shard).is_some_and(|it| !it.is_verifying());
             self.note_verified(env, shard, is_verified);
-            for draft in self.seen.led[&shard].gate.take_unsent() {
-                let key = logs_of_shard(env, shard)[0];
-                env.judge.on_report(self.at.node, key, &draft);
-                env.send_report(self.at, shard, draft);
-            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Shows the checkers what a turn decided and queued for its disk, in the order it happened.
+//! Reports a turn's decisions and disk changes to the checkers, in the order in which they happened.
 
 use std::collections::BTreeMap;
 
@@ -24,42 +24,39 @@ use crate::sim::check::{CacheEffect, Origin};
 use crate::sim::consumers::GroupAt;
 use crate::sim::disk::{Change, Done, LogKey, SimLog};
 use crate::sim::env::Env;
-use crate::sim::reports::SimGate;
 
-/// What earlier decisions of a process say about its next ones.
+/// What the observer remembers of a process's earlier decisions, to interpret its later ones.
 #[derive(Default)]
 pub(super) struct Seen {
     pub led: BTreeMap<usize, Led>,
-    /// Durable tails before completions that the event loop has not taken yet.
+    /// Each log's durable end offset before the completions that the event loop has not polled yet.
     pub applied: BTreeMap<LogKey, u64>,
     requests: BTreeMap<(LogKey, u64), FollowerRequest>,
     /// The log that a follower is about to change, and at which generation.
     pub follower_work: Option<(LogKey, u64)>,
     /// Records that compaction is about to write again.
     pub copies: Vec<Bytes>,
-    /// The end of what replaces the records that compaction is about to trim.
+    /// The end offset of the live values that the running compaction has appended again.
     compacted_end: u64,
     group_lives: BTreeMap<GroupAt, u64>,
 }
 
-/// The latest leader machine of a shard.
+/// The observer's state for the latest leader state machine of a shard.
 pub(super) struct Led {
     pub generation: u64,
     pub followers: Vec<usize>,
-    pub gate: SimGate,
     pub commit: Option<u64>,
-    /// For each position of a group written here, the end of the dead letters before it.
+    /// For each group position that this leader wrote, by offset: the end of the dead-letter log at that time.
     letters_before: BTreeMap<u64, u64>,
     is_verified: bool,
     is_open: bool,
 }
 
 impl Led {
-    pub fn new(generation: u64, followers: Vec<usize>, gate: SimGate) -> Self {
+    pub fn new(generation: u64, followers: Vec<usize>) -> Self {
         Self {
             generation,
             followers,
-            gate,
             commit: None,
             letters_before: BTreeMap::new(),
             is_verified: false,
@@ -68,7 +65,7 @@ impl Led {
     }
 }
 
-/// The host, for checks that know only one use of each name.
+/// Wraps the host to skip all checks once names are reused, since the checkers model only one use of each name.
 struct Observer<'a>(&'a SimHost);
 
 impl Observer<'_> {
@@ -86,13 +83,23 @@ impl Observer<'_> {
 }
 
 /// Copies what the checkers need of a decision.
-pub(super) fn record(host: &SimHost, decision: Decision<'_, SimGate>) {
+pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
     let host = Observer(host);
     let key_of = |shard: &ShardId, log| LogKey {
         shard: host.index_of(shard),
         log,
     };
     match decision {
+        Decision::LeaderStarting { shard, spec } => {
+            let (shard, generation) = (host.index_of(shard), spec.generation.0);
+            let led = Led::new(generation, spec.followers.iter().map(node_index).collect());
+            // Not a check, so it is recorded even when names are reused.
+            host.0.after_turn(move |core, env| {
+                core.seen.led.insert(shard, led);
+                let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);
+                env.on_leader_made(shard, generation, tail);
+            });
+        }
         Decision::Leader {
             shard,
             machine,
@@ -232,7 +239,7 @@ fn sim_log(log: CacheLog) -> SimLog {
     }
 }
 
-fn counted(shard: &ShardId, machine: &ShardLeader<SimGate>) -> Vec<Counted> {
+fn counted(shard: &ShardId, machine: &ShardLeader) -> Vec<Counted> {
     let follower = |(index, node)| {
         let cursor = machine.cursor(FollowerIdx(index), logs_of(shard.kind)[0])?;
         Some(Counted {
@@ -248,7 +255,7 @@ fn counted(shard: &ShardId, machine: &ShardLeader<SimGate>) -> Vec<Counted> {
 }
 
 impl Core {
-    /// Once a leader's logs are verified, its followers are compared with them.
+    /// Once a leader has verified its logs, gives them to the checker as the reference for its followers.
     pub(super) fn note_verified(&mut self, env: &mut Env, shard: usize, is_verified: bool) {
         let led = self.seen.led.get_mut(&shard);
         let is_checked = is_verified && !env.etcd.reuses_names;
@@ -261,7 +268,11 @@ impl Core {
     }
 
     fn on_leader_event(&mut self, env: &mut Env, shard: usize, event: ShardEvent, all: &[Counted]) {
-        let led = self.seen.led.get_mut(&shard).expect("it has a gate");
+        let led = self
+            .seen
+            .led
+            .get_mut(&shard)
+            .expect("its start was observed");
         let (node, generation, keys) = (self.at.node, led.generation, logs_of_shard(env, shard));
         env.note(|| format!("n{node} leads {shard} at {generation}: {event:?}"));
         let mut replicas = [&led.followers[..], &[node]].concat();
@@ -283,11 +294,6 @@ impl Core {
             ShardEvent::Superseded => led.is_open = false,
             ShardEvent::Marked { mark } => {
                 led.commit = Some(mark);
-                if env.reports.is_on {
-                    let stored = env.reports.of(shard, generation).map(|draft| draft.mark);
-                    judge.check_reported((node, keys[0]), (generation, mark), stored);
-                }
-
                 judge.on_mark(node, keys[0], (generation, mark), &replicas, all, journal);
             }
             ShardEvent::RebuildStarted { follower, log } if SimLog::of(log).is_main() => {
@@ -308,7 +314,8 @@ impl Core {
         }
     }
 
-    /// Records up to `end` leave for a follower: durable ones, and positions only after their dead letters.
+    /// Checks records up to `end` that are sent to a follower. They must be durable, and a group position must not
+    /// be sent before the follower has the dead letters that it passes.
     pub(super) fn check_shipped(&self, env: &mut Env, key: LogKey, to: usize, end: u64) {
         if self.journal.on_disk(key).is_none_or(|it| end > it.tail()) {
             env.judge
@@ -399,7 +406,7 @@ impl Core {
         }
     }
 
-    /// The storage has taken a change, which the journal does not show yet.
+    /// Checks a change that the storage has queued and that the journal's model does not include yet.
     pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
         let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
         env.note(|| format!("n{node} {key:?}: queues {change:?}"));
@@ -418,7 +425,7 @@ impl Core {
                 .on_follower_change(&env.catalog, node, key, by, change, journal);
         }
         match *change {
-            // It only waits for the appends before it.
+            // An empty append is only a barrier for the appends before it.
             Change::Append { ref records, .. } if records.is_empty() => {}
             Change::Append {
                 generation,
@@ -489,7 +496,7 @@ impl Core {
         }
     }
 
-    /// A change is durable, or never will be.
+    /// Checks a change that has become durable or has failed.
     pub(super) fn on_done(&mut self, env: &mut Env, done: &Done) {
         if env.etcd.reuses_names {
             return;

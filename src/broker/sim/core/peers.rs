@@ -1,11 +1,11 @@
-//! Frames between brokers. Each request is decoded and checked as it leaves; then it may be changed,
-//! repeated or answered, as an older or a faulty peer would.
+//! Frames between brokers. Each request is decoded and checked when it is sent. It may then be altered, duplicated
+//! or answered here, to model an older or a faulty peer.
 
 use bytes::Bytes;
 
 use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
 use super::Core;
-use crate::driver::quic::{self, CloseReason, PumpEvent};
+use crate::driver::transport::{self, CloseReason, PumpEvent};
 use crate::ids::{CorrelationId, Offset};
 use crate::proto::cache::record::CounterRecord;
 use crate::proto::handshake::CloseCause;
@@ -20,11 +20,11 @@ use crate::sim::network::{Arrival, ConnId, Side};
 use crate::sim::scenarios::Tamper;
 use crate::sim::workload::{token, RecordMark};
 use crate::wire::internal::{
-    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, FrameReader,
-    Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
+    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
+    FrameReader, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
 };
 
-/// Of an injected request: nobody waits for its answer.
+/// Correlation id of injected requests, whose answers nobody waits for.
 const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
 
 /// The stream that a request was written to.
@@ -49,7 +49,7 @@ impl Wire<'_> {
     }
 }
 
-fn end_of(conn: quic::ConnId) -> (ConnId, Side) {
+fn end_of(conn: transport::ConnId) -> (ConnId, Side) {
     match conn.generation {
         DIALLED => (ConnId(conn.index), Side::Dialler),
         _ => (ConnId(conn.index), Side::Listener),
@@ -70,7 +70,7 @@ impl Core {
         io.events.push_back(PumpEvent::Closed { conn, reason });
     }
 
-    pub(super) fn on_close(&mut self, env: &mut Env, conn: quic::ConnId) {
+    pub(super) fn on_close(&mut self, env: &mut Env, conn: transport::ConnId) {
         assert_ne!(conn.generation, CLIENT, "a sound client is disconnected");
         let (conn, side) = end_of(conn);
         env.close(conn, side);
@@ -79,7 +79,7 @@ impl Core {
     pub(super) fn on_peer_frame(
         &mut self,
         env: &mut Env,
-        at: quic::ConnId,
+        at: transport::ConnId,
         stream: u8,
         frame: Bytes,
     ) {
@@ -95,19 +95,25 @@ impl Core {
             stream,
             to,
         };
-        let mut reader = FrameReader::with_extensions();
+        let mut reader = FrameReader::new();
         reader.push(frame.clone());
-        let request = match (reader.next(), reader.take_extension()) {
-            (_, Some(_)) if wire.is_legacy() => return wire.send(of_unknown_kind(&frame)),
-            (_, Some(Ok(Extension::ConditionalOp(op, _)))) => {
-                return self.on_lone_forward(wire, Message::CacheOp(op), frame)
+        let request = match reader.next_frame() {
+            Some(Frame::Extension { .. }) if wire.is_legacy() => {
+                return wire.send(of_unknown_kind(&frame))
             }
-            (_, Some(Ok(Extension::Survey { .. }))) => return wire.send(frame),
-            (_, Some(Ok(Extension::MultiPublishProbe(_)))) => return wire.send(frame),
-            (_, Some(Ok(Extension::MultiPublish(m)))) => return self.on_multi_publish(wire, m),
-            (_, Some(Ok(Extension::Fence { .. }))) => return wire.send(frame),
-            (_, Some(extension)) => extension.ok().and_then(RequestFrame::of_extension),
-            (Some(ReadEvent::Frame { kind, body }), _) => match decode_body(kind, body) {
+            Some(Frame::Extension { kind, body }) => match Extension::decode(kind, body) {
+                Ok(Extension::ConditionalOp(op, _)) => {
+                    return self.on_lone_forward(wire, Message::CacheOp(op), frame)
+                }
+                Ok(
+                    Extension::Survey { .. }
+                    | Extension::MultiPublishProbe(_)
+                    | Extension::Fence { .. },
+                ) => return wire.send(frame),
+                Ok(Extension::MultiPublish(m)) => return self.on_multi_publish(wire, m),
+                extension => extension.ok().and_then(RequestFrame::of_extension),
+            },
+            Some(Frame::Base(ReadEvent::Frame { kind, body })) => match decode_body(kind, body) {
                 Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
                 Ok(Message::Bootstrap(m)) => Some(RequestFrame::of_bootstrap(m)),
                 Ok(Message::Rebuild(m)) => Some(RequestFrame::of_rebuild(m)),
@@ -126,7 +132,8 @@ impl Core {
         }
     }
 
-    /// Each publish meets the faults of a lone one; those that pass go on in one frame.
+    /// Applies the faults of a single forward to each publish of a shared frame, and sends the rest on in one
+    /// frame.
     fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
         let [tenant, namespace, stream] = &shared.names;
         shared.publishes.retain(|it| {
@@ -166,7 +173,8 @@ impl Core {
         }
     }
 
-    /// Shows a forward to the judge. False if it was answered or sent in another form instead.
+    /// Reports a forward to the checker and injects faults. Returns false if a fault has answered or replaced the
+    /// frame, which the caller then must not send.
     fn passes(&mut self, wire: &mut Wire<'_>, message: &mut Message, frame: &Bytes) -> bool {
         let (kind, correlation) = (message.kind(), message.correlation());
         let (shard, credential, records) = match message {
@@ -188,7 +196,7 @@ impl Core {
             env.judge.on_transmit(id, wire.to, generation.0);
         }
         if wire.is_legacy() {
-            // It knows no forward with a credential, and serves those without one.
+            // An old broker refuses the kinds that carry a credential, and serves the others without a check.
             wire.send(
                 match std::mem::replace(credential, Credential::new(token(true)).ok()) {
                     Some(_) => of_unknown_kind(frame),
@@ -241,13 +249,9 @@ impl Core {
             env.check_landed(ends.0, shard, generation);
             self.check_shipped(env, key, wire.to, first + records.len() as u64);
         }
-        if let ReplicateBody::Rebuild { .. } = request.body {
-            if env.etcd.is_on {
-                env.check_landed(ends.0, shard, generation);
-                env.check_rebuild(wire.to, shard, generation);
-            }
-            env.judge
-                .check_unnamed(ends, key, env.reports.of(shard, generation));
+        if env.etcd.is_on && matches!(request.body, ReplicateBody::Rebuild { .. }) {
+            env.check_landed(ends.0, shard, generation);
+            env.check_rebuild(wire.to, shard, generation);
         }
         match env.wiretap.on_request(wire.to, log, &request.body) {
             Some(Tamper::Refuse(code)) => {
@@ -296,7 +300,7 @@ impl Core {
         }
     }
 
-    /// Other bytes for a record of this generation that the follower has acknowledged.
+    /// Sometimes returns a batch that contradicts a record of this generation which the follower has acknowledged.
     fn contradiction(
         &self,
         wire: &mut Wire<'_>,
@@ -322,8 +326,9 @@ impl Core {
     }
 }
 
-/// A false refusal halts a log until the catalog is read again. Consumer groups must bear that one of
-/// a stream's logs then lags far behind the others, and compaction that a follower stops halfway.
+/// Sometimes returns an error code with which to refuse a valid batch. That halts the follower's log until the
+/// catalog is read again. It tests consumer groups with one log far behind the others, and compaction with a
+/// follower that stops halfway.
 fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     let is_checkpoint = matches!(
         CounterRecord::decode(first),
@@ -338,7 +343,7 @@ fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     if env.injects(Fault::FalseConflict, 3) {
         return Some(PeerCode::LogConflict);
     }
-    // On etcd no operator has the catalog read again.
+    // With etcd no operator reloads the catalog, so use a code that the leader retries by itself.
     let code = if env.etcd.is_on {
         PeerCode::Unavailable
     } else {
@@ -359,7 +364,7 @@ fn batch(records: impl AsRef<[Vec<u8>]>) -> Payloads {
     Payloads::from_slices(records.as_ref()).expect("short records fit")
 }
 
-/// An ingress that does not check credentials: the owner must not rely on it.
+/// Sometimes repeats a forward with a bad credential: the leader must not rely on the forwarding broker's check.
 fn forge(wire: &mut Wire<'_>, message: Message) {
     let Message::ForwardPublish(mut forged) = message else {
         return;

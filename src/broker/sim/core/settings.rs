@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::driver::core::host::Limits;
 use crate::driver::core::{RebuildBudget, Settings};
-use crate::driver::quic::TransportSettings;
+use crate::driver::transport::TransportSettings;
 use crate::ids::NodeId;
 use crate::proto::cache::CompactionLimits;
 use crate::proto::client_session::StreamLimits;
@@ -44,7 +44,8 @@ const COMPACTION: CompactionLimits = CompactionLimits {
 
 pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
-        // The brokers that stand for old ones are never upgraded, and could not follow.
+        // Brokers that model an old release are never upgraded, and cannot store values with
+        // versions.
         copies_keep_versions: !has_old_nodes,
         stream_index: IndexLimits {
             first_range: 2,

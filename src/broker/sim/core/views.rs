@@ -1,4 +1,4 @@
-//! What operators, readers and checkers see of a core; nothing here changes it.
+//! Read-only views of a core for the simulated operator, subscribers and checkers.
 
 use bytes::Bytes;
 
@@ -10,15 +10,14 @@ use crate::proto::replication::leader::{
 use crate::proto::subscription::Readable as Bounds;
 use crate::sim::disk::{LogKey, SimLog};
 use crate::sim::env::Env;
-use crate::sim::reports::SimGate;
 
-/// What becomes of a subscriber's read.
+/// The outcome of a subscriber's read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReaderAnswer {
     NotOwner,
-    /// The log takes nothing any more, or is not whole.
+    /// The log has failed or is damaged.
     Failed,
-    /// There is nothing to show yet.
+    /// No record is readable at that offset yet.
     Waits,
     Trimmed {
         base: u64,
@@ -30,7 +29,7 @@ pub enum ReaderAnswer {
 }
 
 impl Core {
-    pub(in crate::sim) fn leader(&self, shard: usize) -> Option<&ShardLeader<SimGate>> {
+    pub(in crate::sim) fn leader(&self, shard: usize) -> Option<&ShardLeader> {
         self.running
             .as_ref()?
             .event_loop
@@ -65,7 +64,8 @@ impl Core {
         self.journal.retention_bound(key)
     }
 
-    /// The same for a follower that may trim anything, with the generation of its leader.
+    /// The retention bound of a follower, with its leader's generation. `None` on the leader, or if nothing may be
+    /// trimmed.
     pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
         let (assignment, bound) = (
             env.catalog.assignment(self.view?, key.shard),
@@ -107,7 +107,8 @@ impl Core {
         Readable::of(held_back, self.journal.durable_tail(stream_of(shard)))
     }
 
-    /// Where a shard's stream begins, and up to where a new subscriber may see it. `None` when it is refused.
+    /// The range of a shard's stream that a new subscriber may read. `None` if it would be refused.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn bounds_for_readers(&self, env: &Env, shard: usize) -> Option<Bounds> {
         let key = stream_of(shard);
         let is_served = self.leads_any(env, shard)
@@ -123,7 +124,8 @@ impl Core {
         }
     }
 
-    /// What a read from there on comes to now.
+    /// The outcome that a read at offset `from` would have now.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn answer_reader(&self, env: &Env, shard: usize, from: u64) -> ReaderAnswer {
         let key = stream_of(shard);
         let end = self.readable(env, shard).end();
@@ -141,8 +143,8 @@ impl Core {
         }
     }
 
-    /// The durable records from there on, all below `end` and at most so many bytes but at least one. `Err` with
-    /// the base when they are gone.
+    /// The durable records in `from..end`, limited to `max_bytes` but at least one. `Err` has the log start offset
+    /// if `from` is trimmed.
     pub fn read_stream(
         &self,
         shard: usize,

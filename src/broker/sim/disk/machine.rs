@@ -1,4 +1,4 @@
-//! The real commit machine and recovery over the device in memory.
+//! The real commit state machine and recovery, on an in-memory device.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ use crate::sim::catalog::node_index;
 /// Payload of the record in which a bit is flipped.
 const ROTTING: &[u8] = b"this record rots";
 
-/// What the machine did, for the journal to follow.
+/// A step of the machine that the journal still has to apply to its images.
 pub(super) enum Observed {
     Queued(Operation),
     /// The oldest queued operation has ended.
@@ -36,7 +36,7 @@ impl SimStorage {
         self.disk().key(log)
     }
 
-    /// Changes that were queued and that the journal has not followed yet.
+    /// The number of queued changes that the journal has not applied to its images yet.
     pub fn submitted_len(&self) -> usize {
         self.disk()
             .observed
@@ -66,10 +66,10 @@ pub(super) struct Disk {
     pub sim: Sim,
     pub shards: Vec<ShardId>,
     pub observed: VecDeque<Observed>,
-    /// Reads in flight: log, offset, most bytes, ticket.
+    /// Reads in flight: log, offset, byte limit, ticket.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
-    /// The time that the event loop last gave retention, less the virtual time then.
+    /// The retention time that the event loop last set, minus the virtual time at that moment.
     pub retention_origin_us: u64,
     /// How far retention was asked to trim each log since the start.
     pub due: BTreeMap<LogRef, u64>,
@@ -77,7 +77,7 @@ pub(super) struct Disk {
     pub is_writing: bool,
     /// Completions that the event loop has not polled.
     pub completions: Vec<Completion>,
-    /// Records of the operations that were completed as durable.
+    /// The number of records in operations that have completed successfully.
     completed_records: u64,
 }
 
@@ -144,7 +144,7 @@ impl Disk {
         log.map_or(0, |log| self.sim.machine.expired_below(log, time_us))
     }
 
-    /// The limits let the records below `end` go.
+    /// Notes that the retention limits allow a trim to `end`.
     pub fn note_due(&mut self, key: LogKey, end: u64) {
         if let Some(log) = self.find(key) {
             let due = self.due.entry(log).or_default();
@@ -215,7 +215,8 @@ impl Disk {
                 ..
             } => {
                 let payloads = records.iter().map(Bytes::as_ref);
-                // What the simulator itself writes is far ahead, and so counts from when retention first sees it.
+                // Appends without a timestamp get one far in the future, so they age from when retention first sees
+                // them.
                 let time_us = time_us.unwrap_or(1 << 60);
                 return machine
                     .append_labelled(log, generation, (time_us, now_us), payloads, labels, token)
@@ -264,7 +265,7 @@ impl Disk {
                 self.sim.finish(newest);
             }
             self.collect();
-            // The images take a batch as a whole, so one that spans groups is written to its end.
+            // The images apply a batch atomically, so a batch that spans commit groups is written to its end.
             if self.sim.machine.stats().records == self.completed_records
                 || self.sim.machine.is_idle()
             {
@@ -274,7 +275,7 @@ impl Disk {
         }
     }
 
-    /// Fails the writes in flight. Unless space was lacking, their sectors may yet reach the disk.
+    /// Fails the writes in flight. Unless `errno` is `ENOSPC`, their sectors may still reach the disk.
     pub fn fail_writes(&mut self, errno: i32) {
         self.is_writing = false;
         let sim = &mut self.sim;
@@ -316,7 +317,7 @@ impl Disk {
         self.completed_records = 0;
     }
 
-    /// Flips a bit in a record of a log. The record is written for that, since the log may have none.
+    /// Appends a record to a log and flips a bit in it. The log may have had no record to corrupt.
     pub fn corrupt(&mut self, key: LogKey) {
         let record = Change::Append {
             generation: 0,
@@ -353,8 +354,8 @@ impl Disk {
         stamps.map(|it| it.label).collect()
     }
 
-    /// Writes `logs` to an empty device. All but `replaced` keep their commit offsets, and unless they are
-    /// damaged their labels.
+    /// Replaces the device with a new one that holds `logs`. Logs other than `replaced` keep their commit offsets
+    /// and, unless they are damaged, their labels.
     pub fn restore(
         &mut self,
         logs: &BTreeMap<LogKey, LogImage>,

@@ -1,4 +1,4 @@
-//! The simulated disk as the event loop sees it.
+//! The event loop's `Storage` trait, implemented on the simulated disk.
 
 use std::ops::Range;
 
@@ -276,7 +276,7 @@ impl Storage for SimStorage {
         disk.sim.logs.values().filter_map(damage).collect()
     }
 
-    /// Only records rot here, and their logs are known.
+    /// The simulator corrupts only records, so damage can always be attributed to a log.
     fn unattributed_loss(&self) -> Option<String> {
         None
     }

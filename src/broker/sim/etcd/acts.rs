@@ -1,4 +1,4 @@
-//! The faults that only these runs have, and what their operator asks for.
+//! The faults and operator commands that only runs with etcd have.
 
 use super::Due;
 use crate::catalog::engine::key::Key;
@@ -11,9 +11,9 @@ use crate::sim::disk::Journal;
 use crate::sim::env::{Env, Fault};
 use crate::sim::world::World;
 
-/// Two leases of the default length.
+/// Time after faults stop within which every shard must open: two registration leases of the default length.
 const REOPEN_BOUND_US: u64 = 20_000_000;
-/// As far apart as leases allow.
+/// Clock rates in thousandths, as far apart as leader leases tolerate.
 const CLOCK_RATES: [u64; 3] = [1000, 1000, 1240];
 
 impl Env {
@@ -94,7 +94,7 @@ impl Env {
         }
     }
 
-    /// A planner beside the elected one, which waits for nobody.
+    /// Runs a second planner beside the elected one. Its writes land after the given delay.
     pub(crate) fn plan_beside(&mut self, lands_after_us: u64) {
         let (mut presence, view) = (Presence::default(), &self.etcd.view);
         presence.observe(view, MonoTime::ZERO);
@@ -102,7 +102,7 @@ impl Env {
         self.etcd_in(lands_after_us, Due::Planned(steps));
     }
 
-    /// As when the store ends a lease early.
+    /// Deletes a broker's registration, as when etcd ends its lease early.
     pub(crate) fn end_registration(&mut self, node: usize) {
         let key = Key::Live(self.catalog.nodes[node].clone());
         self.write_store(&[super::Step::delete(&key, self.etcd.view.revision_of(&key))]);
@@ -196,7 +196,8 @@ impl World {
         self.send_burst(shard, for_us);
     }
 
-    /// One at a time: every shard has a leader and in-sync replicas, and nothing is about to change that.
+    /// Whether a disk can be wiped without data loss: every shard has an open leader and in-sync replicas, and no
+    /// pending write changes that.
     pub(crate) fn can_lose_a_disk(&mut self) -> bool {
         (0..self.env.catalog.shards.len()).all(|shard| {
             self.leads_openly(shard) && self.mended(shard) && self.env.is_redundant(shard)

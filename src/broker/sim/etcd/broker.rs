@@ -1,4 +1,5 @@
-//! A broker's process: its member starts first, and its cores once there is a catalog.
+//! A broker process in a run with etcd. Its catalog member starts first, and its cores once there
+//! is a catalog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +25,9 @@ const SHUTDOWN_DEADLINE_US: u64 = 3_000_000;
 pub(crate) struct Broker {
     pub storage: Id,
     pub zone: Option<String>,
-    /// Ticks of its monotonic clock in 1000 of virtual time.
+    /// Rate of its monotonic clock in thousandths; 1000 is the true rate.
     pub clock_rate: u64,
-    /// Until when it does not reach the store.
+    /// Until this time the broker cannot reach etcd.
     pub cut_until_us: u64,
     pub process: Option<Process>,
     pub(super) watch: Option<Watch>,
@@ -73,7 +74,7 @@ impl Env {
         self.now_us * self.etcd.brokers[node].clock_rate / 1000
     }
 
-    /// Virtual time until that clock shows `at_us`.
+    /// Virtual time until the broker's monotonic clock shows `at_us`.
     pub(crate) fn until_clock_us(&self, node: usize, at_us: u64) -> u64 {
         (at_us * 1000)
             .div_ceil(self.etcd.brokers[node].clock_rate)
@@ -94,7 +95,7 @@ impl Env {
         self.tell_member(50, node, Input::Notice(notice));
     }
 
-    /// Unless the broker has a process already.
+    /// Starts a broker's process and its catalog member, unless it is running.
     pub(crate) fn start_member(&mut self, node: usize) {
         let (id, broker) = (Id(self.etcd.choices.number()), &self.etcd.brokers[node]);
         if broker.process.is_some() {
@@ -138,7 +139,7 @@ impl Env {
         }
     }
 
-    /// SIGTERM.
+    /// Begins an orderly stop, as SIGTERM does.
     pub(crate) fn stop_in_order(&mut self, node: usize) {
         self.tell_member(0, node, Input::Stop);
         self.tell_member(SHUTDOWN_DEADLINE_US, node, Input::ShutdownDeadline);

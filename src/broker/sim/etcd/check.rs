@@ -1,4 +1,4 @@
-//! I49 to I63, judged by the store's content, the writes in flight and the disks.
+//! Checks I49 to I63 against the content of etcd, the writes in flight to it, and the disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,17 +22,17 @@ const REST_US: u64 = 3_000_000;
 pub(super) struct Watch {
     /// The last state of each shard at each generation.
     states: BTreeMap<(usize, u64), ShardState>,
-    /// Shard, generation and process of the leaders' writes that have landed.
+    /// Shard, generation and process of each leader's write that etcd has applied.
     landed: BTreeSet<(usize, u64, Id)>,
     /// The synced tail with which the latest process began to lead a shard at a generation.
     began: BTreeMap<(usize, u64), u64>,
     opened_since_healing: BTreeSet<usize>,
-    /// Changes whenever I49 has to be checked again.
+    /// A sum of change counters; I49 is checked again whenever it differs.
     stamp: u64,
     pub written_at_us: u64,
 }
 
-/// The followers that make a majority with their leader.
+/// The number of followers that form a majority together with the leader.
 fn few(state: &ShardState) -> usize {
     state.replicas.len() / 2
 }
@@ -48,7 +48,7 @@ impl Env {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
-    /// What the writes in flight would make of a shard if they landed now.
+    /// The shard states that the task's writes in flight would store if etcd applied them now.
     fn pending_states(&self, shard: usize, task: Task) -> Vec<ShardState> {
         let of_task = self
             .etcd
@@ -83,7 +83,8 @@ impl Env {
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
         if self.etcd.reuses_names {
-            // Nobody follows who holds the shard then, so no further replica may be damaged.
+            // The checker does not track the replicas of reused names, so assume the worst and
+            // damage no further one.
             return true;
         }
         let state = self.state(shard);
@@ -101,7 +102,8 @@ impl Env {
             && self.pending_states(shard, Task::Propose).is_empty()
     }
 
-    /// The store has taken a write that the view does not show yet.
+    /// I51, I58: a writer must have read the shard state that it overwrites. Called after etcd has
+    /// applied a write and before `Etcd::view` shows it.
     pub(super) fn check_write(&mut self, sent: &Sent) {
         for (shard, read_at) in sent.read_at.iter().enumerate() {
             let key = self.shard_key(shard);
@@ -216,7 +218,8 @@ impl Env {
         }
     }
 
-    /// A leader ships records, rebuilds a replica or takes a write.
+    /// I52: a leader may ship, rebuild or append only after etcd has applied a write of its
+    /// process.
     pub(crate) fn check_landed(&mut self, node: usize, shard: usize, generation: u64) {
         if let Some(process) = &self.etcd.brokers[node].process {
             let has_landed = self
@@ -268,7 +271,8 @@ impl Env {
         });
     }
 
-    /// The commit offset rises. Returns the replicas that count towards its majority.
+    /// I50: checks a new commit offset against every shard state that may be stored. Returns the
+    /// replicas that count towards its majority.
     pub(crate) fn check_commit(
         &mut self,
         shard: usize,
@@ -295,7 +299,7 @@ impl Env {
 }
 
 impl World {
-    /// I49: whoever may be promoted holds all that was acknowledged.
+    /// I49: every in-sync replica of a `quorum` shard holds everything that was acknowledged.
     pub(crate) fn check_in_sync(&mut self) {
         let env = &mut self.env;
         let stamp = env.etcd.store.revision
@@ -354,7 +358,7 @@ impl World {
                 format!("shard {shard} is stuck: {:?}", env.state(shard)),
             ));
         }
-        // A suspected broker, too few replicas and a bad placement are among these.
+        // This includes a suspected broker, too few replicas and a bad placement.
         if let Some(found) = env.etcd.view.attention().first() {
             return Some((61, format!("the cluster needs attention: {}", found.line())));
         }
@@ -365,7 +369,7 @@ impl World {
         ))
     }
 
-    /// A shard, and a broker that has records of it without holding a replica.
+    /// Finds a shard and a broker that still has records of it although it is not a replica.
     fn surplus_replica(&self) -> Option<(usize, usize)> {
         let env = Some(&self.env).filter(|env| !env.etcd.reuses_names)?;
         let mut all = (0..env.catalog.shards.len())

@@ -1,7 +1,7 @@
 //! Runs whose catalog is on etcd: every broker has the real member, and nobody promotes by hand.
 //!
-//! `store` is etcd, `transport` the way there and back, `broker` a process and its member, `acts` what
-//! goes wrong and what the operator wants, `reuse` its removals, `check` the invariants.
+//! `store` models etcd, `transport` the network to it, and `broker` a process with its catalog member. `acts` has
+//! the faults and operator commands, `reuse` the removal of names, and `check` the invariants.
 
 mod acts;
 mod broker;
@@ -29,7 +29,7 @@ use transport::Transport;
 
 pub(super) use transport::Fate;
 
-/// How often leases and watches are looked at.
+/// Period of lease expiry and watch delivery.
 const TICK_US: u64 = 250_000;
 
 /// Something that happens at the store or to a member.
@@ -52,7 +52,7 @@ enum Due {
 #[derive(Debug)]
 pub(super) struct Etcd {
     pub is_on: bool,
-    /// Whether leases and the waits of guarded operations are a fraction of their defaults.
+    /// Whether registration and leader leases are shortened, so that a seed sees more failovers.
     pub is_hurried: bool,
     /// Whether names are removed and declared again; see [`reuse`].
     pub reuses_names: bool,
@@ -63,7 +63,7 @@ pub(super) struct Etcd {
     pub transport: Transport,
     pub down_until_us: u64,
     pub full_until_us: u64,
-    /// The version of the simulator's catalog from each revision on.
+    /// Maps an etcd revision to the version of the simulator's catalog that begins there.
     versions: BTreeMap<Revision, usize>,
     watch: check::Watch,
     choices: Choices,
@@ -147,7 +147,7 @@ impl Env {
         self.follow_store();
     }
 
-    /// Shows what has changed to the checkers, the simulator's catalog and the watches.
+    /// Passes etcd's new changes to the checkers, the simulator's catalog and the watches.
     fn follow_store(&mut self) {
         let (from, to) = (self.etcd.view.revision + 1, self.etcd.store.revision);
         for entry in self.etcd.store.changes(from, to).to_vec() {

@@ -1,6 +1,7 @@
 //! An operator who removes names and declares them again.
 //!
-//! The checkers of logs and shard states know one use of each name, so they rest from the first removal on.
+//! The checkers of logs and shard states model only one use of each name, so they are off from the first removal
+//! on.
 
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::values::Spec;
@@ -17,7 +18,7 @@ impl Env {
         self.etcd.transport.faults_per_mille = *self.etcd.choices.pick(&[0, 30, 120]);
     }
 
-    /// Returns what was declared.
+    /// Removes the shard's stream or cache, and returns its former declaration.
     pub(crate) fn remove_name(&mut self, shard: usize) -> Spec {
         let name = self.name_of(shard);
         let spec = Spec::clone(&self.etcd.view.specs[&name]);

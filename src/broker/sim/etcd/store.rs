@@ -1,4 +1,4 @@
-//! What etcd does with a request that reaches it.
+//! An in-memory model of etcd: keys, revisions, transactions and leases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use crate::catalog::engine::store::{
     Body, Change, Entry, Health, LeaseId, Request, Response, Revision, Step, StoreError,
 };
 
-/// Few, so that every load has several pages.
+/// Keys in a page. Small, so that every load of the catalog takes several pages.
 const PAGE_KEYS: usize = 8;
 
-/// A clone is a snapshot.
+/// The state of etcd. A clone serves as a snapshot.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Store {
     pub revision: Revision,
@@ -19,7 +19,7 @@ pub(crate) struct Store {
     pub is_full: bool,
     keys: BTreeMap<String, (Entry, Option<LeaseId>)>,
     history: Vec<Entry>,
-    /// Time to live, and when it last began.
+    /// Each lease's time to live, and the time of its last renewal in microseconds.
     leases: BTreeMap<LeaseId, (Duration, u64)>,
     last_lease: LeaseId,
 }
@@ -180,7 +180,7 @@ impl Store {
         }
     }
 
-    /// As under a new leader of etcd.
+    /// Renews all leases, as etcd does when it elects a new leader.
     pub fn restart_leases(&mut self, now_us: u64) {
         self.leases.values_mut().for_each(|it| it.1 = now_us);
     }

@@ -1,4 +1,5 @@
-//! Between a member and the store: requests that are lost, late, repeated or unanswered, and watches.
+//! The network between a member and etcd. It delivers watches, and loses, delays or repeats requests, or their
+//! answers.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,14 @@ use crate::catalog::engine::store::{Request, Revision, StoreError, WatchEvent};
 use crate::catalog::engine::values::Id;
 use crate::sim::env::{Env, Fault};
 
-/// What becomes of a request. Unless it is `Answered`, its sender times out.
+/// What happens to a request. Unless it is `Answered`, its sender gets an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
     Answered,
     Lost,
     Unheard,
     Late,
-    /// Until a script delivers it.
+    /// Stays in flight until a script delivers it.
     Held,
 }
 
@@ -34,7 +35,7 @@ pub(crate) struct Sent {
 #[derive(Debug, Default)]
 pub(crate) struct Transport {
     pub in_flight: BTreeMap<u64, Sent>,
-    /// A script's choice for all requests of a broker's task.
+    /// Fates that a script has fixed for all requests of a broker's task.
     pub fates: BTreeMap<(usize, Task), Fate>,
     pub(super) faults_per_mille: u64,
     sent: u64,
@@ -174,7 +175,7 @@ impl Env {
         self.etcd_in(after_us, due);
     }
 
-    /// The broker's watch says nothing more, not even that it has ended.
+    /// Stops delivering a broker's watch, without telling the broker that it has ended.
     pub(crate) fn silence_watch(&mut self, node: usize) {
         self.etcd.brokers[node].watch = None;
     }

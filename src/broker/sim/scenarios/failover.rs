@@ -17,35 +17,35 @@ const PLANNER: usize = 3;
 const FOR_EVER_US: u64 = 1 << 40;
 
 scenarios! {
-    n35_a_leader_is_killed: Setup::etcd(4),
-    n36_cut_off_from_etcd_only: Setup::etcd(4),
-    n37_late_report: Setup::etcd(4),
-    n38_answer_lost: Setup::etcd(4),
-    n39_unknown_and_unchanged: Setup::etcd(4),
-    n40_restart_at_the_same_generation: Setup::etcd(4),
-    n41_in_flight_over_a_restart: Setup::etcd(4),
-    n44_planner_races_a_report: Setup::etcd(4),
-    n45_two_planners: Setup::etcd(4),
-    n46_the_new_leader_dies_before_it_opens: Setup::etcd(4),
-    n47_the_new_leader_dies_before_it_has_named_anybody: Setup::etcd(4),
-    n48_leader_and_in_sync_replica_gone: Setup::etcd(4),
-    n49_in_sync_replica_with_an_empty_disk: Setup::etcd(4),
-    n50_wiped_between_answer_and_report: Setup::etcd(4),
-    n51_disk_restored_from_a_backup: Setup::etcd(4),
-    n53_etcd_away_for_ten_minutes: Setup::etcd(4),
-    n54_a_follower_restarts_without_etcd: Setup::etcd(4),
-    n55_a_leader_restarts_without_etcd: Setup::etcd(4),
-    n57_restored_from_yesterday: Setup::etcd(4),
-    n59_silent_watch: Setup::etcd(4),
-    n60_quota_full: Setup::etcd(4),
-    n63_hand_over_given_up: Setup::etcd(4),
-    n64_replica_replaced_while_its_leader_dies: Setup::etcd(4),
-    n65_from_three_to_five_and_back: Setup::etcd(5),
-    n66_a_zone_is_lost: Setup::etcd(6),
-    n67_slow_planner: Setup::etcd(4),
-    n69_deposed_leader_asked_for_a_cached_value: Setup::etcd(4),
-    n73_mixed_builds: Setup::etcd(4),
-    n75_all_brokers_stop_at_once: Setup::etcd(4),
+    a_leader_is_killed | n35_a_leader_is_killed: Setup::etcd(4),
+    a_leader_cut_off_from_etcd_is_replaced | n36_cut_off_from_etcd_only: Setup::etcd(4),
+    a_late_in_sync_report_is_refused | n37_late_report: Setup::etcd(4),
+    a_report_whose_answer_is_lost_is_stored_once | n38_answer_lost: Setup::etcd(4),
+    commits_wait_while_a_report_is_unconfirmed | n39_unknown_and_unchanged: Setup::etcd(4),
+    a_restarted_leader_lists_no_lagging_follower | n40_restart_at_the_same_generation: Setup::etcd(4),
+    one_of_two_reports_across_a_restart_is_stored | n41_in_flight_over_a_restart: Setup::etcd(4),
+    a_promotion_based_on_a_replaced_report_is_refused | n44_planner_races_a_report: Setup::etcd(4),
+    two_planners_promote_once | n45_two_planners: Setup::etcd(4),
+    the_new_leader_dies_before_it_opens | n46_the_new_leader_dies_before_it_opens: Setup::etcd(4),
+    the_new_leader_dies_without_an_in_sync_replica | n47_the_new_leader_dies_before_it_has_named_anybody: Setup::etcd(4),
+    no_promotion_without_an_in_sync_replica | n48_leader_and_in_sync_replica_gone: Setup::etcd(4),
+    a_wiped_in_sync_replica_is_not_promoted | n49_in_sync_replica_with_an_empty_disk: Setup::etcd(4),
+    a_replica_wiped_during_a_report_is_not_promoted | n50_wiped_between_answer_and_report: Setup::etcd(4),
+    a_replica_restored_from_a_backup_refuses_to_lead | n51_disk_restored_from_a_backup: Setup::etcd(4),
+    publishes_go_on_for_ten_minutes_without_etcd | n53_etcd_away_for_ten_minutes: Setup::etcd(4),
+    a_follower_restarts_without_etcd | n54_a_follower_restarts_without_etcd: Setup::etcd(4),
+    a_leader_restarts_without_etcd | n55_a_leader_restarts_without_etcd: Setup::etcd(4),
+    an_etcd_restored_from_a_backup_is_not_followed | n57_restored_from_yesterday: Setup::etcd(4),
+    a_silent_watch_is_reopened | n59_silent_watch: Setup::etcd(4),
+    a_full_etcd_blocks_changes_of_in_sync_replicas | n60_quota_full: Setup::etcd(4),
+    a_shard_stays_closed_after_a_hand_over_times_out | n63_hand_over_given_up: Setup::etcd(4),
+    replica_replaced_while_its_leader_dies | n64_replica_replaced_while_its_leader_dies: Setup::etcd(4),
+    from_three_replicas_to_five_and_back | n65_from_three_to_five_and_back: Setup::etcd(5),
+    a_zone_is_lost | n66_a_zone_is_lost: Setup::etcd(6),
+    the_promotion_of_a_paused_planner_is_refused | n67_slow_planner: Setup::etcd(4),
+    a_deposed_leader_serves_no_stale_value | n69_deposed_leader_asked_for_a_cached_value: Setup::etcd(4),
+    unknown_fields_survive_a_failover | n73_mixed_builds: Setup::etcd(4),
+    all_brokers_stop_at_once | n75_all_brokers_stop_at_once: Setup::etcd(4),
     the_disks_of_two_leaders_fail: Setup::etcd(4),
     a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
@@ -75,7 +75,7 @@ impl World {
         self.env.judge.committed_tail(key(Stream))
     }
 
-    /// That broker comes to acknowledge at that generation. The checkers see to what it must hold.
+    /// Waits until `node` leads at `generation` and acknowledges a publish. The checkers verify what it holds.
     #[track_caller]
     fn expect_leader(&mut self, node: usize, generation: u64) {
         self.until(|it| {
@@ -95,7 +95,7 @@ impl World {
         assert_eq!(self.leadership(), before);
     }
 
-    /// The leader wants another in-sync replica than that one.
+    /// Withholds records from the in-sync replica `node`, so that the leader tries to replace it.
     fn stall(&mut self, node: usize) {
         self.stop_tampering();
         self.starve(node, Stream);
@@ -110,7 +110,8 @@ impl World {
         self.env.etcd.transport.fates.clear();
     }
 
-    /// Holds up the task's writes until the fates are cleared. Returns the first that `cause` leads to.
+    /// Holds back the task's writes to etcd until the fates are cleared. Returns the first write that `cause`
+    /// triggers.
     #[track_caller]
     fn hold(&mut self, node: usize, task: Task, cause: impl FnOnce(&mut Self)) -> u64 {
         let held = |it: &Self| {
@@ -125,7 +126,7 @@ impl World {
         held(self).expect("it was waited for")
     }
 
-    /// Delivers a held write. Returns whether the stream's state has taken it.
+    /// Delivers a held write. Returns whether it changed the stream's shard state.
     fn lands(&mut self, write: u64) -> bool {
         let before = self.env.state(STREAM).clone();
         self.env.deliver(write);
@@ -142,7 +143,7 @@ impl World {
     }
 }
 
-fn n35_a_leader_is_killed(w: &mut World) {
+fn a_leader_is_killed(w: &mut World) {
     let (b, c) = w.begin();
     w.kill(0);
     assert!(
@@ -156,7 +157,7 @@ fn n35_a_leader_is_killed(w: &mut World) {
     assert_eq!((w.leadership(), w.log(0, Stream).tail()), ((b, 1), 4));
 }
 
-fn n36_cut_off_from_etcd_only(w: &mut World) {
+fn a_leader_cut_off_from_etcd_is_replaced(w: &mut World) {
     let (b, _) = w.begin();
     w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
     while !w.within(500, |w| w.log(b, Stream).accepted == 1) {
@@ -169,7 +170,7 @@ fn n36_cut_off_from_etcd_only(w: &mut World) {
     w.expect_leader(b, 1);
 }
 
-fn n37_late_report(w: &mut World) {
+fn a_late_in_sync_report_is_refused(w: &mut World) {
     let (b, c) = w.begin();
     let late = w.hold(0, Task::Propose, |w| w.stall(b));
     w.stall(c);
@@ -180,7 +181,7 @@ fn n37_late_report(w: &mut World) {
     assert_eq!(w.in_sync(), [b]);
 }
 
-fn n38_answer_lost(w: &mut World) {
+fn a_report_whose_answer_is_lost_is_stored_once(w: &mut World) {
     let (b, c) = w.begin();
     let revision = w.env.etcd.store.revision;
     w.set_fate(0, Task::Propose, Fate::Unheard);
@@ -193,7 +194,7 @@ fn n38_answer_lost(w: &mut World) {
     );
 }
 
-fn n39_unknown_and_unchanged(w: &mut World) {
+fn commits_wait_while_a_report_is_unconfirmed(w: &mut World) {
     let (b, c) = w.begin();
     w.hold(0, Task::Propose, |w| w.stall(b));
     w.pass(5_000);
@@ -206,7 +207,7 @@ fn n39_unknown_and_unchanged(w: &mut World) {
     w.until(|w| w.committed() == 5);
 }
 
-fn n40_restart_at_the_same_generation(w: &mut World) {
+fn a_restarted_leader_lists_no_lagging_follower(w: &mut World) {
     let (b, c) = w.begin();
     w.stall(c);
     w.kill(b);
@@ -217,7 +218,7 @@ fn n40_restart_at_the_same_generation(w: &mut World) {
     w.expect_leader(0, 0);
 }
 
-fn n41_in_flight_over_a_restart(w: &mut World) {
+fn one_of_two_reports_across_a_restart_is_stored(w: &mut World) {
     w.begin();
     for is_old_first in [true, false] {
         let old = w.hold(0, Task::Propose, |w| w.stall(w.in_sync()[0]));
@@ -240,7 +241,7 @@ fn n41_in_flight_over_a_restart(w: &mut World) {
     }
 }
 
-fn n44_planner_races_a_report(w: &mut World) {
+fn a_promotion_based_on_a_replaced_report_is_refused(w: &mut World) {
     let (b, c) = w.begin();
     let report = w.hold(0, Task::Propose, |w| w.stall(b));
     let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
@@ -250,7 +251,7 @@ fn n44_planner_races_a_report(w: &mut World) {
     w.expect_leader(c, 1);
 }
 
-fn n45_two_planners(w: &mut World) {
+fn two_planners_promote_once(w: &mut World) {
     let (b, _) = w.begin();
     let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
     w.clear_fates();
@@ -261,7 +262,7 @@ fn n45_two_planners(w: &mut World) {
     w.expect_no_promotion();
 }
 
-fn n46_the_new_leader_dies_before_it_opens(w: &mut World) {
+fn the_new_leader_dies_before_it_opens(w: &mut World) {
     let (b, c) = w.begin();
     w.stall(c);
     w.hold(b, Task::Propose, |w| w.kill(0));
@@ -274,7 +275,7 @@ fn n46_the_new_leader_dies_before_it_opens(w: &mut World) {
     w.expect_leader(0, 2);
 }
 
-fn n47_the_new_leader_dies_before_it_has_named_anybody(w: &mut World) {
+fn the_new_leader_dies_without_an_in_sync_replica(w: &mut World) {
     let (b, c) = w.begin();
     w.stall(c);
     w.kill(0);
@@ -288,7 +289,7 @@ fn n47_the_new_leader_dies_before_it_has_named_anybody(w: &mut World) {
     w.expect_leader(b, 1);
 }
 
-fn n48_leader_and_in_sync_replica_gone(w: &mut World) {
+fn no_promotion_without_an_in_sync_replica(w: &mut World) {
     let (b, _) = w.begin();
     w.kill(0);
     w.kill(b);
@@ -297,7 +298,7 @@ fn n48_leader_and_in_sync_replica_gone(w: &mut World) {
     w.expect_leader(b, 1);
 }
 
-fn n49_in_sync_replica_with_an_empty_disk(w: &mut World) {
+fn a_wiped_in_sync_replica_is_not_promoted(w: &mut World) {
     let (b, _) = w.begin();
     w.wipe(b);
     w.kill(0);
@@ -307,7 +308,7 @@ fn n49_in_sync_replica_with_an_empty_disk(w: &mut World) {
     w.expect_leader(0, 0);
 }
 
-fn n50_wiped_between_answer_and_report(w: &mut World) {
+fn a_replica_wiped_during_a_report_is_not_promoted(w: &mut World) {
     let (b, c) = w.begin();
     let report = w.hold(0, Task::Propose, |w| w.stall(b));
     w.wipe(c);
@@ -318,7 +319,7 @@ fn n50_wiped_between_answer_and_report(w: &mut World) {
     w.expect_no_promotion();
 }
 
-fn n51_disk_restored_from_a_backup(w: &mut World) {
+fn a_replica_restored_from_a_backup_refuses_to_lead(w: &mut World) {
     w.begin();
     let backup = w.images(STREAM, 1);
     w.publish(0, 2);
@@ -333,7 +334,7 @@ fn n51_disk_restored_from_a_backup(w: &mut World) {
     w.expect_leader(2, 2);
 }
 
-fn n53_etcd_away_for_ten_minutes(w: &mut World) {
+fn publishes_go_on_for_ten_minutes_without_etcd(w: &mut World) {
     w.begin();
     w.env.etcd.down_until_us = w.env.now_us + 600_000_000;
     for node in (0..4).cycle().take(64) {
@@ -343,7 +344,7 @@ fn n53_etcd_away_for_ten_minutes(w: &mut World) {
     assert_eq!((w.leadership(), w.trouble(0)), ((0, 0), None));
 }
 
-fn n54_a_follower_restarts_without_etcd(w: &mut World) {
+fn a_follower_restarts_without_etcd(w: &mut World) {
     let (b, _) = w.begin();
     w.env.etcd.down_until_us = FOR_EVER_US;
     w.restart(b);
@@ -351,7 +352,7 @@ fn n54_a_follower_restarts_without_etcd(w: &mut World) {
     w.until(|w| w.committed() == 4);
 }
 
-fn n55_a_leader_restarts_without_etcd(w: &mut World) {
+fn a_leader_restarts_without_etcd(w: &mut World) {
     w.begin();
     w.env.etcd.down_until_us = FOR_EVER_US;
     w.restart(0);
@@ -360,8 +361,8 @@ fn n55_a_leader_restarts_without_etcd(w: &mut World) {
     w.expect_leader(0, 0);
 }
 
-/// Up to the recovery, which is a command.
-fn n57_restored_from_yesterday(w: &mut World) {
+/// Covers the time up to `cluster recover`, which the simulator does not run.
+fn an_etcd_restored_from_a_backup_is_not_followed(w: &mut World) {
     let (b, c) = w.begin();
     let backup = (w.env.etcd.store.clone(), w.env.etcd.view.clone());
     w.stall(b);
@@ -381,7 +382,7 @@ fn n57_restored_from_yesterday(w: &mut World) {
     w.expect_no_promotion();
 }
 
-fn n59_silent_watch(w: &mut World) {
+fn a_silent_watch_is_reopened(w: &mut World) {
     let (_, c) = w.begin();
     w.env.silence_watch(c);
     w.env.set_intent(PLANNER, Intent::Draining);
@@ -393,7 +394,7 @@ fn n59_silent_watch(w: &mut World) {
     assert!(w.within(10, is_current));
 }
 
-fn n60_quota_full(w: &mut World) {
+fn a_full_etcd_blocks_changes_of_in_sync_replicas(w: &mut World) {
     let (b, c) = w.begin();
     w.env.etcd.full_until_us = FOR_EVER_US;
     w.until(|w| w.trouble(0) == Some(Trouble::Store(StoreError::Full)));
@@ -404,7 +405,7 @@ fn n60_quota_full(w: &mut World) {
     w.until(|w| w.committed() == 5 && w.in_sync() == [c]);
 }
 
-fn n63_hand_over_given_up(w: &mut World) {
+fn a_shard_stays_closed_after_a_hand_over_times_out(w: &mut World) {
     let (b, c) = w.begin();
     let hand_over = w.hold(0, Task::Propose, |w| {
         w.env.set_goal(STREAM, &[b, 0, c], true)
@@ -418,7 +419,7 @@ fn n63_hand_over_given_up(w: &mut World) {
     w.expect_leader(b, 1);
 }
 
-fn n64_replica_replaced_while_its_leader_dies(w: &mut World) {
+fn replica_replaced_while_its_leader_dies(w: &mut World) {
     let ((b, _), d) = (w.begin(), PLANNER);
     w.publish(0, 80);
     w.env.set_goal(STREAM, &[0, b, d], false);
@@ -440,7 +441,7 @@ fn n64_replica_replaced_while_its_leader_dies(w: &mut World) {
     });
 }
 
-fn n65_from_three_to_five_and_back(w: &mut World) {
+fn from_three_replicas_to_five_and_back(w: &mut World) {
     w.begin();
     for count in [5, 3] {
         w.env.set_replicas(STREAM, count);
@@ -454,7 +455,7 @@ fn n65_from_three_to_five_and_back(w: &mut World) {
     assert_eq!(w.env.judge.acked_records, 63);
 }
 
-fn n66_a_zone_is_lost(w: &mut World) {
+fn a_zone_is_lost(w: &mut World) {
     for (node, broker) in w.env.etcd.brokers.iter_mut().enumerate() {
         broker.zone = Some(format!("z{}", node / 2));
     }
@@ -471,7 +472,7 @@ fn n66_a_zone_is_lost(w: &mut World) {
     w.until(|w| w.leads_openly(CACHE) && w.env.is_redundant(CACHE));
 }
 
-fn n67_slow_planner(w: &mut World) {
+fn the_promotion_of_a_paused_planner_is_refused(w: &mut World) {
     let (b, _) = w.begin();
     let promotion = w.hold(PLANNER, Task::Plan, |w| w.kill(0));
     w.clear_fates();
@@ -482,7 +483,7 @@ fn n67_slow_planner(w: &mut World) {
     w.expect_no_promotion();
 }
 
-fn n69_deposed_leader_asked_for_a_cached_value(w: &mut World) {
+fn a_deposed_leader_serves_no_stale_value(w: &mut World) {
     w.env.etcd.brokers[1..]
         .iter_mut()
         .for_each(|it| it.clock_rate = 1240);
@@ -503,7 +504,7 @@ fn n69_deposed_leader_asked_for_a_cached_value(w: &mut World) {
     assert!(w.env.judge.acked_cache_writes > 2);
 }
 
-fn n73_mixed_builds(w: &mut World) {
+fn unknown_fields_survive_a_failover(w: &mut World) {
     let (b, _) = w.begin();
     w.env.edit_state(STREAM, |it| {
         drop(it.unknown.insert("new".into(), "field".into()))
@@ -513,11 +514,11 @@ fn n73_mixed_builds(w: &mut World) {
     assert_eq!(w.env.state(STREAM).unknown["new"], "field");
 }
 
-/// The first still holds everything, and leads again when the second is gone.
+/// The first leader still holds every record, and leads again when the second is gone.
 fn the_disks_of_two_leaders_fail(w: &mut World) {
     let (b, _) = w.begin();
     for node in [0, b] {
-        // Nobody restarts it.
+        // Keep the simulated operator from restarting the broker.
         w.failed[node] = true;
         w.input(
             node,
@@ -531,7 +532,7 @@ fn the_disks_of_two_leaders_fail(w: &mut World) {
     w.expect_leader(0, 2);
 }
 
-fn n75_all_brokers_stop_at_once(w: &mut World) {
+fn all_brokers_stop_at_once(w: &mut World) {
     let (b, _) = w.begin();
     let mut stopped = Vec::from_iter(0..4);
     stopped.iter().for_each(|node| w.kill(*node));

@@ -1,5 +1,5 @@
-//! The programs of [`crate::sim::applications`] under kills, moves and failovers that the seed draws.
-//! Invariant I64: their history holds, also while retention trims all that a reader has seen.
+//! Runs the programs of [`crate::sim::applications`] under random kills, moves and failovers. Their history must
+//! satisfy I64, also while retention trims everything that a reader has seen.
 
 use serde_json::{json, Value};
 
@@ -29,7 +29,7 @@ scenarios! {
 #[derive(Default)]
 struct Line {
     connection: Option<(CoreAt, u32)>,
-    /// When it asked, unless it has its answers.
+    /// When the program sent its requests; `None` once all are answered.
     asked_us: Option<u64>,
     leader: Option<usize>,
 }
@@ -88,7 +88,7 @@ impl Run<'_> {
         self.w.nodes[at.node][0].send_json(&mut self.w.env, conn, shard, request);
     }
 
-    /// Lets each program ask, and time pass.
+    /// Lets each program send its next requests, then advances time by `ms`.
     fn step(&mut self, ms: u64) {
         for number in self.active.clone() {
             let (line, now_us) = (&self.lines[number], self.w.env.now_us);
@@ -171,7 +171,8 @@ impl Run<'_> {
         }
     }
 
-    /// Retention is due for all that the reader has. Each replica trims what its broker allows.
+    /// Marks everything that the reader has seen as due for retention. Each replica trims as far as its broker
+    /// allows.
     fn trim(&mut self) {
         let (w, key, due) = (&mut *self.w, key(SimLog::Stream), self.reader.next);
         for node in 0..w.nodes.len() {
@@ -274,18 +275,18 @@ fn histories(w: &mut World, has_retention: bool) {
         reader: Reader::default(),
     };
     for _ in 0..ROUNDS {
-        // False refusals soon halt the followers, and little else would happen.
+        // Inject network faults only in some rounds: false refusals soon halt the followers, and end all progress.
         run.w.env.may_inject = run.choices.chance(400);
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
         if has_retention && run.choices.chance(500) {
-            // The next leader finds nothing but copies.
+            // Pause, so that retention trims every event and the next leader finds only copies of state.
             run.is_quiet = true;
             (0..8).for_each(|_| run.step(300));
             run.is_quiet = false;
         }
         run.strike();
-        // The step grows, from those of requests in flight to those of leases.
+        // Steps grow from milliseconds, the scale of a request, to a second, the scale of a lease.
         (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
     }
     run.w.stop_faults();

@@ -3,13 +3,23 @@
 
 use super::world::World;
 
-/// Name, the world it starts from, and its script.
-pub(super) type Scenario = (&'static str, fn(u64, bool) -> World, fn(&mut World));
+pub(super) struct Scenario {
+    pub name: &'static str,
+    pub aliases: &'static [&'static str],
+    /// Builds the starting world from the seed, and whether events are printed.
+    pub world: fn(u64, bool) -> World,
+    pub script: fn(&mut World),
+}
 
+/// Lists scripts with their setups. A name after `|` is an earlier one that still selects the scenario.
 macro_rules! scenarios {
-    ($($name:ident: $setup:expr,)*) => {
-        pub(super) const ALL: &[super::Scenario] =
-            &[$((stringify!($name), |seed, is_shown| $setup.world(seed, is_shown), $name)),*];
+    ($($name:ident $(| $alias:ident)?: $setup:expr,)*) => {
+        pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
+            name: stringify!($name),
+            aliases: &[$(stringify!($alias))?],
+            world: |seed, is_shown| $setup.world(seed, is_shown),
+            script: $name,
+        }),*];
 
         #[cfg(test)]
         mod tests {

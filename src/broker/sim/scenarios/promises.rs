@@ -1,4 +1,4 @@
-//! What `quorum`, conditional writes and consumer groups promise while an operator changes a shard on etcd.
+//! The guarantees of `quorum`, conditional writes and consumer groups while an operator changes a shard on etcd.
 
 use serde_json::json;
 
@@ -27,7 +27,7 @@ fn counted(w: &World, what: &str) -> u64 {
     w.env.judge.readings.counts.get(what).map_or(0, |it| *it)
 }
 
-/// Lets no time pass, so the group has no reason of its own to store the ack yet.
+/// Acks without advancing time, so that the group's timer has not stored the ack yet.
 fn ack_now(w: &mut World, offset: u64) {
     let (shard, group, op) = (STREAM, 0, GroupOp::Ack { offset });
     let (at, ticket) = (GroupAt { shard, group }, offset);
@@ -91,7 +91,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
-    // Catalogs reach a core 50 ms apart, so this is just before the leader hears of its successor.
+    // Catalogs reach a core 50 ms apart, so this is just before the leader learns of its successor.
     w.pass(35);
     ack_now(w, 1);
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
@@ -107,7 +107,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     let generation = w.env.state(STREAM).generation;
     w.env.set_replicas(STREAM, 4);
     w.until(|w| w.env.state(STREAM).generation > generation);
-    // Each moves the position, so some wait for a write while the shard opens again.
+    // Each ack advances the position, so some wait for their write while the shard reopens.
     for offset in 0..5 {
         ack_now(w, offset);
         w.pass(1);

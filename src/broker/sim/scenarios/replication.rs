@@ -1,4 +1,4 @@
-//! Corners of replication, with a catalog file.
+//! Corner cases of replication, with a catalog file.
 
 use super::script::{key, Setup, Tamper, CACHE, STREAM};
 use crate::proto::group::GroupOp;
@@ -28,7 +28,7 @@ scenarios! {
     followers_trim_compacted_positions: Setup::quorum(3),
     a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
     a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
-    a_report_of_a_restarted_leader: Setup::quorum(3),
+    a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
 }
 
 impl World {
@@ -41,7 +41,7 @@ impl World {
         self.pass(1_000);
     }
 
-    /// Afterwards the leader has to read its records from the disk.
+    /// Restarts the leader, which then has to read its records from the disk.
     fn restart_leader(&mut self) {
         self.kill(2);
         self.kill(0);
@@ -50,7 +50,7 @@ impl World {
         self.boot(2);
     }
 
-    /// Waits until the last of so many requests to broker 2 is being read from the leader's disk.
+    /// Waits until `requests` requests to broker 2 are in flight and the leader is reading from its disk.
     fn until_reading(&mut self, log: SimLog, requests: usize) {
         self.until(|it| {
             let core = &it.nodes[0][0];
@@ -75,7 +75,8 @@ impl World {
     }
 }
 
-/// The leader may be the one that is wrong.
+/// A conflicting follower is not rebuilt until a majority agrees with the leader, which may be the one that is
+/// wrong.
 fn a_conflict_without_a_majority(w: &mut World) {
     w.kill(2);
     w.until_open();
@@ -160,7 +161,7 @@ fn a_replica_that_trimmed_a_lost_record(w: &mut World) {
 }
 
 impl World {
-    /// As a broker of an older release does by its own clock or settings.
+    /// Trims one replica without its leader, as a broker of an older release does by its own clock or settings.
     fn trim_alone(&mut self, node: usize, base: u64) {
         let key = key(Stream);
         self.input(node, CoreInput::Trim { key, base });
@@ -196,7 +197,7 @@ fn a_leader_that_trimmed_alone(w: &mut World) {
     w.until(|w| w.log(1, Stream).records.len() == 4);
 }
 
-/// The leaders are of a release that tells no base.
+/// The leaders run an old release, which does not send its log start offset to followers.
 fn retention_under_a_new_leader(w: &mut World) {
     let bound = |w: &World| w.nodes[2][0].may_forget_below(key(Stream));
     w.env.plan.legacy_nodes[..2].fill(true);
@@ -217,7 +218,7 @@ fn retention_under_a_new_leader(w: &mut World) {
     w.until(|w| bound(w) == 3);
 }
 
-/// That follower may lead as soon as it has space again.
+/// The leader must not trim the counters yet: the full follower may be promoted as soon as it has space again.
 fn compaction_with_a_full_follower(w: &mut World) {
     w.until_open();
     w.env.disk_is_full[2] = true;
@@ -273,7 +274,8 @@ fn a_trim_of_unsynced_records(w: &mut World) {
     assert_eq!(w.log(2, Cache).records.len() as u64, base_offset);
 }
 
-/// Positions are filled only behind dead letters, which may need the one rebuild slot themselves.
+/// Positions are shipped only after their dead letters. So their rebuild must not take the only rebuild slot, which
+/// the dead letters may need first.
 fn diverged_positions_behind_halted_dead_letters(w: &mut World) {
     w.tamper(
         2,
@@ -331,7 +333,8 @@ fn followers_trim_compacted_positions(w: &mut World) {
     assert_eq!(follower, leader, "I46: a follower keeps every position");
 }
 
-/// Compaction never does that, so the script trims behind the checkers' backs. No follower may go along.
+/// Compaction never trims above the commit offset, so the script does it unseen by the checkers. No follower may
+/// trim along.
 fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
     w.until_open();
     (2..5).for_each(|node| w.starve(node, Cache));
@@ -345,7 +348,8 @@ fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
     assert_eq!(w.log(1, Cache).base, 0);
 }
 
-/// Only a record still names the generation, and the power is cut right after the log is emptied.
+/// Damage destroys the entry of the accepted generation, so only a record still has it. The power is then cut right
+/// after the rebuild has emptied the log.
 fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
     w.kill(2);
     let (journal, choices) = (&mut w.nodes[2][0].journal, &mut w.env.random.disk);
@@ -370,22 +374,13 @@ fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
     journal.crash(choices);
 }
 
-/// It hears only the follower that lacks what was committed before the restart.
-fn a_report_of_a_restarted_leader(w: &mut World) {
-    w.kill(0);
-    w.env.reports.is_on = true;
-    w.boot(0);
-    w.until_open();
+/// After its restart the leader reaches only the follower that lacks committed records.
+fn a_leader_restarts_with_only_a_lagging_follower(w: &mut World) {
     w.starve(2, Stream);
     w.publish(0, 2);
     w.kill(1);
     w.kill(0);
     w.boot(0);
     w.until_open();
-    w.pass(4_000);
-    let report = w.env.reports.of(STREAM, 0).expect("a report is stored");
-    for node in report.named.clone() {
-        w.judge_promotion(STREAM, node);
-    }
-    w.pass(1_000);
+    w.pass(5_000);
 }

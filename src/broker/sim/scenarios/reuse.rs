@@ -1,8 +1,8 @@
 //! A stream and a cache are removed and declared again, under faults that the seed draws, while a client
 //! of every broker writes to them.
 //!
-//! * I68: no write that is sent after a removal has finished is acknowledged by the removed use.
-//! * I69: a reader or watcher with an offset of an earlier use is refused, or gets a new snapshot.
+//! * I68: no write that is sent after a removal has finished is acknowledged by the removed stream or cache.
+//! * I69: a reader or watcher with an offset from before the removal is refused, or gets a new snapshot.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::wire::client::{Answer, ToClient};
 
 const USES: usize = 3;
 const STEP_MS: u64 = 250;
-/// Under faults without end, a lagging follower may never catch up with the writes.
+/// How long faults go on after each strike. Under endless faults a lagging follower may never catch up.
 const FAULTS_LAST_US: u64 = 30_000_000;
 
 scenarios! {
@@ -30,7 +30,7 @@ scenarios! {
 /// What clients and the operator know of one name.
 #[derive(Default)]
 struct Known {
-    /// Where the use after the last finished removal begins.
+    /// The first offset of the name after its last finished removal.
     floor: u64,
     /// The highest offset or version that was acknowledged.
     highest: Option<u64>,
@@ -46,7 +46,7 @@ struct Write {
 struct Run<'w> {
     w: &'w mut World,
     known: [Known; 2],
-    /// By connection.
+    /// Unanswered writes, by connection.
     writes: BTreeMap<u32, Write>,
     answers: BTreeMap<u32, Answer>,
     choices: Choices,
@@ -54,7 +54,7 @@ struct Run<'w> {
 }
 
 impl Run<'_> {
-    /// On a connection of its own, because a refusal may end a stream.
+    /// Sends a request on a new connection, because a refusal may end a stream.
     fn send(&mut self, node: usize, shard: usize, mut request: Value) -> Option<(CoreAt, u32)> {
         let at = self.w.core_at(node, 0)?;
         let conn = self.w.new_connection();
@@ -140,7 +140,7 @@ impl Run<'_> {
         named.map(|it| node_index(&it.node)).collect()
     }
 
-    /// Aims at the leader, or at all who acknowledge with it.
+    /// Injects a fault into the leader, or into the leader and all its in-sync replicas.
     fn strike(&mut self, shard: usize) {
         let mut side = self.holders(&self.w.env.name_of(shard));
         side.truncate(*self.choices.pick(&[1, 1, usize::MAX]));

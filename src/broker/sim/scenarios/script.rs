@@ -1,4 +1,4 @@
-//! What a script can do to a world in which nothing goes wrong by itself.
+//! The operations of scripted scenarios, on a cluster without random faults.
 
 use std::sync::Arc;
 
@@ -19,11 +19,11 @@ use crate::sim::world::World;
 pub(super) const STREAM: usize = 0;
 pub(super) const CACHE: usize = 1;
 
-/// What becomes of a leader's request on its way.
+/// What a script does to a leader's request in flight.
 #[derive(Debug, Clone)]
 pub(crate) enum Tamper {
     Refuse(PeerCode),
-    /// These follow it at once, as from a leader that does not wait for answers.
+    /// Sends these requests right after it, as a leader that does not wait for answers would.
     Append(Vec<ReplicateBody>),
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Setup {
     pub nodes: usize,
     pub replicas: usize,
     pub acknowledge: Acknowledge,
-    /// The script starts the brokers then.
+    /// With etcd the brokers begin stopped, and the script starts them.
     pub is_on_etcd: bool,
 }
 
@@ -126,7 +126,7 @@ pub(super) fn key(log: SimLog) -> LogKey {
 }
 
 impl World {
-    /// Runs until `is_done`, which it returns, or for that long.
+    /// Runs until `is_done` holds, for at most `ms`. Returns whether it holds.
     pub(super) fn within(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
         let end_us = self.env.now_us + ms * 1000;
         while !is_done(self) {
@@ -202,7 +202,7 @@ impl World {
         });
     }
 
-    /// The follower gets no more records of that log.
+    /// Refuses all further records of that log that are sent to the follower `to`.
     pub(super) fn starve(&mut self, to: usize, log: SimLog) {
         self.tamper(to, log, true, Tamper::Refuse(PeerCode::Unavailable));
     }

@@ -4,7 +4,8 @@ use super::World;
 use crate::sim::core::CoreInput;
 use crate::sim::env::Event;
 
-/// When, after healing, the last writes are made, and how often.
+/// The interval between the rounds of final writes after faults have stopped, and the number of
+/// rounds.
 const LAST_WORDS_US: u64 = 10_000_000;
 const LAST_WORDS: u32 = 4;
 
@@ -20,7 +21,7 @@ impl World {
         }
     }
 
-    /// Nothing goes wrong from here on: the cluster has to come to rest.
+    /// Stops all faults and schedules the first round of final writes.
     pub(super) fn heal(&mut self) {
         self.stop_faults();
         let at_us = self.env.now_us + self.round_us();
@@ -40,7 +41,8 @@ impl World {
         }
     }
 
-    /// The operator has every broker read its file again, which ends halts of no reason.
+    /// Makes every broker reload its catalog file, which resumes followers that an injected refusal
+    /// had halted.
     pub(in crate::sim) fn read_files_again(&mut self) {
         for node in 0..self.env.plan.nodes {
             if let Some(incarnation) = self.env.incarnation[node].filter(|_| !self.env.etcd.is_on) {
@@ -57,7 +59,8 @@ impl World {
         }
     }
 
-    /// Whether the run has healed and leaders have looked at their halted replicas once more.
+    /// Whether a round of final writes has begun, so that leaders have retried their halted
+    /// replicas.
     pub(in crate::sim) fn has_looked_again(&self) -> bool {
         self.last_words > 0
     }
@@ -70,7 +73,7 @@ impl World {
         let catalog = &self.env.catalog;
         let mut replicated =
             (0..catalog.shards.len()).filter(|shard| catalog.is_replicated(*shard));
-        let is_quiet = replicated.all(|shard| self.leads_openly(shard) && self.is_level(shard))
+        let is_quiet = replicated.all(|shard| self.leads_openly(shard) && self.is_caught_up(shard))
             && self
                 .nodes
                 .iter()
@@ -95,7 +98,7 @@ impl World {
                 continue;
             };
             for request in self.extra_requests(shard) {
-                // Apart, so that a small lane takes them all.
+                // Spread the writes out, so that they do not overflow a small cross-core queue.
                 let after_us = 100_000 * request.id % 3_000_000;
                 self.env.to_core(after_us, at, CoreInput::Request(request));
             }

@@ -23,7 +23,7 @@ use super::subscribers::Subscribers;
 use super::trace::Trace;
 use crate::ids::ShardKind;
 
-/// Events of one run at most; a run that needs more never settles.
+/// The most events of one run. A run that needs more fails as one that never settles.
 const EVENT_BOUND: u64 = 400_000;
 /// Virtual time after healing in which everything must have settled.
 const SETTLE_BOUND_US: u64 = 900_000_000;
@@ -32,35 +32,36 @@ const SETTLE_BOUND_US: u64 = 900_000_000;
 #[derive(Debug)]
 pub struct World {
     pub env: Env,
-    /// Cores of each broker; of one that is down, what is left on its disks.
+    /// The cores of each broker. While a broker is down, they hold only its disks.
     pub nodes: Vec<Vec<Core>>,
-    /// Inputs that arrived while a broker stood still.
+    /// For each paused broker, the inputs that have arrived since the pause began.
     pub paused: Vec<Option<VecDeque<Event>>>,
-    /// The catalog version that lies on each broker's disk.
+    /// The catalog version on each broker's disk.
     pub files: Vec<usize>,
-    /// A leader that was stopped to be replaced never gets a file from before that.
+    /// The oldest catalog version that each broker may start with. A replaced leader never gets one from before
+    /// that.
     pub file_floor: Vec<usize>,
     /// Brokers the operator keeps stopped.
     pub held: Vec<bool>,
     /// The shard the operator last dealt with.
     pub last_moved: Option<usize>,
-    /// Shards on their way to another leader.
+    /// Planned moves in progress, by shard.
     pub moves: BTreeMap<usize, PlannedMove>,
     pub figure_eight: Option<FigureEight>,
     pub(super) subscribers: Subscribers,
     pub(super) incidents: Incidents,
-    /// The copy of each shard that was damaged: on which broker, which log, and how far it must reach to be what it
-    /// was counted for.
+    /// The damaged or restored replica of each shard: its broker, its log, and the end offset that it must reach to
+    /// hold again what it had confirmed.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
-    /// The operator goes by the newest generation alone; a mistake the checkers must notice.
+    /// The operator promotes by the newest generation alone, a mistake that the checkers must notice.
     pub unsafe_promotion: bool,
-    /// Whether faults and moves bring requests of their own.
+    /// Whether faults and moves are accompanied by bursts of extra requests.
     pub(super) has_bursts: bool,
     pub(super) last_words: u32,
     /// Brokers whose disk has failed and who wait for a restart.
     pub(super) failed: Vec<bool>,
     requests_made: u64,
-    /// Requests beside those of the plan, numbered apart from them.
+    /// The number of requests beyond those of the plan; they have their own range of ids.
     extra_requests_made: u64,
     group_requests_made: usize,
     strikes_made: usize,
@@ -88,9 +89,8 @@ impl World {
         let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
         world.env.draw_ageing();
-        match is_on_etcd {
-            true => world.env.draw_etcd(),
-            false => world.plan_reports(),
+        if is_on_etcd {
+            world.env.draw_etcd();
         }
         for node in 0..nodes {
             match is_on_etcd {
@@ -113,7 +113,7 @@ impl World {
         world
     }
 
-    /// No broker runs yet, and nothing is planned.
+    /// Creates a world in which no broker runs and no event is scheduled.
     pub(super) fn stopped(
         seed: u64,
         is_shown: bool,
@@ -313,7 +313,7 @@ impl World {
     }
 }
 
-/// Some streams and a cache; in most runs with followers.
+/// The first catalog: one to three streams and a cache, replicated in most runs.
 fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize, is_on_etcd: bool) -> SimCatalog {
     let streams = *shape.pick(&[1, 1, 1, 2, 3]);
     let is_replicated = shape.chance(850) || is_on_etcd;

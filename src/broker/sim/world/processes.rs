@@ -1,4 +1,4 @@
-//! Brokers start, crash, stand still and read their catalog file.
+//! Starts, crashes and pauses brokers, and delivers their catalog files.
 
 use std::collections::VecDeque;
 
@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// A broker comes back with the catalog of some time ago, and gets the newest one later.
+    /// Sometimes restarts a broker with an older catalog file; the newest one arrives later.
     pub(super) fn maybe_put_old_file(&mut self, node: usize) {
         if !self.env.may_inject || !self.env.random.faults.chance(60) {
             return;
@@ -49,7 +49,7 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    /// The cores get the catalog.
+    /// Sends the catalog version on the broker's disk to each of its cores.
     pub(super) fn read_file(&mut self, node: usize) {
         let version = self.files[node];
         for core in 0..self.env.plan.cores {
@@ -76,7 +76,8 @@ impl World {
             .collect()
     }
 
-    /// The process dies: memory gone, connections silent, disks as a crash leaves them.
+    /// Kills the process: its memory is lost, its connections go silent, and unsynced writes may be
+    /// lost.
     pub fn crash(&mut self, node: usize) {
         self.env.note(|| format!("n{node} crashes"));
         self.env.incarnation[node] = None;
@@ -101,7 +102,7 @@ impl World {
         self.env.queue.push(self.env.now_us + after_us, event);
     }
 
-    /// The process stands still, as after SIGSTOP; its kernel still takes what arrives.
+    /// Pauses the process, as SIGSTOP does. Its inputs queue up until it resumes.
     pub fn pause(&mut self, node: usize, for_us: u64) {
         if !self.is_up(node) || self.paused[node].is_some() {
             return;
@@ -125,7 +126,7 @@ impl World {
         backlog.into_iter().for_each(|event| self.dispatch(event));
     }
 
-    /// A version reaches every broker, sooner or later.
+    /// Delivers a catalog version to every broker, each after its own random delay.
     pub fn distribute(&mut self, version: usize) {
         for node in 0..self.env.plan.nodes {
             let most_us = match self

@@ -1,4 +1,4 @@
-//! What the plan of a run asks of the cluster and does to it, one step after the other.
+//! Issues the requests, faults and operator actions of a run's plan, one after the other.
 
 use std::sync::Arc;
 
@@ -72,7 +72,7 @@ impl World {
         self.env.queue.push(at_us, Event::Strike);
     }
 
-    /// A shard that a catalog changes often has writes in flight just then.
+    /// Often sends writes to a shard just as a new catalog version changes it, to provoke races.
     pub(in crate::sim) fn write_during_change(&mut self, node: usize, core: usize, version: usize) {
         let Core { at, view, .. } = self.nodes[node][core];
         for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// A few requests through any broker, so that a fault does not meet an idle cluster.
+    /// Sends a few requests through random brokers, so that a fault does not hit an idle cluster.
     pub(in crate::sim) fn send_burst(&mut self, shard: usize, within_us: u64) {
         for _ in 0..self.env.random.workload.below(8) {
             let (choices, plan) = (&mut self.env.random.workload, &self.env.plan);
@@ -108,7 +108,7 @@ impl World {
         self.env.to_core(after_us, at, CoreInput::Request(request));
     }
 
-    /// A write to each log of a shard, beside those of the plan.
+    /// Creates writes to the logs of a shard, in addition to the requests of the plan.
     pub fn extra_requests(&mut self, shard: usize) -> Vec<Arc<Request>> {
         let id = EXTRA_REQUESTS + self.extra_requests_made;
         let requests = self.env.last_requests(id, shard);
@@ -128,7 +128,7 @@ impl World {
         self.env.queue.push(at_us, Event::Operator);
     }
 
-    /// An unreplicated shard gets another leader; its new log is another one.
+    /// Moves an unreplicated shard to a random broker. Its records do not move with it.
     pub fn move_a_shard(&mut self, shard: usize) {
         let leader = self.env.random.schedule.index(self.env.plan.nodes);
         self.env.count_fault(Fault::ShardMoved);

@@ -398,19 +398,21 @@ proptest! {
     #[test]
     fn json_text_and_bytes_survive(
         key in any::<String>(),
-        value in option::of(any_bytes(60)),
+        value in option::of(any_bytes(300)),
         request_id in option::of(any::<u64>()),
+        version in option::of(any::<u64>()),
     ) {
-        let sent: Answer = messages::CacheValue {
+        let value = messages::CacheValue {
             tenant_id: key.clone(),
             namespace: String::new(),
             cache: "c".into(),
             key,
             value: value.map(Blob),
             request_id,
-            version: None,
-        }
-        .into();
+            version,
+        };
+        let sent = Answer::from(value.clone());
+        prop_assert_eq!(value.encode().unwrap(), sent.encode().unwrap());
         let frame = split(&sent.encode().unwrap());
         prop_assert_eq!(Answer::decode(&frame.body), Ok(sent));
     }

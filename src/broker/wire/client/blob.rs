@@ -1,12 +1,23 @@
 //! Byte strings in JSON: standard base64 with padding, read strictly.
 
 use std::fmt;
+use std::sync::LazyLock;
 
-use base64::engine::general_purpose::STANDARD;
 use base64::Engine;
 use bytes::Bytes;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The standard alphabet with padding, with vector instructions where the processor has them.
+pub(crate) fn standard() -> &'static impl Engine {
+    use base64::engine::{self, general_purpose};
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    static ENGINE: LazyLock<engine::Simd> =
+        LazyLock::new(|| engine::Simd::standard(general_purpose::PAD));
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    static ENGINE: LazyLock<engine::GeneralPurpose> = LazyLock::new(|| general_purpose::STANDARD);
+    &*ENGINE
+}
 
 /// Bytes that stand in JSON as base64.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -26,7 +37,7 @@ impl From<Bytes> for Blob {
 
 impl Serialize for Blob {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&STANDARD.encode(&self.0))
+        serializer.serialize_str(&standard().encode(&self.0))
     }
 }
 
@@ -46,7 +57,7 @@ impl Visitor<'_> for BlobVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Blob, E> {
-        match STANDARD.decode(text) {
+        match standard().decode(text) {
             Ok(bytes) => Ok(Blob(Bytes::from(bytes))),
             Err(error) => Err(E::custom(format_args!("not base64: {error}"))),
         }
@@ -69,6 +80,10 @@ mod tests {
             "aGk", "aGk==", "aGl=", "a", "aG k", "aGk= ", "_-__", "aGk=aGk=", "=",
         ] {
             assert_eq!(read(bad), None, "{bad:?}");
+            // Long text takes the vector path.
+            let long = "AAAA".repeat(64);
+            assert_eq!(read(&format!("{long}{bad}")), None, "{bad:?}");
+            assert_eq!(read(&format!("{long}{bad}{long}")), None, "{bad:?}");
         }
     }
 }

@@ -222,6 +222,11 @@ pub fn encode_message<M: Message>(message: &M) -> Result<Bytes, EncodeError> {
     frame.extend([0; HEADER_BYTES]);
     serde_json::to_writer(&mut frame, message)
         .map_err(|error| EncodeError::Json(error.to_string()))?;
+    with_header(frame)
+}
+
+/// Fills in the first [`HEADER_BYTES`] of a JSON frame.
+pub(super) fn with_header(mut frame: Vec<u8>) -> Result<Bytes, EncodeError> {
     let header = FrameHeader {
         flags: Flags::JSON,
         body_bytes: body_length(frame.len() - HEADER_BYTES)?,

@@ -10,6 +10,7 @@ pub mod ack;
 pub mod answers;
 pub mod blob;
 pub mod body;
+mod cache_value;
 pub mod event;
 pub mod features;
 pub mod flags;

@@ -10,35 +10,17 @@ use super::decode::Fields;
 use super::encode::{header_of_code, put_cache_op, put_prefixed, put_records_head, put_shard_ref};
 use super::error::{BodyError, EncodeError};
 use super::header::HEADER_BYTES;
+use super::kind::ExtensionKind;
 use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
-use super::multi_publish::{MultiPublish, MultiPublishWriter, MULTI_PUBLISH};
+use super::multi_publish::{MultiPublish, MultiPublishWriter};
 use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
 use crate::wire::client::messages::CacheCondition;
 
-const MARKED_RECORDS: u16 = 25;
-const COMMITTED_RECORDS: u16 = 26;
-const LABELLED_RECORDS: u16 = 32;
-pub(super) const CONDITIONAL_OP: u16 = 34;
-const CONDITIONAL_OK: u16 = 35;
-const TIMED_RECORDS: u16 = 36;
-const MAX_GENERATIONS: u32 = 512;
-// Far from the protocol's own numbers, which count up from 1.
-const STATUS: u16 = 0x4601;
-const STATUS_OK: u16 = 0x4602;
-const TRIM: u16 = 0x4603;
-const SURVEY: u16 = 0x4604;
-const SURVEY_OK: u16 = 0x4605;
-const FENCE: u16 = 0x4610;
-
+pub(super) const MAX_GENERATIONS: u32 = 512;
 /// Room for the fixed fields and for names of the usual length.
 const HEAD_CAPACITY: usize = 128;
-
-/// Whether the kind is one of this module's.
-pub(super) const fn is_extension(kind: u16) -> bool {
-    matches!(kind, MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | CONDITIONAL_OP..=TIMED_RECORDS | STATUS..=SURVEY_OK | FENCE | MULTI_PUBLISH)
-}
 
 /// What a replica holds of one log, all of it synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -57,7 +39,7 @@ pub struct ReplicaStatus {
 
 /// Kinds 25, 26, 32 and 36. The marks and times are those of the payloads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MarkedRecords {
+pub struct MarkedRecords {
     pub records: Records,
     pub commit: Option<u64>,
     /// Generations and their starts. This broker compares records instead, and sends none.
@@ -66,7 +48,7 @@ pub(crate) struct MarkedRecords {
 
 /// Kind 35.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ConditionalOk {
+pub struct ConditionalOk {
     pub correlation: CorrelationId,
     pub applied: bool,
     pub version: Option<u64>,
@@ -75,7 +57,7 @@ pub(crate) struct ConditionalOk {
 
 impl MarkedRecords {
     fn decode(
-        kind: u16,
+        kind: ExtensionKind,
         correlation: CorrelationId,
         fields: &mut Fields,
     ) -> Result<Self, BodyError> {
@@ -83,9 +65,10 @@ impl MarkedRecords {
         let count = records.payloads.len();
         let section = fields.take(Marks::measure(fields.rest(), count)?, "marks")?;
         let (mut commit, mut generations, mut times) = (None, None, None);
-        if kind != MARKED_RECORDS {
+        if kind != ExtensionKind::MarkedRecords {
             records.log = fields.log()?;
-            let is_present = kind == COMMITTED_RECORDS || fields.flag("commit_present")?;
+            let is_present =
+                kind == ExtensionKind::CommittedRecords || fields.flag("commit_present")?;
             commit = match (is_present, fields.u64("commit_offset")?) {
                 (true, offset) => Some(offset),
                 (false, 0) => None,
@@ -96,7 +79,7 @@ impl MarkedRecords {
                 }
             };
         }
-        if kind >= LABELLED_RECORDS {
+        if kind >= ExtensionKind::LabelledRecords {
             let count = fields.u32("labels")?;
             if count > MAX_GENERATIONS {
                 return Err(BodyError::BadValue { field: "labels" });
@@ -104,15 +87,10 @@ impl MarkedRecords {
             let label = |_| Ok((fields.u64("generation")?, fields.u64("start_offset")?));
             generations = Some((0..count).map(label).collect::<Result<_, BodyError>>()?);
         }
-        if kind == TIMED_RECORDS {
+        if kind == ExtensionKind::TimedRecords {
             times = Some(fields.take(8 * count, "times")?);
         }
-        let is_hashed = kind == MARKED_RECORDS || section.iter().any(|byte| *byte != 0);
-        let marks = (is_hashed || times.is_some()).then_some(Marks {
-            section,
-            is_hashed,
-            times,
-        });
+        let marks = Marks::of_frame(kind, section, times);
         records.payloads = records.payloads.with_marks(marks);
         Ok(Self {
             records,
@@ -122,7 +100,7 @@ impl MarkedRecords {
     }
 
     /// Writes what follows the payloads, and returns the kind.
-    fn put_trailer(&self, out: &mut BytesMut) -> u16 {
+    fn put_trailer(&self, out: &mut BytesMut) -> ExtensionKind {
         let (payloads, log) = (&self.records.payloads, self.records.log.code());
         let marks = payloads.marks();
         out.reserve(marks.map_or(payloads.len(), Marks::wire_bytes) + 14);
@@ -132,10 +110,10 @@ impl MarkedRecords {
         }
         let times = marks.and_then(|marks| marks.times.as_ref());
         if times.is_none() && self.generations.is_none() {
-            return self.commit.map_or(MARKED_RECORDS, |commit| {
+            return self.commit.map_or(ExtensionKind::MarkedRecords, |commit| {
                 out.put_u8(log);
                 out.put_u64(commit);
-                COMMITTED_RECORDS
+                ExtensionKind::CommittedRecords
             });
         }
         let generations = self.generations.as_deref().unwrap_or_default();
@@ -146,16 +124,17 @@ impl MarkedRecords {
             out.put_u64(*generation);
             out.put_u64(*start);
         }
-        times.map_or(LABELLED_RECORDS, |times| {
+        times.map_or(ExtensionKind::LabelledRecords, |times| {
             out.put_slice(times);
-            TIMED_RECORDS
+            ExtensionKind::TimedRecords
         })
     }
 }
 
 /// A message of a kind beyond 24.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Extension {
+#[non_exhaustive]
+pub enum Extension {
     Records(MarkedRecords),
     /// A cache operation that is answered with a version, and applied only if the condition holds.
     ConditionalOp(CacheOp, Option<CacheCondition>),
@@ -194,15 +173,18 @@ pub(crate) enum Extension {
 }
 
 impl Extension {
-    /// `None` for any other kind.
-    pub(super) fn decode(kind: u16, body: Bytes) -> Result<Option<Self>, BodyError> {
+    /// Decodes a frame's body, which starts with the correlation id.
+    pub fn decode(kind: ExtensionKind, body: Bytes) -> Result<Self, BodyError> {
         let mut fields = Fields::new(body);
         let correlation = CorrelationId(fields.u64("correlation_id")?);
         let message = match kind {
-            MARKED_RECORDS | COMMITTED_RECORDS | LABELLED_RECORDS | TIMED_RECORDS => {
+            ExtensionKind::MarkedRecords
+            | ExtensionKind::CommittedRecords
+            | ExtensionKind::LabelledRecords
+            | ExtensionKind::TimedRecords => {
                 Self::Records(MarkedRecords::decode(kind, correlation, &mut fields)?)
             }
-            CONDITIONAL_OP => {
+            ExtensionKind::ConditionalOp => {
                 let mut op = fields.bare_cache_op(correlation)?;
                 match fields.rest().starts_with(&[0; 4]) {
                     true => _ = fields.u32("credential")?,
@@ -216,7 +198,7 @@ impl Extension {
                 };
                 Self::ConditionalOp(op, condition)
             }
-            CONDITIONAL_OK => Self::ConditionalOk(ConditionalOk {
+            ExtensionKind::ConditionalOk => Self::ConditionalOk(ConditionalOk {
                 correlation,
                 applied: fields.flag("applied")?,
                 version: fields
@@ -228,13 +210,13 @@ impl Extension {
                     .then(|| fields.prefixed("value"))
                     .transpose()?,
             }),
-            STATUS => Self::Status {
+            ExtensionKind::Status => Self::Status {
                 correlation,
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
                 confirm: fields.flag("confirm")?,
             },
-            STATUS_OK => Self::StatusOk {
+            ExtensionKind::StatusOk => Self::StatusOk {
                 correlation,
                 status: ReplicaStatus {
                     base: fields.u64("base_offset")?,
@@ -247,35 +229,38 @@ impl Extension {
                     },
                 },
             },
-            TRIM => Self::Trim(Bootstrap {
+            ExtensionKind::Trim => Self::Trim(Bootstrap {
                 correlation,
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
                 base_offset: fields.offset("base_offset")?,
             }),
-            SURVEY => Self::Survey {
+            ExtensionKind::Survey => Self::Survey {
                 correlation,
                 known: fields.u64("known")?,
             },
-            SURVEY_OK => Self::SurveyOk {
+            ExtensionKind::SurveyOk => Self::SurveyOk {
                 correlation,
                 report: fields.prefixed("report")?,
             },
-            FENCE => Self::Fence {
+            ExtensionKind::Fence => Self::Fence {
                 correlation,
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
             },
-            MULTI_PUBLISH if fields.rest().is_empty() => Self::MultiPublishProbe(correlation),
-            MULTI_PUBLISH => Self::MultiPublish(MultiPublish::decode(correlation, &mut fields)?),
-            _ => return Ok(None),
+            ExtensionKind::MultiPublish if fields.rest().is_empty() => {
+                Self::MultiPublishProbe(correlation)
+            }
+            ExtensionKind::MultiPublish => {
+                Self::MultiPublish(MultiPublish::decode(correlation, &mut fields)?)
+            }
         };
-        fields.finish().map(|()| Some(message))
+        fields.finish().map(|()| message)
     }
 
     /// The frame in pieces that are sent in order; payloads are not copied. A message without
     /// records is whole in the first.
-    pub(crate) fn parts(&self) -> Result<[Bytes; 3], EncodeError> {
+    pub fn parts(&self) -> Result<[Bytes; 3], EncodeError> {
         self.parts_in(&mut BytesMut::with_capacity(HEAD_CAPACITY))
     }
 
@@ -306,7 +291,7 @@ impl Extension {
                         head.put_u64(*version);
                     }
                 }
-                CONDITIONAL_OP
+                ExtensionKind::ConditionalOp
             }
             Self::ConditionalOk(ok) => {
                 head.put_u64(ok.correlation.0);
@@ -318,7 +303,7 @@ impl Extension {
                 if let Some(value) = &ok.value {
                     put_prefixed(value, head);
                 }
-                CONDITIONAL_OK
+                ExtensionKind::ConditionalOk
             }
             Self::Status {
                 correlation,
@@ -329,7 +314,7 @@ impl Extension {
                 head.put_u64(correlation.0);
                 put_shard_ref(shard, head);
                 head.put_slice(&[log.code(), u8::from(*confirm)]);
-                STATUS
+                ExtensionKind::Status
             }
             Self::StatusOk {
                 correlation,
@@ -348,19 +333,19 @@ impl Extension {
                 if let Some(generation) = status.generation {
                     head.put_u64(generation.0);
                 }
-                STATUS_OK
+                ExtensionKind::StatusOk
             }
             Self::Trim(trim) => {
                 head.put_u64(trim.correlation.0);
                 put_shard_ref(&trim.shard, head);
                 head.put_u8(trim.log.code());
                 head.put_u64(trim.base_offset.0);
-                TRIM
+                ExtensionKind::Trim
             }
             Self::Survey { correlation, known } => {
                 head.put_u64(correlation.0);
                 head.put_u64(*known);
-                SURVEY
+                ExtensionKind::Survey
             }
             Self::SurveyOk {
                 correlation,
@@ -368,7 +353,7 @@ impl Extension {
             } => {
                 head.put_u64(correlation.0);
                 put_prefixed(report, head);
-                SURVEY_OK
+                ExtensionKind::SurveyOk
             }
             Self::Fence {
                 correlation,
@@ -378,11 +363,11 @@ impl Extension {
                 head.put_u64(correlation.0);
                 put_shard_ref(shard, head);
                 head.put_u8(log.code());
-                FENCE
+                ExtensionKind::Fence
             }
             Self::MultiPublishProbe(correlation) => {
                 head.put_u64(correlation.0);
-                MULTI_PUBLISH
+                ExtensionKind::MultiPublish
             }
             Self::MultiPublish(m) => {
                 let mut writer = MultiPublishWriter::default();
@@ -404,7 +389,7 @@ impl Extension {
             }
         };
         let body_bytes = head.len() - HEADER_BYTES + section.len();
-        head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind, body_bytes)?);
+        head[..HEADER_BYTES].copy_from_slice(&header_of_code(kind.code(), body_bytes)?);
         let mut front = head.split().freeze();
         let trailer = trailer_at.map_or_else(Bytes::new, |at| front.split_off(at));
         Ok([front, section, trailer])
@@ -413,17 +398,19 @@ impl Extension {
 
 #[cfg(test)]
 mod tests {
-    use super::super::FrameReader;
+    use super::super::{hex, json, Frame, FrameReader};
     use super::*;
     use crate::ids::Offset;
 
-    fn read(frame: &[u8]) -> Option<Result<Extension, BodyError>> {
-        let mut reader = FrameReader::with_extensions();
+    fn read(frame: &[u8]) -> (ExtensionKind, Bytes) {
+        let mut reader = FrameReader::new();
         for piece in frame.chunks(7) {
             reader.push(Bytes::copy_from_slice(piece));
         }
-        reader.next().expect("a whole frame");
-        reader.take_extension()
+        match reader.next_frame() {
+            Some(Frame::Extension { kind, body }) => (kind, body),
+            other => panic!("{other:?}"),
+        }
     }
 
     #[test]
@@ -480,8 +467,13 @@ mod tests {
             }),
         ] {
             let [frame, ..] = message.parts().unwrap();
-            assert_eq!(read(&frame), Some(Ok(message)));
-            let kind = u16::from_be_bytes([frame[6], frame[7]]);
+            let (kind, body) = read(&frame);
+            assert_eq!(Extension::decode(kind, body), Ok(message));
+            let line = hex::to_hex(&frame);
+            assert_eq!(
+                json::encode_line(&json::decode_line(&line).to_string()),
+                Ok(line)
+            );
             for end in HEADER_BYTES..frame.len() {
                 assert!(Extension::decode(kind, frame.slice(HEADER_BYTES..end)).is_err());
             }

@@ -2,9 +2,8 @@
 
 use serde_json::Value;
 
-use super::super::{hex, CacheOpKind, Credential, Mark, Payloads, RecordRole, Text};
+use super::super::{hex, json, Frame, Inbound, Mark, Payloads, RecordRole};
 use super::*;
-use crate::ids::Offset;
 
 fn vectors(file: &str) -> Vec<Value> {
     let path = format!(
@@ -18,7 +17,7 @@ fn vectors(file: &str) -> Vec<Value> {
     all.filter(|it| {
         it["kind"]
             .as_u64()
-            .is_none_or(|kind| is_extension(kind as u16))
+            .is_none_or(|kind| ExtensionKind::from_code(kind as u16).is_some())
     })
     .collect()
 }
@@ -32,10 +31,6 @@ fn number(value: &Value) -> Option<u64> {
 
 fn bytes(value: &Value) -> Option<Bytes> {
     value.as_str().map(|it| hex::from_hex(it).unwrap().into())
-}
-
-fn text(value: &Value) -> Text {
-    Text::new(value.as_str().unwrap()).unwrap()
 }
 
 fn list(value: &Value) -> &[Value] {
@@ -71,121 +66,71 @@ fn payloads(m: &Value) -> Payloads {
     Payloads::from_slices(list(&m["payloads"]).iter().filter_map(bytes)).unwrap()
 }
 
-fn message(kind: u16, m: &Value) -> Extension {
-    let correlation = CorrelationId(number(&m["correlation_id"]).unwrap());
-    if kind == CONDITIONAL_OK {
-        let (applied, version, value) = (
-            m["applied"] == true,
-            number(&m["version"]),
-            bytes(&m["value"]),
-        );
-        return Extension::ConditionalOk(ConditionalOk {
-            correlation,
-            applied,
-            version,
-            value,
-        });
-    }
-    let shard = ShardRef {
-        tenant: text(&m["shard"]["tenant_id"]),
-        namespace: text(&m["shard"]["namespace"]),
-        stream: text(&m["shard"]["stream"]),
-        shard: number(&m["shard"]["shard"]).unwrap() as u32,
-        generation: Generation(number(&m["shard"]["generation"]).unwrap()),
-    };
-    if kind == CONDITIONAL_OP {
-        let op = CacheOp {
-            correlation,
-            shard,
-            op: CacheOpKind::from_code(number(&m["op"]).unwrap() as u8).unwrap(),
-            key: text(&m["key"]),
-            ttl_ms: number(&m["ttl_ms"]).unwrap(),
-            value: bytes(&m["value"]).unwrap(),
-            credential: Credential::new(m["credential"].as_str().unwrap()).ok(),
-        };
-        let absent = (m["condition"]["type"] == "absent").then_some(CacheCondition::Absent);
-        return Extension::ConditionalOp(
-            op,
-            number(&m["condition"]["version"])
-                .map(CacheCondition::Version)
-                .or(absent),
-        );
-    }
-    let section = marks_section(m);
-    let is_hashed = kind == MARKED_RECORDS || section.iter().any(|byte| *byte != 0);
-    let times = list(&m["times"])
-        .iter()
-        .flat_map(|it| number(it).unwrap().to_be_bytes());
-    let times = (kind == TIMED_RECORDS).then(|| times.collect());
-    let marks = (is_hashed || times.is_some()).then_some(Marks {
-        section,
-        is_hashed,
-        times,
-    });
-    let label = |it: &Value| number(&it["generation"]).zip(number(&it["start_offset"]));
-    Extension::Records(MarkedRecords {
-        records: Records {
-            correlation,
-            log: ReplicaLog::from_code(number(&m["log"]).unwrap_or(1) as u8).unwrap(),
-            shard,
-            first_offset: Offset(number(&m["first_offset"]).unwrap()),
-            checksum: number(&m["checksum"]).unwrap(),
-            payloads: payloads(m).with_marks(marks),
-        },
-        commit: number(&m["commit_offset"]),
-        generations: m["generations"]
-            .as_array()
-            .map(|all| all.iter().filter_map(label).collect()),
-    })
+fn kind_of(vector: &Value) -> ExtensionKind {
+    ExtensionKind::from_code(number(&vector["kind"]).unwrap() as u16).unwrap()
 }
 
 #[test]
 fn valid_frames_decode_to_their_message_and_encode_back() {
     let mut kinds = std::collections::BTreeSet::new();
     for vector in vectors("valid") {
-        let (name, kind) = (&vector["name"], number(&vector["kind"]).unwrap() as u16);
-        let (frame, expected) = (
-            bytes(&vector["frame_hex"]).unwrap(),
-            message(kind, &vector["message"]),
-        );
-        assert_eq!(expected.parts().unwrap().concat(), frame, "{name}");
-        let decoded = Extension::decode(kind, frame.slice(HEADER_BYTES..));
-        assert_eq!(decoded, Ok(Some(expected)), "{name}");
-        if let Ok(Some(Extension::Records(MarkedRecords { records, .. }))) = decoded {
-            assert_eq!(
-                vector["checksum_ok"],
-                records.checksum == records.payloads.batch_checksum(),
-                "{name}"
-            );
+        let (name, frame) = (&vector["name"], vector["frame_hex"].as_str().unwrap());
+        let decoded = json::decode_line(frame);
+        for field in ["kind", "message", "checksum_ok"] {
+            assert_eq!(decoded[field], vector[field], "{name}");
         }
-        kinds.insert(kind);
+        let encoded = json::encode_line(&vector.to_string());
+        assert_eq!(encoded.as_deref(), Ok(frame), "{name}");
+        kinds.insert(kind_of(&vector).code());
     }
     assert_eq!(Vec::from_iter(kinds), [25, 26, 32, 34, 35, 36]);
 }
 
 #[test]
-fn refused_bodies_are_refused() {
-    let mut malformed = vectors("refused");
-    malformed.retain(|it| it["handling"] == "answer-malformed");
-    assert!(malformed.len() > 20, "{}", malformed.len());
-    for vector in malformed {
-        let (kind, frame) = (
-            number(&vector["kind"]).unwrap() as u16,
-            bytes(&vector["frame_hex"]).unwrap(),
-        );
-        assert!(
-            Extension::decode(kind, frame.slice(HEADER_BYTES..)).is_err(),
+fn refused_frames_get_the_handling_of_their_vector() {
+    let all = vectors("refused");
+    assert!(all.len() > 600, "{}", all.len());
+    for vector in all {
+        let decoded = json::decode_line(vector["frame_hex"].as_str().unwrap());
+        assert_eq!(
+            decoded["handling"], vector["handling"],
             "{}",
             vector["name"]
         );
     }
 }
 
+#[test]
+fn a_list_that_does_not_match_the_payloads_is_not_encoded() {
+    let all = vectors("valid");
+    let timed = all.iter().find(|it| it["kind"] == 36).unwrap();
+    for field in ["marks", "publishers", "times"] {
+        let mut vector = timed.clone();
+        vector["message"][field].as_array_mut().unwrap().pop();
+        let error = json::encode_line(&vector.to_string()).unwrap_err();
+        assert!(error.to_string().contains(field), "{error}");
+    }
+}
+
+#[test]
+fn a_damaged_answer_among_requests_is_dropped() {
+    let is_dropped = |kind: &&ExtensionKind| {
+        let (kind, body) = (**kind, Bytes::from_static(&[0xff; 9]));
+        let inbound = Frame::Extension { kind, body }.into_inbound();
+        matches!(inbound, Frame::Base(Inbound::StrayAnswer { .. }))
+    };
+    let dropped = ExtensionKind::ALL.iter().filter(is_dropped);
+    assert_eq!(
+        Vec::from_iter(dropped.map(|it| it.code())),
+        [35, 0x4602, 0x4605]
+    );
+}
+
 /// Each of the first 512 bytes of every valid body takes other values, and the body is cut there.
 #[test]
 fn a_damaged_body_is_refused_or_whole() {
     let check = |kind, body: Vec<u8>| {
-        let Ok(Some(message)) = Extension::decode(kind, body.into()) else {
+        let Ok(message) = Extension::decode(kind, body.into()) else {
             return 0;
         };
         if let Extension::Records(MarkedRecords { records, .. }) = &message {
@@ -194,12 +139,12 @@ fn a_damaged_body_is_refused_or_whole() {
         }
         let frame = Bytes::from(message.parts().unwrap().concat());
         let again = Extension::decode(kind, frame.slice(HEADER_BYTES..));
-        assert_eq!(again, Ok(Some(message)));
+        assert_eq!(again, Ok(message));
         1
     };
     let mut whole = 0;
     for vector in vectors("valid") {
-        let kind = number(&vector["kind"]).unwrap() as u16;
+        let kind = kind_of(&vector);
         let body = &bytes(&vector["frame_hex"]).unwrap()[HEADER_BYTES..];
         for at in 0..body.len().min(512) {
             assert_eq!(check(kind, body[..at].to_vec()), 0);

@@ -32,6 +32,48 @@ wire_codes! {
     }
 }
 
+wire_codes! {
+    /// A kind above 24, which a peer may lack. Those from 0x4601 on are this broker's own.
+    ///
+    /// They are not variants of [`Kind`] because released code matches that exhaustively.
+    #[non_exhaustive]
+    ExtensionKind: u16 {
+        MarkedRecords = 25,
+        CommittedRecords = 26,
+        LabelledRecords = 32,
+        ConditionalOp = 34,
+        ConditionalOk = 35,
+        TimedRecords = 36,
+        Status = 0x4601,
+        StatusOk = 0x4602,
+        Trim = 0x4603,
+        Survey = 0x4604,
+        SurveyOk = 0x4605,
+        Fence = 0x4610,
+        MultiPublish = 0x4611,
+    }
+}
+
+impl ExtensionKind {
+    /// The kind that has the same role, and is refused in the same shape.
+    pub const fn base(self) -> Kind {
+        match self {
+            Self::MarkedRecords
+            | Self::CommittedRecords
+            | Self::LabelledRecords
+            | Self::TimedRecords
+            | Self::Status
+            | Self::Trim
+            | Self::Survey
+            | Self::Fence => Kind::ReplicateRecords,
+            Self::StatusOk | Self::SurveyOk => Kind::ReplicateOk,
+            Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
+            Self::ConditionalOk => Kind::ForwardCacheOk,
+            Self::MultiPublish => Kind::AuthorizedForwardPublish,
+        }
+    }
+}
+
 /// Which side of a connection sends a kind. The dialling side requests, the accepting side
 /// answers; an answer is never answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

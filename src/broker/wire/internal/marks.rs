@@ -3,6 +3,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::error::BodyError;
+use super::kind::ExtensionKind;
 
 const HAS_PUBLISHER: u8 = 0x80;
 const TIME_BYTES: usize = 8;
@@ -112,6 +113,21 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
+    /// The metadata of a batch of that kind; `None` if it says nothing.
+    pub(super) fn of_frame(
+        kind: ExtensionKind,
+        section: Bytes,
+        times: Option<Bytes>,
+    ) -> Option<Self> {
+        let is_hashed =
+            kind == ExtensionKind::MarkedRecords || section.iter().any(|byte| *byte != 0);
+        (is_hashed || times.is_some()).then_some(Self {
+            section,
+            is_hashed,
+            times,
+        })
+    }
+
     /// The bytes that `count` marks take at the front of `bytes`.
     pub(super) fn measure(bytes: &[u8], count: usize) -> Result<usize, BodyError> {
         let mut rest = bytes;

@@ -1,4 +1,5 @@
-//! The frames two brokers exchange: kinds 1 to 24 of the internal protocol, version 1.
+//! The frames two brokers exchange: version 1 of the internal protocol. [`Message`] has kinds 1 to 24,
+//! which every peer reads; `Extension` has the later ones. The reader and [`json`] handle both.
 //!
 //! Duty: bytes to typed messages and back, the incremental reader over a byte stream, and the
 //! classification of what cannot be read (close, refuse, wait).
@@ -38,7 +39,7 @@ pub use encode::{
 };
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
 pub use extension::ReplicaStatus;
-pub(crate) use extension::{ConditionalOk, Extension, MarkedRecords};
+pub(crate) use extension::{ConditionalOk, MarkedRecords};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 pub(crate) use marks::{Mark, Marks, RecordRole};
@@ -53,3 +54,6 @@ pub use sides::{
     on_answer_event, on_request_event, refusal, unsupported_kind_refusal, AnswerFault, Inbound,
 };
 pub use text::{Credential, Text};
+// Public for the fuzzers.
+#[doc(hidden)]
+pub use {extension::Extension, kind::ExtensionKind, reader::Frame};

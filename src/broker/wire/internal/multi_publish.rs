@@ -9,19 +9,19 @@ use bytes::{BufMut, Bytes};
 use super::decode::Fields;
 use super::error::BodyError;
 use super::header::{Header, HEADER_BYTES};
+use super::kind::ExtensionKind;
 use super::payloads::Payloads;
 use super::text::{Credential, Text};
 use crate::ids::{CorrelationId, Generation};
 
-pub(super) const MULTI_PUBLISH: u16 = 0x4611;
 /// A frame with more publishes does not decode.
-const MAX_PUBLISHES: usize = 256;
+pub(super) const MAX_PUBLISHES: usize = 256;
 /// A sender ends a frame at this size, so that the owner can begin while the rest is in flight.
 const FULL_BYTES: usize = 8 << 10;
 
 /// One publish of the frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ShardPublish {
+pub struct ShardPublish {
     pub correlation: CorrelationId,
     pub shard: u32,
     pub generation: Generation,
@@ -29,7 +29,7 @@ pub(crate) struct ShardPublish {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MultiPublish {
+pub struct MultiPublish {
     /// Tenant, namespace and stream.
     pub names: [Text; 3],
     pub credential: Credential,
@@ -114,7 +114,7 @@ impl MultiPublishWriter {
             return None;
         }
         let header = Header {
-            kind: MULTI_PUBLISH,
+            kind: ExtensionKind::MultiPublish.code(),
             length_bytes: (self.frame.len() - HEADER_BYTES) as u32,
         };
         self.frame[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
@@ -126,7 +126,7 @@ impl MultiPublishWriter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Extension;
+    use super::super::{hex, json, Extension};
     use super::*;
 
     fn publish(n: u32) -> ShardPublish {
@@ -151,11 +151,8 @@ mod tests {
     #[test]
     fn a_frame_round_trips_and_a_cut_inside_a_publish_does_not_decode() {
         let (message, body) = body_of(4);
-        let decode = |end| Extension::decode(MULTI_PUBLISH, body.slice(..end));
-        assert_eq!(
-            decode(body.len()),
-            Ok(Some(Extension::MultiPublish(message)))
-        );
+        let decode = |end| Extension::decode(ExtensionKind::MultiPublish, body.slice(..end));
+        assert_eq!(decode(body.len()), Ok(Extension::MultiPublish(message)));
         let whole: Vec<usize> = (0..body.len()).filter(|end| decode(*end).is_ok()).collect();
         // A correlation id alone is the probe.
         let ends = [8].into_iter().chain((1..4).map(|it| body_of(it).1.len()));
@@ -163,8 +160,20 @@ mod tests {
     }
 
     #[test]
+    fn a_frame_round_trips_through_json() {
+        let [frame, ..] = Extension::MultiPublish(body_of(4).0).parts().unwrap();
+        let line = hex::to_hex(&frame);
+        let mut decoded = json::decode_line(&line);
+        assert_eq!(decoded["message"]["publishes"][2]["shard"], 6);
+        assert_eq!(json::encode_line(&decoded.to_string()), Ok(line));
+        decoded["message"]["correlation_id"] = 1.into();
+        assert!(json::encode_line(&decoded.to_string()).is_err());
+    }
+
+    #[test]
     fn the_number_of_publishes_is_bounded() {
-        let decodes = |count| Extension::decode(MULTI_PUBLISH, body_of(count).1).is_ok();
+        let decodes =
+            |count| Extension::decode(ExtensionKind::MultiPublish, body_of(count).1).is_ok();
         assert!(decodes(MAX_PUBLISHES as u32) && !decodes(MAX_PUBLISHES as u32 + 1));
     }
 }

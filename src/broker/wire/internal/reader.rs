@@ -14,11 +14,9 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
 
-use super::error::{BodyError, FatalReason};
-use super::extension::{is_extension, Extension, CONDITIONAL_OP};
+use super::error::FatalReason;
 use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
-use super::kind::Kind;
-use super::multi_publish::MULTI_PUBLISH;
+use super::kind::{ExtensionKind, Kind};
 use crate::ids::CorrelationId;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 
@@ -37,6 +35,27 @@ pub enum ReadEvent {
     },
     /// Nothing behind this point means anything: close the connection.
     Fatal(FatalReason),
+}
+
+/// A frame of any kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Frame<T = ReadEvent> {
+    /// Kinds 1 to 24, unknown kinds and fatal headers.
+    Base(T),
+    /// A whole body, at least 8 bytes long.
+    Extension { kind: ExtensionKind, body: Bytes },
+}
+
+impl Frame {
+    fn of(code: u16, body: Bytes) -> Self {
+        if let Some(kind) = Kind::from_code(code) {
+            return Self::Base(ReadEvent::Frame { kind, body });
+        }
+        match ExtensionKind::from_code(code) {
+            Some(kind) => Self::Extension { kind, body },
+            None => Self::Base(unknown(code, &body)),
+        }
+    }
 }
 
 /// The stream ended inside a frame.
@@ -76,9 +95,6 @@ pub struct FrameReader {
     pending: VecDeque<Bytes>,
     pending_bytes: usize,
     body_limit_bytes: u32,
-    reads_extensions: bool,
-    /// Kind and body of the last event, if it was an extension.
-    extension: Option<(u16, Bytes)>,
 }
 
 impl Default for FrameReader {
@@ -101,36 +117,30 @@ impl FrameReader {
             pending: VecDeque::new(),
             pending_bytes: 0,
             body_limit_bytes: limit_bytes.min(MAX_INTERNAL_BODY_BYTES),
-            reads_extensions: false,
-            extension: None,
         }
     }
 
-    /// Also keeps the body of an [`Extension`], which is reported as [`ReadEvent::Unknown`], until
-    /// the next event.
-    pub(crate) fn with_extensions() -> Self {
-        Self {
-            reads_extensions: true,
-            ..Self::new()
+    /// The next frame of any kind that this broker reads, or `None` until more bytes are pushed.
+    #[doc(hidden)]
+    pub fn next_frame(&mut self) -> Option<Frame> {
+        self.read(true)
+    }
+
+    fn read(&mut self, keeps_extensions: bool) -> Option<Frame> {
+        loop {
+            let frame = match self.state {
+                State::Header { .. } => self.read_header(keeps_extensions)?.map(Frame::Base),
+                State::Body { .. } => self.read_body()?,
+                State::Skip { .. } => self.skip_body()?.map(Frame::Base),
+                State::Closed => return None,
+            };
+            if frame.is_some() {
+                return frame;
+            }
         }
     }
 
-    /// A kind whose refusals have the shape that the last event's extension needs.
-    pub(crate) fn extension_family(&self) -> Kind {
-        match self.extension {
-            Some((CONDITIONAL_OP, _)) => Kind::AuthorizedForwardCacheOp,
-            Some((MULTI_PUBLISH, _)) => Kind::AuthorizedForwardPublish,
-            _ => Kind::ReplicateRecords,
-        }
-    }
-
-    /// The extension that the last event stood for, if it did.
-    pub(crate) fn take_extension(&mut self) -> Option<Result<Extension, BodyError>> {
-        let (kind, body) = self.extension.take()?;
-        Extension::decode(kind, body).transpose()
-    }
-
-    /// Bytes held: chunks not looked at yet and the frame under way.
+    /// Bytes held: chunks not looked at yet and the incomplete frame.
     pub fn buffered_bytes(&self) -> usize {
         self.pending_bytes
             + match &self.state {
@@ -165,7 +175,7 @@ impl FrameReader {
 
     // The three steps return `None` for "more bytes needed", `Some(None)` for "state changed".
 
-    fn read_header(&mut self) -> Option<Option<ReadEvent>> {
+    fn read_header(&mut self, keeps_extensions: bool) -> Option<Option<ReadEvent>> {
         let State::Header { bytes, have } = &mut self.state else {
             return Some(None);
         };
@@ -185,7 +195,7 @@ impl FrameReader {
         };
         let length = header.length_bytes as usize;
         let is_kept = Kind::from_code(header.kind).is_some()
-            || (self.reads_extensions && is_extension(header.kind));
+            || (keeps_extensions && ExtensionKind::from_code(header.kind).is_some());
         self.state = match is_kept {
             true => State::Body {
                 kind: header.kind,
@@ -202,7 +212,7 @@ impl FrameReader {
         Some(None)
     }
 
-    fn read_body(&mut self) -> Option<Option<ReadEvent>> {
+    fn read_body(&mut self) -> Option<Option<Frame>> {
         let State::Body {
             kind,
             length,
@@ -216,7 +226,7 @@ impl FrameReader {
             let body = self.pending.front()?.slice(..length);
             consume(&mut self.pending, &mut self.pending_bytes, length);
             self.state = BETWEEN_FRAMES;
-            return Some(Some(self.event_of(kind, body)));
+            return Some(Some(Frame::of(kind, body)));
         }
         while partial.len() < length {
             let chunk = self.pending.front()?;
@@ -227,17 +237,7 @@ impl FrameReader {
         }
         let body = Bytes::from(std::mem::take(partial));
         self.state = BETWEEN_FRAMES;
-        Some(Some(self.event_of(kind, body)))
-    }
-
-    fn event_of(&mut self, kind: u16, body: Bytes) -> ReadEvent {
-        if let Some(kind) = Kind::from_code(kind) {
-            return ReadEvent::Frame { kind, body };
-        }
-        // A header that leaves no room for the id was fatal.
-        let correlation = correlation_of(&body).unwrap_or_default();
-        self.extension = Some((kind, body));
-        ReadEvent::Unknown { kind, correlation }
+        Some(Some(Frame::of(kind, body)))
     }
 
     fn skip_body(&mut self) -> Option<Option<ReadEvent>> {
@@ -274,24 +274,23 @@ impl FrameReader {
     }
 }
 
-/// The next event, or `None` until more bytes are pushed; not fused.
+/// The next event, or `None` until more bytes are pushed; not fused. Kinds above 24 count as unknown.
 impl Iterator for FrameReader {
     type Item = ReadEvent;
 
     fn next(&mut self) -> Option<ReadEvent> {
-        self.extension = None;
-        loop {
-            let event = match self.state {
-                State::Header { .. } => self.read_header()?,
-                State::Body { .. } => self.read_body()?,
-                State::Skip { .. } => self.skip_body()?,
-                State::Closed => return None,
-            };
-            if event.is_some() {
-                return event;
-            }
-        }
+        Some(match self.read(false)? {
+            Frame::Base(event) => event,
+            // Only if `next_frame` has read the header.
+            Frame::Extension { kind, body } => unknown(kind.code(), &body),
+        })
     }
+}
+
+fn unknown(kind: u16, body: &[u8]) -> ReadEvent {
+    // A header that leaves no room for the id was fatal.
+    let correlation = correlation_of(body).unwrap_or_default();
+    ReadEvent::Unknown { kind, correlation }
 }
 
 /// Drops `bytes` from the front chunk, which holds at least that many.

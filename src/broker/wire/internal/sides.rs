@@ -8,7 +8,7 @@ use super::decode::decode_body;
 use super::error::{DecodeError, FatalReason};
 use super::kind::{Family, Kind, Role};
 use super::message::{Message, Refusal, ReplicateRefusal};
-use super::reader::ReadEvent;
+use super::reader::{Frame, ReadEvent};
 use super::text::Text;
 use crate::ids::{CorrelationId, Offset};
 
@@ -44,6 +44,20 @@ pub fn on_request_event(event: ReadEvent) -> Inbound {
                 },
             },
         },
+    }
+}
+
+impl Frame {
+    /// [`on_request_event`] for any kind. An answer is dropped without being decoded.
+    #[inline]
+    pub fn into_inbound(self) -> Frame<Inbound> {
+        match self {
+            Self::Base(event) => Frame::Base(on_request_event(event)),
+            Self::Extension { kind, body } => match kind.base().role() {
+                Role::Request => Frame::Extension { kind, body },
+                Role::Answer => Frame::Base(Inbound::StrayAnswer { kind: kind.base() }),
+            },
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use super::store::{
 };
 use messages as pb;
 
-/// Servers before 3.6 do not tell their quota.
+/// The quota assumed for etcd before 3.6, which does not report its own.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
@@ -30,14 +30,14 @@ impl Call {
         Self { method, message }
     }
 
-    /// [`token`] reads the answer.
+    /// The login call. [`token`] decodes its answer.
     pub fn authenticate(name: String, password: String) -> Self {
         let request = pb::AuthenticateRequest { name, password };
         Self::new("/etcdserverpb.Auth/Authenticate", request)
     }
 }
 
-/// An answer that is not the one asked for.
+/// Why an answer from etcd does not give the requested result.
 #[derive(Debug)]
 pub enum AnswerError {
     Compacted,
@@ -106,7 +106,7 @@ impl Keyspace<'_> {
         }
     }
 
-    /// A read that a member answers by itself, so also during an election.
+    /// A read that an etcd server answers locally, so it succeeds even during an election.
     pub fn probe(&self) -> Call {
         let read = pb::RangeRequest {
             serializable: true,
@@ -214,7 +214,7 @@ impl Keyspace<'_> {
         }
     }
 
-    /// `None` if the result of a step is missing.
+    /// Decodes the result of each step of a transaction; `None` if one is missing.
     fn written(&self, steps: &[Step], response: &pb::TxnResponse) -> Option<Body> {
         if !response.succeeded {
             return Some(Body::ClusterChanged);

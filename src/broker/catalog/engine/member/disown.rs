@@ -13,13 +13,14 @@ use crate::catalog::engine::values::Id;
 use crate::ids::ShardId;
 
 impl Member {
-    /// Call it before the first poll. The shards may be forgotten once the broker has registered.
+    /// Withdraws this broker's replicas of `shards`. Call it before the first poll; the caller may forget the list
+    /// once the broker has registered.
     #[doc(hidden)]
     pub fn disown(&mut self, shards: BTreeSet<ShardId>) {
         self.disowned = shards;
     }
 
-    /// Empty once no shard state relies on a deleted log.
+    /// The writes that withdraw the replicas; empty once no shard state relies on a deleted log.
     pub(super) fn withdrawals(&self) -> Vec<Step> {
         let is_mine = |it: &Replica| {
             it.node == self.config.me && it.storage.is_none_or(|id| id == self.config.storage)

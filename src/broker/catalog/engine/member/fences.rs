@@ -1,4 +1,5 @@
-//! Striking brokers off the fences of removed names, until none is left that could serve them.
+//! Completes the removal of a stream or cache: takes each broker off the removal's fence when it confirms, until no
+//! broker is left that could serve the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +9,12 @@ use crate::catalog::engine::notice::Fenced;
 use crate::catalog::engine::removal::LEASES_END_AFTER;
 use crate::catalog::engine::store::MAX_STEPS;
 use crate::ids::{Generation, NodeId};
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 /// What this broker knows of one removal.
 #[derive(Debug, Default)]
 struct Progress {
-    /// The parts of each broker that have yet to confirm.
+    /// For each broker, the parts (see `Fenced::part`) that have not confirmed the removal yet.
     missing: BTreeMap<NodeId, BTreeSet<u16>>,
     outvoted_at: Option<MonoTime>,
 }
@@ -43,7 +44,8 @@ impl Member {
         for (name, generation, stored) in view.fences() {
             let progress = self.fences.0.entry((name.clone(), generation)).or_default();
             let mut fence = stored.clone();
-            // An operator has declared a broker that the cluster has forgotten to be stopped for good.
+            // Do not wait for a broker that was removed from the cluster: an operator has declared it stopped for
+            // good.
             fence.retain(|node| {
                 let is_known = view.nodes.contains_key(node)
                     || view.unreadable.contains_key(&Key::Node(node.clone()));

@@ -9,15 +9,15 @@ use crate::catalog::engine::key::Key;
 use crate::catalog::engine::store::{Entry, Request, Revision, StoreError, WatchEvent};
 use crate::catalog::engine::values::{ClusterState, FEATURES};
 use crate::catalog::engine::view::View;
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
-/// Between looks at a store that may not be followed.
+/// How often a store that must not be followed is checked again.
 const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
-/// A watch that lags this long is asked for its progress, and after as long again opened anew.
+/// A watch that lags this long is asked for its progress, and is reopened if it lags as long again.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
 
-/// A member of etcd that has stood still may answer a read from the past. A store that is still behind after this
+/// An etcd server that was paused may answer with stale data. A store whose revision is still too low after this
 /// long has lost writes.
 const STALE_READS_END: Duration = Duration::from_secs(5);
 
@@ -25,7 +25,7 @@ const STALE_READS_END: Duration = Duration::from_secs(5);
 enum Stage {
     /// Reading the key `cluster`.
     Checking,
-    /// The old view stays in force until this one is whole.
+    /// Reading all keys. The old view stays in force until the new one is complete.
     Loading {
         next: Box<View>,
         from: String,
@@ -47,13 +47,15 @@ pub(super) struct Following {
     stage: Stage,
     /// The highest revision of this epoch that is known to have existed.
     pub highest: Revision,
-    /// Ends only with a new epoch: revisions that catch up again are other writes.
+    /// The store has lost writes. Only a new epoch clears this, since the store reuses the lost revisions for other
+    /// writes.
     went_back: bool,
-    /// Since when the store has seemed to be behind. Nothing is written meanwhile.
+    /// Since when the store's revision has been below `highest`. Nothing is written meanwhile.
     behind_since: Option<MonoTime>,
     must_load: bool,
     watch: u64,
-    /// Never watched from: old servers let progress overtake changes.
+    /// The revision of the last progress event. A watch never resumes from it, because old etcd servers may send it
+    /// ahead of earlier changes.
     progress: Revision,
     lag: Option<Lag>,
 }
@@ -114,7 +116,7 @@ impl Member {
         self.following.lag = Some(lag);
     }
 
-    /// The store has reached `revision`, so the watch must.
+    /// Notes that the store has reached `revision`. The watch counts as lagging until it gets there too.
     pub(super) fn expect_revision(&mut self, revision: Revision) {
         let until = self.now + LAG_LIMIT;
         self.following.lag.get_or_insert(Lag {
@@ -132,14 +134,15 @@ impl Member {
         }
     }
 
-    /// Stops writing until the store has been checked, and then watches anew.
+    /// Stops writing until the store has been checked, and then starts a new watch.
     pub(super) fn check_again(&mut self) {
         self.planned.clear();
         let is_reading = self
             .calls
             .get(&Task::Read)
             .is_some_and(|call| call.in_flight.is_some());
-        // A load checks what it has read, and its page in flight must not be taken for a check.
+        // A running load is left alone: it ends with the same check, and its page in flight must not be mistaken
+        // for the check's answer.
         if self.is_current() || !is_reading {
             self.following.stage = Stage::Checking;
         }
@@ -219,7 +222,7 @@ impl Member {
         epoch(&self.view) == epoch(other)
     }
 
-    /// `seen` was the highest known revision when the read was sent.
+    /// Handles the answer to a read. `seen` was the highest known revision when the read was sent.
     pub(super) fn on_entries(
         &mut self,
         entries: &[Entry],
@@ -256,7 +259,8 @@ impl Member {
             || self.following.must_load
             || (!was_watching && revision > self.view.revision)
         {
-            // A watch cannot tell missed writes from those of a restored store that has caught up.
+            // Reload all keys: a watch cannot distinguish missed writes from those of a restored store that has
+            // caught up.
             self.following.stage = Stage::Loading {
                 next: Box::default(),
                 from: String::new(),
@@ -290,7 +294,7 @@ impl Member {
         }
         (self.following.must_load, self.following.went_back) = (false, false);
         self.following.behind_since = None;
-        (self.view, self.has_news) = (next, true);
+        (self.view, self.routes_changed) = (next, true);
         self.distrust_absences();
         self.on_view_changed();
     }
@@ -313,13 +317,13 @@ impl Member {
     fn on_changed(&mut self, entries: &[Entry]) {
         let cluster = Key::Cluster.to_string();
         if entries.iter().any(|entry| entry.key == cluster) {
-            // It may have been deleted with all other keys, or be in recovery.
+            // The key `cluster` changed: all keys may have been deleted, or a recovery may be rewriting them.
             self.following.must_load = true;
             return self.check_again();
         }
         let unreadable = self.view.unreadable.len();
         for entry in entries {
-            self.has_news |= self.view.apply(entry);
+            self.routes_changed |= self.view.apply(entry);
             self.view.revision = self.view.revision.max(entry.revision);
         }
         if let Some((key, why)) = self.view.unreadable.iter().nth(unreadable) {

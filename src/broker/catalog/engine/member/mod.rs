@@ -23,20 +23,21 @@ use super::values::{Id, Node};
 use super::view::{Snapshot, View};
 use crate::catalog::Catalog;
 use crate::ids::{NodeId, ShardId};
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 use fences::Fences;
 use follow::Following;
 use proposals::Proposals;
 use registration::Registration;
 
-/// Between two catalogs for the cores, and between two rounds of planning.
+/// The least time between two catalogs for the cores, and between two rounds of planning.
 const GATHER: Duration = Duration::from_millis(50);
-/// Until the cores get a catalog that differs only in what leaders have reported.
+/// The delay before the cores get a catalog that differs only in leaders' reports of their in-sync replicas.
 const GATHER_REPORTS: Duration = Duration::from_secs(2);
-/// The pause after a failure. After so many, which outlast an election in etcd, it doubles up to eight times that.
+/// The pause after a failed request. After `QUICK_RETRIES` failures, which outlast an election in etcd, it doubles
+/// up to eight times this value.
 const RETRY: Duration = Duration::from_millis(200);
 const QUICK_RETRIES: u32 = 8;
-/// Planning without a change, for what depends on time.
+/// How often the planner runs while the view is unchanged, so that its timeouts fire.
 const PLAN_PERIOD: Duration = Duration::from_millis(500);
 const HEALTH_PERIOD: Duration = Duration::from_secs(5);
 
@@ -44,20 +45,20 @@ const HEALTH_PERIOD: Duration = Duration::from_secs(5);
 pub struct MemberConfig {
     pub me: NodeId,
     pub storage: Id,
-    /// Drawn at each start.
+    /// A random id, new at each start of the process.
     pub process: Id,
     /// Addresses, rack, zone and weight; the member fills in the rest.
     pub node: Node,
     /// Seconds since the epoch, for display only.
     pub started_s: u64,
     pub lease: Duration,
-    /// How long a suspected broker has to show through the store that it runs.
+    /// How long a suspected broker has to prove that it is alive, by rewriting its registration.
     pub confirm_after: Duration,
     /// Names the catalog in messages.
     pub source: PathBuf,
 }
 
-/// Each has at most one request in flight.
+/// The member's independent activities. Each has at most one request to the store in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
     Read,
@@ -79,15 +80,16 @@ pub enum Output {
     },
     /// Asks the watch for a progress event.
     Progress,
-    /// For every core; a newer one replaces it.
+    /// A catalog to send to every core. A newer one replaces it.
     Catalog(Arc<Catalog>),
-    /// For the shard's core, which waits for it. No earlier proposal of the shard can land any more.
+    /// Tells the shard's core that its proposal is stored. No earlier proposal of the shard can be applied any
+    /// more.
     Stored(ProposalId),
-    /// The broker must not run; cause and remedy.
+    /// The broker must stop. The text gives cause and remedy.
     Fatal(String),
 }
 
-/// Why the catalog is not followed or written. The broker serves on.
+/// Why the member cannot follow or write the catalog. The broker keeps serving.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
     #[error(transparent)]
@@ -104,7 +106,7 @@ struct Call {
     in_flight: Option<Revision>,
     failures: u32,
     not_before: MonoTime,
-    /// Ends that pause early once the view has reached it.
+    /// The task may run before `not_before` once the view has reached this revision.
     awaited: Option<Revision>,
 }
 
@@ -128,7 +130,7 @@ pub struct Member {
     disks: Disks,
     /// Shards whose logs were deleted by hand.
     disowned: BTreeSet<ShardId>,
-    has_news: bool,
+    routes_changed: bool,
     /// When the cores get the leaders' reports that their catalog lacks.
     reports_due: Option<MonoTime>,
     publish_from: MonoTime,
@@ -160,7 +162,7 @@ impl Member {
             core_disks: BTreeMap::new(),
             disks: Disks::default(),
             disowned: BTreeSet::new(),
-            has_news: false,
+            routes_changed: false,
             reports_due: None,
             publish_from: now,
             has_failed: false,
@@ -170,7 +172,7 @@ impl Member {
         }
     }
 
-    /// The driver stores its snapshot when its revision has changed.
+    /// The current view. The driver saves a snapshot of it whenever its revision has changed.
     pub fn view(&self) -> &View {
         &self.view
     }
@@ -189,14 +191,14 @@ impl Member {
     /// Whether the view has a change that routes depend on and the last catalog lacks.
     #[doc(hidden)]
     pub fn has_news(&self) -> bool {
-        self.has_news
+        self.routes_changed
     }
 
     pub fn wake_at(&self) -> MonoTime {
         self.wake_at
     }
 
-    /// The catalog for the cores. Until the broker has registered, it leads nothing by it.
+    /// The catalog for the cores. It lets this broker lead no shard until the broker has registered.
     pub fn catalog(&self) -> Arc<Catalog> {
         let mut catalog = self.view.catalog(self.config.source.clone());
         for (id, state) in &self.view.shards {
@@ -207,7 +209,7 @@ impl Member {
         Arc::new(catalog)
     }
 
-    /// After [`stop`](Self::stop): whether all that others can take over has been taken.
+    /// After [`stop`](Self::stop): whether other brokers have taken over every shard that they can.
     pub fn is_drained(&self) -> bool {
         let (view, me) = (&self.view, &self.config.me);
         let is_needed = view.shards.values().any(|state| {
@@ -283,7 +285,7 @@ impl Member {
 
     fn on_failure(&mut self, task: Task, error: StoreError) {
         if task == Task::Health {
-            // It may need rights that brokers lack.
+            // The health request may need permissions that brokers lack, so its failure is not reported.
             self.health = None;
             self.pause(task, HEALTH_PERIOD);
             return;
@@ -349,7 +351,7 @@ impl Member {
         }
     }
 
-    /// Gives every broker the time to register again.
+    /// Gives every broker time to register again before a missing registration counts as a failure.
     fn distrust_absences(&mut self) {
         self.presence.trusted_from = self.now + self.registration.ttl + Duration::from_secs(2);
     }
@@ -376,17 +378,18 @@ impl Member {
         if self.is_current() && self.is_ready(Task::Health) {
             self.send(Task::Health, Request::Health);
         }
-        // Some versions of etcd let nested writes pass their own alarm.
+        // Do not write to a full store: some versions of etcd accept nested writes despite their own alarm.
         if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
             self.register();
             self.propose();
             self.advance_fences();
             self.plan();
         }
-        self.has_news |= self.reports_due.is_some_and(|at| self.is_due(at));
-        if self.has_news && self.is_due(self.publish_from) {
+        self.routes_changed |= self.reports_due.is_some_and(|at| self.is_due(at));
+        if self.routes_changed && self.is_due(self.publish_from) {
             self.reports_due = None;
-            (self.has_news, self.publish_from) = (false, self.now + GATHER * self.view.scale());
+            (self.routes_changed, self.publish_from) =
+                (false, self.now + GATHER * self.view.scale());
             self.outputs.push_back(Output::Catalog(self.catalog()));
         }
     }
@@ -430,7 +433,7 @@ impl Member {
         self.write(Task::Plan, steps);
     }
 
-    /// If not, the member asks to be woken then.
+    /// Whether `at` has been reached. If not, schedules a wake-up for then.
     fn is_due(&mut self, at: MonoTime) -> bool {
         if at > self.now {
             self.wake_at = self.wake_at.min(at);
@@ -459,7 +462,7 @@ impl Member {
         self.outputs.push_back(Output::Request(task, request));
     }
 
-    /// Steps that do not fit the transaction are dropped; the task decides on them again.
+    /// Sends the steps that fit one transaction. The others are dropped, and the task computes them again.
     fn write(&mut self, task: Task, mut steps: Vec<Step>) {
         steps.truncate(Step::fitting(&steps));
         if let Some(cluster) = self.view.cluster.as_ref().filter(|_| !steps.is_empty()) {

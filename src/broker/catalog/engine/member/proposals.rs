@@ -1,7 +1,7 @@
-//! Storing what this broker's leaders propose.
+//! Writes the proposals of this broker's shard leaders to the store.
 //!
-//! A write without an answer is sent again under the same revision: at most one of the two lands,
-//! and a refusal returns the shard state, whose `writer` says which proposal is stored.
+//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. A refusal
+//! returns the shard state, whose `writer` identifies the stored proposal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::catalog::engine::store::{Change, Entry, Revision, Step, MAX_STEPS};
 use crate::catalog::engine::values::{decode, encode};
 use crate::ids::ShardId;
 
-/// After a transaction that had room left, so that the next one is fuller.
+/// The pause after a transaction that was not full, so that more proposals share the next.
 const LINGER: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// The newest of each shard, until it is stored or superseded.
+    /// The newest proposal of each shard, until it is stored or superseded.
     waiting: BTreeMap<Arc<ShardId>, Proposal>,
     /// The last transaction: each new value, with the revision it compared.
     sent: Vec<(ProposalId, Entry)>,
@@ -59,7 +59,7 @@ impl Member {
         })
     }
 
-    /// `None` if the proposal no longer applies.
+    /// The shard state with the proposal applied; `None` if the proposal is obsolete.
     fn proposed_state(&self, state: &ShardState, proposal: &Proposal) -> Option<ShardState> {
         if state.generation != proposal.id.generation || !self.may_lead(state) {
             return None;
@@ -171,7 +171,7 @@ impl Member {
                     continue;
                 }
             }
-            // Ahead of the watch, so that the next proposal need not wait for it.
+            // Update the view without waiting for the watch, so that the next proposal can be sent at once.
             if self.is_current()
                 && self
                     .view
@@ -179,7 +179,7 @@ impl Member {
                     .get(&id.shard)
                     .is_some_and(|state| state.generation == id.generation)
             {
-                self.has_news |= self.view.apply(&stored);
+                self.routes_changed |= self.view.apply(&stored);
             }
         }
     }

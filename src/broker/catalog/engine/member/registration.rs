@@ -1,8 +1,8 @@
 //! The broker's lease and registration, the planner's election, and failure detection.
 //!
-//! A broker lists those it does not hear in its registration. A suspect that runs sees this and
-//! writes its own registration again. If it does not, the planner deletes that registration, just as
-//! the end of its lease would later. None of this is needed for safety.
+//! A broker lists unresponsive peers as suspects in its registration. A suspect that is alive sees this and
+//! rewrites its own registration. Otherwise the planner deletes that registration, as the expiry of its lease would
+//! later. None of this is needed for safety.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::catalog::engine::key::Key;
 use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step};
 use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 /// A broker that has just registered may not have been dialled yet.
 const START_GRACE: Duration = Duration::from_millis(1500);
@@ -27,14 +27,14 @@ enum Life {
 #[derive(Debug)]
 pub(super) struct Registration {
     lease: Option<LeaseId>,
-    /// As granted.
+    /// The lease's lifetime, as granted by the store.
     pub ttl: Duration,
     life: Life,
     has_registered: bool,
-    /// In this epoch the key `node` has named this process.
+    /// Whether this broker's `node` key has named this process in the current epoch.
     owns_node: bool,
     claimed_at: Option<MonoTime>,
-    /// When this broker's unanswered suspicions were first seen stored.
+    /// For each suspect that has not reacted, when this broker first saw its suspicion in the store.
     unanswered: BTreeMap<(NodeId, Revision), MonoTime>,
 }
 
@@ -103,7 +103,7 @@ impl Member {
     pub(super) fn on_lease(&mut self, id: LeaseId, ttl: Duration) {
         (self.registration.lease, self.registration.ttl) = (Some(id), ttl);
         if self.registration.life != Life::Released {
-            // Often, because this is also how a hung endpoint is noticed.
+            // Renew the lease often, because a renewal also detects a hung etcd endpoint.
             self.pause(Task::Lease, (ttl / 4).min(Duration::from_secs(1)));
         }
     }
@@ -211,8 +211,8 @@ impl Member {
         step.if_unchanged(&key, self.view.revision_of(&key))
     }
 
-    /// Another process is registered under this node id, and rejects the claim if it still runs.
-    /// Only a restart, with the same disk and address, does not wait for that registration to end.
+    /// Claims a node id under which another process is registered. That process rejects the claim if it is alive.
+    /// Only a restart with the same disk and address need not wait for the old registration to expire.
     fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
         let me = &self.config.me;
         if self
@@ -255,7 +255,8 @@ impl Member {
         (is_suspected || live != *stored).then(|| self.leased(&Key::Live(me.clone()), &live, lease))
     }
 
-    /// The planner confirms, or anybody if the planner is itself a suspect.
+    /// Deletes the registrations of suspects that have not reacted. The planner does this, or any broker if the
+    /// planner is itself a suspect.
     fn confirm_suspicions(&mut self, mine: &Live) -> Vec<Step> {
         let earlier = std::mem::take(&mut self.registration.unanswered);
         let may_confirm = self.is_planner()
@@ -276,7 +277,7 @@ impl Member {
             if !self.presence.silent.contains(node) || !accusers().any(|at| *at == revision) {
                 continue;
             }
-            // One accuser alone may be the broker that is cut off.
+            // Two brokers must agree, since a single accuser may itself be the one that is cut off.
             let is_seconded = accusers().count() >= 2 || self.view.live.len() <= 2;
             let suspicion = (node.clone(), revision);
             let since = earlier.get(&suspicion).copied().unwrap_or(self.now);

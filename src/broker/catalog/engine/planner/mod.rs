@@ -17,7 +17,7 @@ use super::values::{Intent, Spec, MAX_SHARDS};
 use super::view::{Versioned, View};
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 use moves::{Moves, Timers};
 pub use presence::Presence;
 
@@ -29,7 +29,7 @@ pub(crate) struct Planner {
     timers: Timers,
 }
 
-/// What one round of planning goes by.
+/// The inputs of one round of planning.
 #[derive(Clone, Copy)]
 struct Facts<'a> {
     view: &'a View,
@@ -38,7 +38,7 @@ struct Facts<'a> {
 }
 
 impl Planner {
-    /// At most one step for each key; promotions first, those of `quorum` shards foremost.
+    /// Returns the next writes, at most one for each key. Promotions come first, starting with `quorum` shards.
     pub fn plan(&mut self, view: &View, presence: &Presence, now: MonoTime) -> Vec<Step> {
         let Some(cluster) = view.cluster.as_ref().filter(|_| view.is_running()) else {
             return Vec::new();
@@ -73,7 +73,7 @@ impl Planner {
                     rest.push(facts.relying_on(step, &next.joining));
                 }
             }
-            // Two uses of a name are never served at once.
+            // A name that is declared again gets no shards until its removal is complete.
             if existing < spec.shards && view.fence(name).is_none() {
                 rest.extend(facts.create(name, spec));
             }
@@ -155,7 +155,7 @@ impl Facts<'_> {
         )
     }
 
-    /// Applies only while these brokers keep their data directories and intents.
+    /// Makes `step` conditional on these brokers keeping their data directories and intents.
     fn relying_on<'a>(&self, step: Step, nodes: impl IntoIterator<Item = &'a NodeId>) -> Step {
         let keys = nodes.into_iter().map(|node| Key::Node(node.clone()));
         keys.fold(step, |step, key| {
@@ -170,7 +170,7 @@ impl Facts<'_> {
         let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
         let create = |id: ShardId| {
             let replicas = view.place(&id, Vec::new(), wanted);
-            // With fewer, `quorum` would acknowledge on fewer disks than it promises.
+            // With fewer replicas, a `quorum` write would be acknowledged on fewer disks than promised.
             let needed = match spec.consistency {
                 Consistency::Quorum => min_in_sync(wanted) + 1,
                 Consistency::Leader => 1,
@@ -187,7 +187,7 @@ impl Facts<'_> {
             .collect()
     }
 
-    /// Brokers that an operator has removed, once they have stopped and hold nothing.
+    /// Deletes the keys of decommissioned brokers, once they have stopped and hold no replica.
     fn forget_left(&self) -> impl Iterator<Item = Step> + '_ {
         let view = self.view;
         let is_named = |id| {

@@ -1,5 +1,5 @@
-//! Planned changes of one shard, a write at a time: set a goal, fill the new replicas, count them,
-//! hand over, drop the old ones.
+//! Plans a shard's move, one write at a time: set a goal, let the new replicas catch up, add them to the replica
+//! set, hand over the leadership, and drop the old replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,17 +8,17 @@ use super::Facts;
 use crate::catalog::engine::shard::{Goal, ShardState};
 use crate::catalog::engine::values::{Intent, PlannerLimits, Spec};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
-/// No replicas are placed anew for this long when more than a third of the brokers are lost.
+/// No replicas are replaced for this long when more than a third of the brokers are lost.
 const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
-/// A hand-over that takes longer makes room for others, for as long again.
+/// A hand-over that takes longer is cancelled so that others can run, and is not retried for the same time.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two returns of a shard to its preferred leader.
+/// The least time between two returns of a shard to its preferred leader.
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
-/// After its start, a broker has said by then whether its disk is full.
+/// This long after its start, a broker has reported whether its disk is full.
 const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
-/// A stopping broker has only its shutdown deadline.
+/// Concurrent hand-overs from a stopping broker. The limit is high because its shutdown has a deadline.
 const HANDOVERS_AT_STOP: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,24 +26,24 @@ enum Timer {
     Filling(Generation),
     HandingOver(Generation),
     HandOverFailed,
-    /// Asked at this generation to go back to the preferred leader.
+    /// A hand-over to the preferred leader was requested at this generation.
     Returned(Generation),
 }
 
-/// When each began.
+/// The start time of each running timer, by shard.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeMap<ShardId, BTreeMap<Timer, MonoTime>>);
 
-/// One round over all shards.
+/// The state of one round of planning moves for all shards.
 pub(super) struct Moves<'a> {
     facts: Facts<'a>,
     limits: &'a PlannerLimits,
     timers: &'a mut Timers,
-    /// Brokers whose replicas go elsewhere.
+    /// Brokers whose replicas must move to other brokers.
     unwanted: BTreeSet<&'a NodeId>,
-    /// By receiving broker.
+    /// The number of joining replicas on each broker.
     copies: BTreeMap<NodeId, usize>,
-    /// By leader.
+    /// The number of hand-overs in progress from each leader.
     handovers: BTreeMap<NodeId, usize>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Moves<'a> {
         let unwanted = unwanted.map(|(id, _)| id).collect();
         let (mut copies, mut handovers) = (BTreeMap::new(), BTreeMap::new());
         for state in view.shards.values() {
-            // A copy without a source must not keep others waiting.
+            // A joining replica whose leader is absent makes no progress, so it does not count towards the limit.
             for node in state
                 .joining
                 .iter()
@@ -112,7 +112,7 @@ impl<'a> Moves<'a> {
         }
     }
 
-    /// Starts the timer unless it runs, and reads it.
+    /// The time since the timer started. Starts it if it is not running.
     fn elapsed(&mut self, id: &ShardId, timer: Timer) -> Duration {
         let now = self.facts.now;
         now.since(
@@ -193,7 +193,8 @@ impl<'a> Moves<'a> {
         let preferred = target.first()?;
         let is_active = view.is_active(leader);
         let has_room = |node: &NodeId| !view.is_full(node, id);
-        // A full leader still serves everything but publishes, so it stays unless another can do more.
+        // A leader with a full disk still serves everything but publishes, so it stays unless a successor has
+        // space.
         let is_full = !has_room(leader);
         if (is_active && preferred == leader && !is_full)
             || self.has_timer(id, |timer| *timer == Timer::HandOverFailed)
@@ -270,7 +271,7 @@ impl<'a> Moves<'a> {
         let (view, target) = (self.facts.view, state.target());
         let is_unwanted =
             |node: &NodeId| self.unwanted.contains(node) || !view.nodes.contains_key(node);
-        // An operator's goal may have fewer replicas ahead of the declaration.
+        // A goal set by an operator may lower the replica count before the stream's declaration does.
         let count = if state.goal.is_some() {
             target.len()
         } else {
@@ -293,7 +294,7 @@ impl<'a> Moves<'a> {
             .iter()
             .any(|node| is_unwanted(node) && !state.replicas.contains(node))
         {
-            // Nobody can take the place of a newcomer that was lost.
+            // A joining broker was lost and no other can replace it, so the move is abandoned.
             return Some(ShardState {
                 goal: None,
                 ..state.clone()
@@ -362,7 +363,7 @@ impl<'a> Moves<'a> {
             ) {
                 return None;
             }
-            tracing::warn!(shard = %id, node = %joining, "a new replica has not caught up within the move timeout; the move is given up");
+            tracing::warn!(shard = %id, node = %joining, "a new replica has not caught up within the move timeout; the move is abandoned");
             return Some(ShardState {
                 goal: None,
                 ..without_it()?

@@ -1,4 +1,4 @@
-//! What one broker has seen of the others, on its own clock.
+//! Tracks which other brokers are registered and responsive, timed by this broker's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::catalog::engine::store::Revision;
 use crate::catalog::engine::values::Id;
 use crate::catalog::engine::view::View;
 use crate::ids::NodeId;
-use crate::proto::MonoTime;
+use crate::time::MonoTime;
 
 #[derive(Debug)]
 struct Seen {
@@ -24,15 +24,15 @@ pub struct Presence {
     pub silent: BTreeSet<NodeId>,
     /// When a registration was last written or deleted.
     pub changed_at: MonoTime,
-    /// After a gap in the view, a missing registration alone proves nothing until then.
+    /// Until this time a missing registration does not prove a failure, because the view was interrupted.
     pub trusted_from: MonoTime,
 }
 
 impl Presence {
-    /// Returns whether a broker came or went.
+    /// Compares the registrations with the last view. Returns whether one appeared or disappeared.
     pub fn observe(&mut self, view: &View, now: MonoTime) -> bool {
         self.seen.retain(|node, _| view.nodes.contains_key(node));
-        // A broker that joins under the name of a forgotten one has yet to miss a ping.
+        // Forget removed brokers, so that a new broker with the same name does not start as unresponsive.
         self.silent.retain(|node| view.nodes.contains_key(node));
         let mut has_changed = false;
         for node in view.nodes.keys() {
@@ -77,7 +77,8 @@ impl Presence {
             .map(|seen| now.since(seen.since))
     }
 
-    /// Not registered, and not merely because the store or the whole cluster has just come back.
+    /// Whether the broker is unregistered, and not merely because the store or the whole cluster has just
+    /// restarted.
     pub(super) fn is_gone(&self, node: &NodeId, now: MonoTime) -> bool {
         self.seen.get(node).is_some_and(|seen| {
             let has_died = seen.was_registered && self.silent.contains(node);

@@ -18,10 +18,13 @@ use super::replication::log_kind;
 use super::EventLoop;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::view::View;
-use crate::catalog::{core_of, Catalog};
+use crate::catalog::{core_of, describe_changes, Catalog};
 use crate::ids::{Generation, ShardId};
 use crate::proto::replication::types::logs_of;
 use crate::proto::replication::ReplicateAnswer;
+
+/// Lines logged of one change of the catalog.
+const MAX_LOGGED_CHANGES: usize = 100;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {
@@ -39,6 +42,10 @@ pub(super) struct ReusedNames {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn on_catalog(&mut self, catalog: &Arc<Catalog>) {
+        if self.cx.index == 0 {
+            let known = self.reused.whole.as_ref();
+            log_changes(known.unwrap_or(self.cx.routes.catalog()), catalog);
+        }
         let Some(view) = catalog.view() else {
             return self.apply_catalog(catalog);
         };
@@ -209,6 +216,19 @@ fn empty_if_older(cx: &mut Context<impl Host>, log: LogRef, first: Generation) -
         let _ = cx.write_event(log, ControlEvent::Place(0), Writer::Emptied);
     }
     is_settled && state.tail == 0
+}
+
+fn log_changes(old: &Arc<Catalog>, new: &Arc<Catalog>) {
+    if Arc::ptr_eq(old, new) {
+        return;
+    }
+    let (changes, revision) = (describe_changes(old, new), new.view().map(|it| it.revision));
+    for change in changes.iter().take(MAX_LOGGED_CHANGES) {
+        tracing::info!(revision, "catalog changed: {change}");
+    }
+    if let more @ 1.. = changes.len().saturating_sub(MAX_LOGGED_CHANGES) {
+        tracing::info!(revision, "catalog changed: and {more} more changes");
+    }
 }
 
 fn log_accepted_losses(cx: &Context<impl Host>, view: &View) {

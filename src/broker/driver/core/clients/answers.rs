@@ -7,15 +7,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::stream::Stream;
+use super::stream::{send_frames, Stream};
 use super::{Clients, Router};
 use crate::driver::core::context::{ClientCache, ClientGroup, ClientQuery, Context, Failure, Room};
 use crate::driver::core::host::Host;
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
-use crate::proto::client_session::Requested;
-use crate::proto::shares::{Activity, Queues};
-use crate::wire::client::{Answer, Refusal};
+use crate::proto::client_session::{LargeAnswer, Requested};
+use crate::proto::shares::{Activity, Queues, Tenant};
+use crate::wire::client::{Answer, ErrorCode, Refusal};
 
 /// Parked requests are refused when none of their connection has found room for this long.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -85,11 +85,16 @@ impl Waiting {
     }
 }
 
+enum Unsent {
+    Whole(Result<Answer, Refusal>),
+    Begun(LargeAnswer),
+}
+
 #[derive(Default)]
 pub(super) struct Answers {
     /// The connections of which something waits.
     waiting: VecDeque<ConnId>,
-    unsent: Queues<(Ending, Result<Answer, Refusal>)>,
+    unsent: Queues<(Tenant, Ending, Unsent)>,
 }
 
 impl<H: Host> Stream<'_, H> {
@@ -105,6 +110,15 @@ impl<H: Host> Stream<'_, H> {
             USUAL_ANSWER_BYTES
         };
         self.cx.reserve_room(conn, tenant, bytes)
+    }
+
+    fn answer_with(&mut self, frame: bytes::Bytes) {
+        if self.state.session.can_answer() {
+            self.cx
+                .count_unread(self.id, self.conn.usage.tenant, frame.len());
+            send_frames(self.cx, self.id, frame, 1);
+        }
+        self.state.session.on_answered();
     }
 
     /// The stream is read again when its connection has room.
@@ -135,7 +149,7 @@ impl<H: Host> Stream<'_, H> {
     /// Returns the request if it cannot be sent.
     fn send_again(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         request: Parked,
     ) -> Option<(Parked, Refusal)> {
         let routes = Arc::clone(&self.cx.routes);
@@ -174,45 +188,72 @@ impl Clients {
         ending: Ending,
         result: Result<Answer, Refusal>,
     ) {
-        let tenant = self.conns.get(&ending.origin.0).map(|it| it.0.usage.tenant);
+        let Some(tenant) = self.conns.get(&ending.origin.0).map(|it| it.0.usage.tenant) else {
+            return cx.release_room(ending.room);
+        };
         let unsent = &mut self.shared.answers.unsent;
-        match tenant {
-            Some(tenant)
-                if unsent.holds(tenant) || !cx.start_slice(tenant, Activity::Answering) =>
-            {
-                unsent.push(tenant, (ending, result))
-            }
-            Some(_) | None => self.send_answer(cx, ending, result),
+        match !unsent.holds(tenant) && cx.start_slice(tenant, Activity::Answering) {
+            true => self.send_answer(cx, tenant, ending, Unsent::Whole(result)),
+            false => unsent.push(tenant, (tenant, ending, Unsent::Whole(result))),
         }
     }
 
+    /// Sends an answer, or takes one step in encoding a large one.
     fn send_answer(
         &mut self,
         cx: &mut Context<impl Host>,
+        tenant: Tenant,
         ending: Ending,
-        result: Result<Answer, Refusal>,
+        mut unsent: Unsent,
     ) {
-        self.respond(cx, ending.origin, ending.bytes, |stream| match result {
-            Ok(answer) => {
-                if let Answer::CacheValue(it) = &answer {
-                    stream.state.usage.value_bytes = it.value.as_ref().map_or(0, |it| it.0.len());
-                }
-                stream.answer(answer)
+        let (origin, bytes) = (ending.origin, ending.bytes);
+        if let Unsent::Whole(Ok(answer)) = &mut unsent {
+            let streams = self.conns.get_mut(&origin.0).map(|it| &mut it.1);
+            if let (Answer::CacheValue(it), Some(state)) =
+                (&answer, streams.and_then(|it| it.get_mut(&origin.1)))
+            {
+                state.usage.value_bytes = it.value.as_ref().map_or(0, |it| it.0.len());
             }
-            Err(refusal) => stream.refuse(ending.class, refusal),
-        });
+            match LargeAnswer::take_from(answer) {
+                Some(Ok(large)) => unsent = Unsent::Begun(large),
+                Some(Err(error)) => {
+                    unsent = Unsent::Whole(Err(Refusal::new(
+                        ErrorCode::LimitExceeded,
+                        error.to_string(),
+                    )))
+                }
+                None => {}
+            }
+        }
+        match unsent {
+            Unsent::Whole(Ok(answer)) => self.respond(cx, origin, bytes, |it| it.answer(answer)),
+            Unsent::Whole(Err(refusal)) => {
+                self.respond(cx, origin, bytes, |it| it.refuse(ending.class, refusal))
+            }
+            Unsent::Begun(mut large) => match large.step() {
+                Some(frame) => self.respond(cx, origin, bytes, |it| it.answer_with(frame)),
+                // It keeps its place, so that the answers of a stream keep their order.
+                None => {
+                    return self
+                        .shared
+                        .answers
+                        .unsent
+                        .push_front(tenant, (tenant, ending, Unsent::Begun(large)))
+                }
+            },
+        }
         cx.release_room(ending.room);
     }
 
     /// Once a turn: sends the answers that have waited for a slice.
     pub fn send_answers(&mut self, cx: &mut Context<impl Host>) {
-        while let Some((ending, result)) = self
+        while let Some((tenant, ending, unsent)) = self
             .shared
             .answers
             .unsent
             .pop(|it| cx.start_slice(it, Activity::Answering))
         {
-            self.send_answer(cx, ending, result);
+            self.send_answer(cx, tenant, ending, unsent);
         }
         cx.end_slice();
     }
@@ -222,7 +263,7 @@ impl Clients {
     }
 
     /// Call after the flush: what has waited for room goes on, a request of each connection in turn. True if one did.
-    pub fn use_room<H: Host>(&mut self, cx: &mut Context<H>, mut router: Router<'_, H>) -> bool {
+    pub fn use_room<H: Host>(&mut self, cx: &mut Context<H>, mut router: Router<'_>) -> bool {
         let mut served = Vec::new();
         for _ in 0..self.shared.answers.waiting.len() {
             let conn = self.shared.answers.waiting.pop_front();
@@ -273,7 +314,7 @@ impl Clients {
     fn send_parked<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         mut request: Parked,
         room: Room,
     ) {

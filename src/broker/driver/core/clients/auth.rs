@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::stream::Stream;
-use crate::auth::{Action, Grant, Resource};
+use crate::auth::{Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified};
 use crate::driver::core::host::Host;
 use crate::metrics::ClientCode;
 use crate::proto::client_code::of_route_refusal;
@@ -15,6 +15,7 @@ use crate::wire::internal::Credential;
 /// Who a stream authenticated as.
 pub(super) struct Identity {
     pub grant: Arc<Grant>,
+    pub issue: Issue,
     /// Goes along with everything forwarded; the owner verifies it again.
     pub credential: Credential,
 }
@@ -23,6 +24,20 @@ impl Identity {
     /// Comes before any lookup, so that a token learns nothing of what it may not use.
     pub fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
         match self.grant.allows(action, &resource) {
+            true => Ok(()),
+            false => Err(of_route_refusal(RouteRefusal::Forbidden)),
+        }
+    }
+
+    /// The same for one key of a cache, or with `is_prefix` for all that begin with `key`.
+    pub fn authorize_key(
+        &self,
+        action: Action,
+        cache: [&str; 3],
+        key: &str,
+        is_prefix: bool,
+    ) -> Result<(), Refusal> {
+        match self.grant.allows_key(action, cache, key, is_prefix) {
             true => Ok(()),
             false => Err(of_route_refusal(RouteRefusal::Forbidden)),
         }
@@ -56,22 +71,34 @@ impl<H: Host> Stream<'_, H> {
         let token = auth.token.trim_ascii();
         let verdict = cx
             .verifier
-            .verify(token, &auth.tenant_id, now_s)
-            .map_err(|error| {
-                tracing::debug!(%error, "a token was refused");
-                error.client_text()
-            })
-            .and_then(|grant| identity_of(grant, token, last));
+            .verify_stream(token, &auth.tenant_id, now_s)
+            .and_then(|verified| identity_of(verified, token, last));
         let outcome = match verdict {
             Ok(identity) => self.join_tenant(&identity.grant.tenant).map(|()| {
                 self.cx.metrics.auth_accepted.inc();
                 self.conn.session.on_authenticated();
+                let expiry_s = self.cx.verifier.stream_expiry_s(&identity.grant);
+                self.shared
+                    .access
+                    .note_expiry(self.id.0, &mut self.conn.access, expiry_s);
                 self.conn.last_identity = Some(Rc::clone(&identity));
                 self.state.identity = Some(identity);
             }),
-            Err(why) => {
+            Err(denial) => {
+                let who = Refused {
+                    remote: self.conn.remote,
+                    tenant: &auth.tenant_id,
+                    subject: None,
+                };
+                cx.verifier
+                    .refusals
+                    .log(cx.now, "a token was refused", who, denial);
                 cx.metrics.auth_refused.inc();
-                Err(Refusal::new(ErrorCode::Unauthenticated, why))
+                // Also for a revoked token: only after this code does a client ask its provider for another.
+                Err(Refusal::new(
+                    ErrorCode::Unauthenticated,
+                    denial.client_text(),
+                ))
             }
         };
         self.state.session.on_verified(
@@ -83,17 +110,21 @@ impl<H: Host> Stream<'_, H> {
 
 /// The identity of a verified token: that of the stream before when it is the same.
 fn identity_of(
-    grant: Arc<Grant>,
+    Verified { grant, issue }: Verified,
     token: &str,
     last: Option<Rc<Identity>>,
-) -> Result<Rc<Identity>, &'static str> {
+) -> Result<Rc<Identity>, Denial> {
     let is_same =
         |last: &Rc<Identity>| Arc::ptr_eq(&last.grant, &grant) && last.credential.as_str() == token;
     if let Some(last) = last.filter(is_same) {
         return Ok(last);
     }
     match Credential::new(token) {
-        Ok(credential) => Ok(Rc::new(Identity { grant, credential })),
-        Err(_) => Err("the token does not verify"),
+        Ok(credential) => Ok(Rc::new(Identity {
+            grant,
+            issue,
+            credential,
+        })),
+        Err(_) => Err(AuthError::Malformed.into()),
     }
 }

@@ -64,7 +64,7 @@ impl<H: Host> Stream<'_, H> {
     /// Takes a publish that has passed its checks. Returns its result if that is known at once.
     pub fn add_to_batch<'r>(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         batches: &mut OpenBatches<'r>,
         (shard, payloads, producer): (&'r ShardRoute, Payloads, Option<ProducerSequence>),
         publish: ClientPublish,
@@ -117,13 +117,13 @@ impl<H: Host> Stream<'_, H> {
         None
     }
 
-    pub fn submit_batches(&mut self, router: &mut Router<'_, H>, batches: &mut OpenBatches<'_>) {
+    pub fn submit_batches(&mut self, router: &mut Router<'_>, batches: &mut OpenBatches<'_>) {
         for batch in batches.open.drain(..) {
             self.submit_batch(router, batch);
         }
     }
 
-    fn submit_batch(&mut self, router: &mut Router<'_, H>, batch: Batch<'_>) {
+    fn submit_batch(&mut self, router: &mut Router<'_>, batch: Batch<'_>) {
         let (shard, waiter, m) = (batch.shard, batch.waiter, &self.cx.metrics);
         m.publishes_in_flight.add(1 + waiter.rest.len() as u64);
         m.publish_in_flight_bytes.add(waiter.bytes as u64);

@@ -11,7 +11,7 @@ use super::auth::Identity;
 use super::requests::{forwarded, found, shard_at};
 use super::stream::Stream;
 use super::{Clients, Router};
-use crate::auth::{Action, Resource};
+use crate::auth::Action;
 use crate::catalog::{RouteTable, ShardRoute};
 use crate::driver::core::context::{ClientCache, Context, Failure, Room, Waiter, Work};
 use crate::driver::core::forwarding::ForwardWork;
@@ -34,7 +34,7 @@ const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no ex
 impl<H: Host> Stream<'_, H> {
     pub fn cache(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         routes: &RouteTable,
         identity: &Identity,
         class: Requested,
@@ -47,12 +47,12 @@ impl<H: Host> Stream<'_, H> {
             true => Action::CacheWrite,
             false => Action::CacheRead,
         };
-        let resource = Resource::Cache {
-            tenant: &tenant_id,
-            namespace: &namespace,
-            cache: &cache,
-        };
-        identity.authorize(action, resource)?;
+        identity.authorize_key(
+            action,
+            [&tenant_id, &namespace, &cache],
+            &request.key,
+            false,
+        )?;
         let route = found(routes.cache(&tenant_id, &namespace, &cache))?;
         check_sizes(request.key.len(), bytes)?;
         let (key, shards) = (request.key.as_bytes(), route.shards.len() as u32);
@@ -90,7 +90,7 @@ impl<H: Host> Stream<'_, H> {
 
     fn send_cache(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         (shard, owner): (&ShardRoute, Option<Target>),
         request: CacheRequest,
         taken: Box<ClientCache>,
@@ -110,7 +110,7 @@ impl<H: Host> Stream<'_, H> {
     /// Sends a get or a delete that has more room now. Returns it if that is not possible.
     pub(super) fn send_cache_again(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         routes: &RouteTable,
         taken: Box<ClientCache>,
     ) -> Option<(Parked, Refusal)> {

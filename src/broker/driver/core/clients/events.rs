@@ -8,7 +8,7 @@
 use crate::catalog::NameSet;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::proto::shares::{Pool, Tenant};
 
 /// Bytes queued on one connection past which its subscribers get small batches, and none if their tenant is past its share.

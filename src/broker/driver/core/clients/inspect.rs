@@ -1,4 +1,6 @@
 //! An operator's questions: this broker's view of a shard, and its subscriptions.
+//!
+//! Any tenant's key can sign `node.view`, so a token sees other tenants only if the catalog names its own an operator.
 
 use super::at_leader::Step;
 use super::auth::Identity;
@@ -14,7 +16,7 @@ use crate::wire::client::messages::{
     InspectedSubscription, OwnedKind, ShardInspect, ShardInspectInfo, ShardInspection,
     SubscriptionCursor, SubscriptionsList, SubscriptionsListInfo,
 };
-use crate::wire::client::{Answer, Refusal};
+use crate::wire::client::{Answer, ErrorCode, Refusal};
 
 const USUAL_ROWS: u32 = 100;
 const MAX_ROWS: u32 = 1000;
@@ -27,6 +29,10 @@ impl<H: Host> Stream<'_, H> {
         m: &ShardInspect,
     ) -> Result<(), Refusal> {
         identity.authorize(Action::NodeView, Resource::Cluster)?;
+        if visible_tenant(routes, identity).is_some_and(|own| own != m.tenant_id) {
+            let why = "only a tenant that the catalog names as an operator may inspect another";
+            return Err(Refusal::new(ErrorCode::Forbidden, why));
+        }
         let route = match m.kind {
             OwnedKind::Stream => routes.stream(&m.tenant_id, &m.namespace, &m.name),
             OwnedKind::Cache => routes.cache(&m.tenant_id, &m.namespace, &m.name),
@@ -60,13 +66,19 @@ impl<H: Host> Stream<'_, H> {
         m: SubscriptionsList,
     ) -> Result<(), Refusal> {
         identity.authorize(Action::NodeView, Resource::Cluster)?;
-        let listing = Listing {
+        let mut listing = Listing {
             filter: *m.filter,
             after: m.cursor,
             limit: m.limit.unwrap_or(USUAL_ROWS).clamp(1, MAX_ROWS) as usize,
             rows: Vec::new(),
             visits: 0,
         };
+        if let Some(own) = visible_tenant(routes, identity) {
+            if listing.filter.tenant_id.get_or_insert_with(|| own.into()) != own {
+                self.answer(page_of(self.cx, listing, m.request_id));
+                return Ok(());
+            }
+        }
         // A request names a shard. This one starts at that shard's core, and any will do.
         match routes.shards().next() {
             Some(any) => self.ask(
@@ -79,6 +91,12 @@ impl<H: Host> Stream<'_, H> {
         }
         Ok(())
     }
+}
+
+/// The one tenant that the token may see; `None` if it may see all.
+fn visible_tenant<'a>(routes: &RouteTable, identity: &'a Identity) -> Option<&'a str> {
+    let own = identity.grant.tenant.as_str();
+    (!routes.catalog().policy(own).is_operator).then_some(own)
 }
 
 pub(super) fn step(

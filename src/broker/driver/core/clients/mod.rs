@@ -5,6 +5,7 @@
 //! stream is not read, and flow control holds the client back. Bytes of incomplete frames are bounded
 //! by connection and by core: a stream that exceeds that is refused.
 
+mod access;
 mod acks;
 mod answers;
 mod at_leader;
@@ -34,7 +35,7 @@ use super::host::{Host, Network};
 use super::links::Links;
 use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet};
-use crate::driver::quic::{ConnId, StreamId, StreamMap};
+use crate::driver::transport::{ConnId, StreamId, StreamMap};
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
 use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes};
 use crate::proto::convert::PeerReply;
@@ -56,6 +57,7 @@ pub(super) struct Clients {
 /// What the streams of all connections share.
 #[derive(Default)]
 struct Shared {
+    access: access::Schedule,
     acks: acks::AckScratch,
     subscriptions: Subscriptions,
     answers: answers::Answers,
@@ -72,6 +74,7 @@ struct Connection {
     serial: u64,
     /// Of the stream that authenticated last: the others mostly show the same token.
     last_identity: Option<Rc<Identity>>,
+    access: access::ConnectionAccess,
     /// One for each tenant that has authenticated on it.
     admissions: Vec<Admission>,
     /// Bytes of publishes and cache operations that are not answered.
@@ -97,8 +100,8 @@ impl Connection {
 }
 
 /// The parts that a request needs to reach the owner of its shard.
-pub(super) struct Router<'a, H: Host> {
-    pub leader: &'a mut Leader<H>,
+pub(super) struct Router<'a> {
+    pub leader: &'a mut Leader,
     pub links: &'a mut Links,
     pub forwards: &'a mut Forwards,
 }
@@ -123,6 +126,7 @@ impl Clients {
             session,
             serial: u64::from(cx.index) << 48 | self.accepted,
             last_identity: None,
+            access: access::ConnectionAccess::default(),
             admissions: Vec::new(),
             in_flight_bytes: 0,
             buffered_bytes: 0,
@@ -153,7 +157,7 @@ impl Clients {
     pub fn handle_readable<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        mut router: Router<'_, H>,
+        mut router: Router<'_>,
         id: (ConnId, StreamId),
     ) {
         self.with_stream(cx, id, |stream| stream.read(&mut router));
@@ -197,6 +201,7 @@ impl Clients {
     }
 
     pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        self.handle_access_timer(cx, conn);
         let Some((client, streams)) = self.conns.get_mut(&conn) else {
             return;
         };
@@ -219,6 +224,7 @@ impl Clients {
 
     pub fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
         if let Some((mut client, streams)) = self.conns.remove(&conn) {
+            self.shared.access.forget(conn, &mut client.access);
             cx.metrics.client_connections.set(self.conns.len() as u64);
             self.shared.usage.release(&mut client.usage);
             cx.forget_unread(conn);

@@ -91,7 +91,7 @@ pub(super) fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
 impl<H: Host> Stream<'_, H> {
     pub fn publish(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         identity: &Identity,
         owed: OwedId,

@@ -26,7 +26,7 @@ impl<H: Host> Stream<'_, H> {
     /// Any request but a publish.
     pub fn serve(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         identity: &Identity,
         class: Requested,
         request: Request,
@@ -133,7 +133,7 @@ impl<H: Host> Stream<'_, H> {
     /// The broker to forward to; `None` if this one serves the shard.
     pub fn remote_owner(
         &self,
-        router: &Router<'_, H>,
+        router: &Router<'_>,
         shard: &ShardRoute,
     ) -> Result<Option<Target>, Refusal> {
         self.check_reachable(shard)?;
@@ -161,7 +161,7 @@ impl<H: Host> Stream<'_, H> {
 
     pub fn forward(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         identity: &Identity,
         shard: &ShardRoute,
         owner: Target,

@@ -13,7 +13,7 @@ use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::driver::transport::{ConnId, ReadEnd, StreamId};
 use crate::limits::Limit;
 use crate::metrics::{ClientCode, FrameFault};
 use crate::proto::client_session::{
@@ -90,7 +90,10 @@ pub(super) struct Stream<'a, H: Host> {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn read(&mut self, router: &mut Router<'_, H>) {
+    pub fn read(&mut self, router: &mut Router<'_>) {
+        if self.conn.access.is_closing() || self.state.session.is_withdrawn() {
+            return;
+        }
         if !self.may_start_reading() {
             return;
         }
@@ -123,7 +126,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// True when no whole frame is left and there is room for more.
-    fn take_frames(&mut self, router: &mut Router<'_, H>) -> bool {
+    fn take_frames(&mut self, router: &mut Router<'_>) -> bool {
         let limit = self.cx.settings.client_in_flight_bytes;
         let routes = Arc::clone(&self.cx.routes);
         let mut batches = OpenBatches::new(&routes);
@@ -160,9 +163,10 @@ impl<H: Host> Stream<'_, H> {
         false
     }
 
+    #[inline(always)]
     fn handle_frame(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         event: ReadEvent,
     ) {
@@ -200,10 +204,11 @@ impl<H: Host> Stream<'_, H> {
         self.handle_message(router, batches, incoming, message);
     }
 
-    #[inline]
+    // A call would copy the message once more for each publish.
+    #[inline(always)]
     fn handle_message(
         &mut self,
-        router: &mut Router<'_, H>,
+        router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         incoming: Incoming,
         message: Option<ToBroker>,
@@ -266,7 +271,10 @@ impl<H: Host> Stream<'_, H> {
         while let Some(action) = self.state.session.poll_action() {
             match action {
                 StreamAction::Write(Reply::Answer(answer)) => {
-                    let frame = answer.encode();
+                    let frame = match &answer {
+                        Answer::CacheValue(value) => value.encode(),
+                        other => other.encode(),
+                    };
                     let bytes = frame.as_ref().map_or(0, Bytes::len);
                     cx.count_unread(self.id, self.conn.usage.tenant, bytes);
                     send(cx, self.id, frame)

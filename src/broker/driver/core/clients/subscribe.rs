@@ -186,6 +186,7 @@ impl<H: Host> Stream<'_, H> {
             shard: Arc::clone(&request.shard),
             core: request.core,
             grant: self.state.identity.as_ref().map(|it| Arc::clone(&it.grant)),
+            identity: self.state.identity.clone(),
             remote: self.conn.remote,
             cursor,
             is_replay: behind > 0,

@@ -7,13 +7,14 @@
 //! it waits for the core's [`ReplayBudget`].
 
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::auth::Identity;
 use super::events::{EventMemory, Share};
 use super::requests::owner_of;
 use super::stream::send;
-use crate::admin::lag::SubscriberCursor;
 use crate::auth::Grant;
 use crate::catalog::{NameMap, NameSet};
 use crate::driver::core::context::{
@@ -21,7 +22,7 @@ use crate::driver::core::context::{
     Slots, Throttled, Waiter, WatchRead, Work,
 };
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, StreamId, StreamMap};
+use crate::driver::transport::{ConnId, StreamId, StreamMap};
 use crate::ids::{Generation, Offset, ShardId};
 use crate::limits::SNAPSHOT_KEYS_PER_CORE;
 use crate::metrics::SubscriberEnd;
@@ -32,7 +33,9 @@ use crate::proto::replay_budget::ReplayBudget;
 use crate::proto::shares::{Activity, Pool, Queues, Tenant};
 use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
 use crate::proto::MonoTime;
-use crate::wire::client::{ClientOffer, Flags};
+use crate::shared::lag::SubscriberCursor;
+use crate::wire::client::answers::ErrorAnswer;
+use crate::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
 
 /// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
 /// rest of the broker's work is not to wait for all of them.
@@ -48,6 +51,7 @@ pub(super) struct Subscriber {
     pub shard: Arc<ShardId>,
     pub core: u16,
     pub grant: Option<Arc<Grant>>,
+    pub identity: Option<Rc<Identity>>,
     pub remote: std::net::SocketAddr,
     pub cursor: Subscription,
     pub watch: Option<Box<Watch>>,
@@ -307,6 +311,41 @@ impl Subscriptions {
         }
     }
 
+    /// Those of a connection, each with the token that opened it.
+    pub(super) fn identities(
+        &self,
+        conn: ConnId,
+    ) -> impl Iterator<Item = (u64, Rc<Identity>)> + '_ {
+        let tokens = self
+            .by_stream
+            .get(&conn)
+            .into_iter()
+            .flat_map(|it| it.values());
+        tokens.filter_map(|&token| Some((token, self.running.get(token)?.identity.clone()?)))
+    }
+
+    /// Ends one whose token has lapsed. A client that can follow a move is told where to resume before it is told
+    /// why: the published clients then subscribe again with a new token, but give up after an error.
+    pub(super) fn withdraw(&mut self, cx: &mut Context<impl Host>, token: u64, why: Refusal) {
+        let Some(it) = self.running.get(token) else {
+            return;
+        };
+        if it.offer.features().contains(Features::SHARD_MOVED) {
+            let moved = Ended {
+                reason: EndReason::ShardMoved { owner: None },
+                resume_from: it.cursor.next_offset(),
+            };
+            if let EventStreamEnd::Message(moved) = it.last_words(cx, &moved) {
+                send(cx, it.events, moved.encode());
+            }
+        }
+        let error = Answer::from(ErrorAnswer::from(why.for_json(&it.offer)));
+        send(cx, it.events, error.encode());
+        // An error means that the stream is gone already.
+        let _ = cx.pump.finish(it.events.0, it.events.1);
+        self.remove(cx, token, SubscriberEnd::AccessEnded);
+    }
+
     /// Room can appear without an event, as when a connection closes.
     pub fn housekeep(&mut self, cx: &Context<impl Host>) {
         self.memory.housekeep(cx);
@@ -561,9 +600,8 @@ impl Subscriber {
         let _ = cx.pump.send_parts(conn, events, parts.iter().cloned());
     }
 
-    /// Tells the client why the subscription ends, and ends its stream.
-    fn finish(&self, cx: &mut Context<impl Host>, ended: &Ended) {
-        let ((conn, stream), route) = (self.events, cx.routes.shard(&self.shard));
+    fn last_words(&self, cx: &Context<impl Host>, ended: &Ended) -> EventStreamEnd {
+        let route = cx.routes.shard(&self.shard);
         let generation = route.map_or(0, |route| route.generation.0);
         let owner = route.map(|route| owner_of(&cx.routes, route));
         // Values go by ascending version, so the changes from the next one on include all that is missing.
@@ -574,12 +612,17 @@ impl Subscriber {
             resume_from,
             ..ended.clone()
         };
-        let end = match self.watch {
+        match self.watch {
             Some(_) => watch_end(self.id, &ended, owner, generation, &self.offer),
             None => event_stream_end(self.id, &ended, owner, generation, &self.offer),
-        };
+        }
+    }
+
+    /// Tells the client why the subscription ends, and ends its stream.
+    fn finish(&self, cx: &mut Context<impl Host>, ended: &Ended) {
+        let (conn, stream) = self.events;
         // An error means that the stream or its connection is gone, which ends it as well.
-        match end {
+        match self.last_words(cx, ended) {
             EventStreamEnd::Message(message) => {
                 send(cx, self.events, message.encode());
                 let _ = cx.pump.finish(conn, stream);

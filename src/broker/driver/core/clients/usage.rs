@@ -6,13 +6,13 @@ use super::stream::Stream;
 use super::{Clients, Connection};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::proto::shares::{Activity, Pool, Queues, Tenant};
 
 /// Requests in flight get as much as `client-buffered-bytes`, and at least this.
 const LEAST_IN_FLIGHT_BYTES: usize = 128 << 20;
 /// Bytes read from a stream at once while other tenants use the core.
-const CONTENDED_QUANTUM_BYTES: usize = 128 << 10;
+const CONTENDED_QUANTUM_BYTES: usize = 32 << 10;
 /// Once a connection has read so many bytes that it cannot serve yet, it reads in small steps.
 const UNSERVED_BYTES: usize = 4 << 20;
 const SMALL_QUANTUM_BYTES: usize = 16 << 10;

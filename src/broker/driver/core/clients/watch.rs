@@ -9,7 +9,7 @@ use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::subscriptions::Watch;
 use super::Clients;
-use crate::auth::{Action, Resource};
+use crate::auth::Action;
 use crate::catalog::RouteTable;
 use crate::driver::core::context::{ClientSubscribe, Context, Failure, Waiter, Work};
 use crate::driver::core::host::Host;
@@ -32,12 +32,13 @@ impl<H: Host> Stream<'_, H> {
         class: Requested,
         m: &CacheWatch,
     ) -> Result<(), Refusal> {
-        let resource = Resource::Cache {
-            tenant: &m.tenant_id,
-            namespace: &m.namespace,
-            cache: &m.cache,
+        let (watched, is_prefix) = match m.target() {
+            Some(WatchTarget::Key(key)) => (key, false),
+            Some(WatchTarget::Prefix(prefix)) => (prefix, true),
+            None => ("", true),
         };
-        identity.authorize(Action::CacheRead, resource)?;
+        let cache = [&*m.tenant_id, &m.namespace, &m.cache];
+        identity.authorize_key(Action::CacheRead, cache, watched, is_prefix)?;
         let route = found(routes.cache(&m.tenant_id, &m.namespace, &m.cache))?;
         let shards = route.shards.len() as u32;
         let (key, is_prefix, shard) = match (m.target(), m.shard) {

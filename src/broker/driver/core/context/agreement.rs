@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::Context;
@@ -13,33 +13,7 @@ use crate::driver::core::host::{Host, Storage};
 use crate::proto::agreement::{Agreement, Time};
 use crate::proto::client_session::Isolation;
 use crate::proto::MonoTime;
-
-/// One for the cores of a broker.
-#[derive(Debug, Default)]
-#[doc(hidden)]
-pub struct SharedAgreement {
-    /// The setting `retention-grace-s`.
-    pub grace: OnceLock<Duration>,
-    /// When the first core started, and its wall clock then.
-    start: OnceLock<(Instant, u64)>,
-    version: AtomicU64,
-    latest: Mutex<Agreement>,
-    /// Written by core 0, and read by each core when it does its housekeeping.
-    isolation: Mutex<Option<Isolation>>,
-    /// The clients that the isolation has disconnected. One that dials again may reach another core.
-    disconnected: Mutex<BTreeSet<SocketAddr>>,
-}
-
-impl SharedAgreement {
-    /// For the simulator's checkers.
-    pub fn is_confirmed(&self) -> bool {
-        self.lock().time.is_confirmed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Agreement> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+use crate::shared::SharedAgreement;
 
 /// A core's copy.
 pub(crate) struct Agreed {

@@ -6,7 +6,7 @@
 use super::Context;
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, StreamId, StreamMap};
+use crate::driver::transport::{ConnId, StreamId, StreamMap};
 use crate::limits::USUAL_ANSWER_BYTES;
 use crate::proto::shares::{Pool, Tenant};
 
@@ -101,7 +101,9 @@ impl Answers {
 impl<H: Host> Context<H> {
     fn tenant_has_room(&self, tenant: Tenant) -> bool {
         let max = LEAST_POOL_BYTES.max(self.settings.client_queued_bytes / 2);
-        self.answers.held.has_room(tenant, self.cap(max))
+        self.answers
+            .held
+            .has_room_despite_overshoot(tenant, self.cap(max))
     }
 
     /// Whether the connection's next request may be taken.

@@ -9,7 +9,7 @@ use super::former;
 use crate::auth::Grant;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
-use crate::driver::quic::{EndpointId, StrayDatagram};
+use crate::driver::transport::{EndpointId, StrayDatagram};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
 
 use super::{Context, Timer};
-use crate::admin::usage::Sample;
 use crate::catalog::{NameMap, Quotas};
 use crate::driver::core::host::Host;
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{ShardId, TenantId};
 use crate::proto::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
 use crate::proto::MonoTime;
+use crate::shared::usage::Sample;
 
 const LARGE_BATCH_BYTES: u64 = 1 << 20;
 

@@ -25,15 +25,14 @@ use std::time::Instant;
 
 use super::host::{Host, Limits};
 use super::settings::{Settings, Setup};
-use crate::admin::SharedState;
 use crate::auth::Verifier;
 use crate::catalog::{Catalog, Consistency, RouteTable};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::proto::MonoTime;
+use crate::shared::SharedState;
 
-pub(crate) use agreement::SharedAgreement;
 pub(super) use answers::Room;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
@@ -95,13 +94,15 @@ impl<H: Host> Context<H> {
         port: H::Mesh,
     ) -> Self {
         let (settings, now) = (setup.settings, host.now());
+        let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
         let routes = RouteTable::build(&setup.catalog, &settings.node_id, settings.cores);
         Self {
             index: setup.index,
             me: settings.node_id.clone(),
             limits: host.limits(),
             routes: Arc::new(routes),
-            verifier: Verifier::new(&setup.catalog, settings.token_cache_entries),
+            verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
+                .with_streams_outliving_tokens(outlive),
             metrics: setup.metrics,
             state: setup.state,
             is_draining: false,

@@ -187,6 +187,10 @@ impl<H: Host> Context<H> {
             };
             // Whoever uses it hears why it cannot be opened.
             if let Ok(log) = self.storage.open_log(&name) {
+                if name.kind == LogKind::Stream {
+                    // Also where the catalog no longer assigns the replica, and nothing else sets its bound.
+                    self.storage.set_retention_bound(log, 0);
+                }
                 self.note_held(&Arc::new(shard), name.kind, log);
             }
         }

@@ -11,11 +11,14 @@ use storage_uring::{
 };
 
 use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
-use crate::admin::ShardFailure;
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, Offset, ShardId, ShardKind};
 use crate::proto::shares::{Pool, Tenant};
+use crate::shared::ShardFailure;
+
+/// A tenant's writes that may wait for the disk while other tenants use the core, whose commits wait behind them.
+const CONTENDED_QUEUED_BYTES: usize = 1 << 20;
 
 /// Whose write it is.
 pub(crate) enum Writer {
@@ -108,6 +111,16 @@ pub(super) struct LogIo {
     writes: Slots<(Writer, Tenant, usize)>,
     /// Counted only while there are several tenants.
     queued_bytes: Pool,
+    /// The part of `queued_bytes` that other leaders have sent.
+    replicated_bytes: Pool,
+}
+
+impl LogIo {
+    /// Whether further writes of the tenant have to wait for the disk on a contended core.
+    pub fn has_write_backlog(&self, tenant: Tenant) -> bool {
+        self.queued_bytes.held_by(tenant) - self.replicated_bytes.held_by(tenant)
+            >= CONTENDED_QUEUED_BYTES
+    }
 }
 
 impl<H: Host> Context<H> {
@@ -194,6 +207,9 @@ impl<H: Host> Context<H> {
         };
         let (tenant, bytes) = self.queue_share(log, records.clone())?;
         self.io.queued_bytes.take(tenant, bytes);
+        if matches!(writer, Writer::Replica { .. }) {
+            self.io.replicated_bytes.take(tenant, bytes);
+        }
         let token = self.io.writes.insert((writer, tenant, bytes));
         let append = |reserve| {
             let records = records.clone();
@@ -245,6 +261,9 @@ impl<H: Host> Context<H> {
     pub fn take_writer(&mut self, token: u64) -> Option<Writer> {
         let (writer, tenant, bytes) = self.io.writes.remove(token)?;
         self.io.queued_bytes.release(tenant, bytes);
+        if matches!(writer, Writer::Replica { .. }) {
+            self.io.replicated_bytes.release(tenant, bytes);
+        }
         Some(writer)
     }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::Context;
 use crate::catalog::NameSet;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::driver::transport::{ConnId, ReadEnd, StreamId};
 
 /// Stream bytes read in one go before other streams get their turn.
 const READ_QUANTUM_BYTES: usize = 1 << 20;

@@ -1,8 +1,10 @@
 //! The tenants of a core: their numbers, their time, and their requests that wait for a slice.
 
 use std::cell::Cell;
+use std::time::Instant;
 
-use super::{Context, Request, Ticket, Work};
+use super::storage::LogIo;
+use super::{Context, Request, StreamOp, Ticket, Work};
 use crate::catalog::{Catalog, NameMap};
 use crate::driver::core::host::Host;
 use crate::ids::TenantId;
@@ -38,6 +40,19 @@ impl Tenants {
             });
         }
     }
+}
+
+/// A sole tenant's long slices need no exact clock, and a request reads it several times. Contention must not
+/// choose the clock: it begins within a slice, which would then be charged the difference between the two.
+fn slice_time(are_several: bool, host: &impl Host) -> Instant {
+    match are_several {
+        true => host.now(),
+        false => host.coarse_now(),
+    }
+}
+
+fn waits_for_disk(slices: &Slices, io: &LogIo, tenant: Tenant) -> bool {
+    slices.is_contended() && io.has_write_backlog(tenant)
 }
 
 impl<H: Host> Context<H> {
@@ -78,12 +93,14 @@ impl<H: Host> Context<H> {
 
     /// Whether the tenant has time left in this turn. If so, what follows is charged to it.
     pub fn start_slice(&mut self, tenant: Tenant, activity: Activity) -> bool {
-        self.tenants.slices.start(tenant, activity, self.host.now())
+        let now = slice_time(self.tenants.are_several, &self.host);
+        self.tenants.slices.start(tenant, activity, now)
     }
 
     pub fn end_slice(&mut self) {
         if self.tenants.slices.is_running() {
-            self.tenants.slices.stop(self.host.now());
+            let now = slice_time(self.tenants.are_several, &self.host);
+            self.tenants.slices.stop(now);
         }
     }
 
@@ -92,8 +109,12 @@ impl<H: Host> Context<H> {
         let tenant = self.tenant(&request.shard.tenant);
         self.tenants.slices.note_active(tenant, self.now);
         let is_first = !self.tenants.deferred.holds(tenant);
-        match request.work {
+        let is_held = waits_for_disk(&self.tenants.slices, &self.io, tenant);
+        match &request.work {
             Work::Replicate { .. } | Work::Fence | Work::GroupWrite(..) => true,
+            Work::Append(..) if is_held => false,
+            Work::Stream(op, _) if is_held && !matches!(op, StreamOp::State { .. }) => false,
+            Work::Cache(it, _) if is_held && it.forward_op().is_write() => false,
             // An append costs what its bytes cost, and receiving those took a slice.
             Work::Append(..) | Work::Cancel => is_first,
             _ => is_first && self.start_slice(tenant, Activity::Serving),
@@ -109,11 +130,23 @@ impl<H: Host> Context<H> {
     pub fn poll_deferred(&mut self) -> Option<(Ticket, Request)> {
         let (
             Tenants {
-                slices, deferred, ..
+                slices,
+                deferred,
+                are_several,
+                ..
             },
             host,
         ) = (&mut self.tenants, &self.host);
-        deferred.pop(|tenant| slices.start(tenant, Activity::Serving, host.now()))
+        deferred.pop(|tenant| {
+            !waits_for_disk(slices, &self.io, tenant)
+                && slices.start(tenant, Activity::Serving, slice_time(*are_several, host))
+        })
+    }
+
+    /// Whether a deferred request waits for nothing but a slice.
+    pub fn has_requests_to_resume(&self) -> bool {
+        let mut waiting = self.tenants.deferred.tenants();
+        waiting.any(|it| !waits_for_disk(&self.tenants.slices, &self.io, it))
     }
 
     pub fn deferred_requests(&self) -> usize {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Context, GroupKey, Host};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{NodeId, TenantId};
 use crate::proto::quota::Direction;
 use crate::proto::MonoTime;

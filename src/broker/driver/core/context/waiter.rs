@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Room;
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::proto::cache::watch::WatchFilter;
 use crate::proto::cache::CacheRequest;

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::auth::Grant;
 use crate::driver::core::context::{ClientBatch, ClientCache};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{CorrelationId, ShardId};
 use crate::limits::MAX_STR_BYTES;
 use crate::proto::cache::{CacheRequest, Operation};

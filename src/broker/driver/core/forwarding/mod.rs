@@ -22,7 +22,7 @@ use super::host::Host;
 use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet, ShardRoute};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::{self, CoreMetrics};
 use crate::proto::cache::CacheReply;
@@ -83,7 +83,7 @@ impl Forwards {
         &mut self,
         cx: &mut Context<H>,
         links: &mut Links,
-        leader: &mut Leader<H>,
+        leader: &mut Leader,
         target: Target,
         body: ForwardBody,
     ) {
@@ -132,7 +132,7 @@ impl Forwards {
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.
-    pub fn run<H: Host>(&mut self, cx: &mut Context<H>, links: &mut Links, leader: &mut Leader<H>) {
+    pub fn run<H: Host>(&mut self, cx: &mut Context<H>, links: &mut Links, leader: &mut Leader) {
         loop {
             while let Some((id, event)) = links.poll_forward(cx, leader) {
                 self.handle_link_event(cx, links, id, event);

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
 use crate::catalog::{NameHasher, NameMap};
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::proto::forward_order::{OrderChain, Turn};
 use crate::proto::peer::StreamSlot;

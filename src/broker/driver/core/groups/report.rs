@@ -7,11 +7,11 @@ use std::time::Duration;
 use storage_uring::LogKind;
 
 use super::{Caches, Groups, Host, Leading, Storage};
-use crate::admin::lag::{CoreLag, GroupLag};
 use crate::driver::core::context::log_name;
 use crate::ids::{ShardId, ShardKind};
 use crate::proto::cache::CacheLog;
 use crate::proto::group::entry::of_position_value;
+use crate::shared::lag::{CoreLag, GroupLag};
 
 /// Logs of positions that one listing starts to read.
 const MAX_LOADS: usize = 256;

@@ -11,13 +11,13 @@ use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::driver::core::context::{Context, Timer};
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{CloseReason, ConnId, ReadEnd, StreamId};
+use crate::driver::transport::{CloseReason, ConnId, ReadEnd, StreamId};
 use crate::ids::{CorrelationId, NodeId};
 use crate::metrics::{ConnectionRole, FrameFault};
-use crate::proto::convert::{next_answer, PeerReply};
+use crate::proto::convert::{decode_answer, PeerReply};
 use crate::proto::handshake::CloseCause;
 use crate::proto::peer::{
-    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS,
+    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
 };
 use crate::proto::MonoTime;
 use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
@@ -146,7 +146,7 @@ impl Link {
     }
 
     pub fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
-        (0..ALL_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
+        (0..MAX_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
     }
 
     fn end_shared_frame(&mut self, cx: &mut Context<impl Host>, slot: StreamSlot) {
@@ -168,7 +168,7 @@ impl Link {
         let stream = match &mut conn.streams[usize::from(slot.0)] {
             Some((id, _)) => *id,
             unopened => match cx.pump.open_bi(conn.id) {
-                Ok(id) => unopened.insert((id, FrameReader::with_extensions())).0,
+                Ok(id) => unopened.insert((id, FrameReader::new())).0,
                 Err(error) => {
                     // The request times out; peers grant far more streams than a link uses.
                     return tracing::warn!(peer = %self.machine.peer(), %error, "cannot open a stream to a peer");
@@ -200,8 +200,8 @@ impl Link {
         let mut is_broken = !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
         let (machine, refused) = (&mut self.machine, &cx.metrics.frames_refused);
         let late = machine.late_answers();
-        while let Some(answer) = next_answer(reader) {
-            match answer {
+        while let Some(frame) = reader.next_frame() {
+            match decode_answer(frame) {
                 Ok((id, answer)) => machine.on_answer(conn.epoch, cx.mono, id, answer),
                 Err(fault) => {
                     tracing::warn!(peer = %machine.peer(), %fault, "unreadable answer");

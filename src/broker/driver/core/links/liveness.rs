@@ -25,7 +25,7 @@ pub(super) struct Liveness {
 
 impl Links {
     /// Call it once at the start; it sets its own timer.
-    pub fn ping<H: Host>(&mut self, cx: &mut Context<H>, leader: &mut Leader<H>) {
+    pub fn ping<H: Host>(&mut self, cx: &mut Context<H>, leader: &mut Leader) {
         let routes = Arc::clone(&cx.routes);
         let Some(view) = routes.catalog().view() else {
             return;

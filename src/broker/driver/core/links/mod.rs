@@ -20,15 +20,13 @@ use bytes::Bytes;
 use super::context::{Context, Slots};
 use super::host::Host;
 use super::replication::{Leader, LinkState, Outgoing};
-use crate::admin::PeerSnapshot;
 use crate::catalog::NameMap;
-use crate::driver::quic::{CloseReason, ConnId, StreamId};
+use crate::driver::transport::{CloseReason, ConnId, StreamId};
 use crate::ids::{CorrelationId, NodeId};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult};
-use crate::proto::peer::{
-    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot, REPLICATION_SLOT,
-};
+use crate::proto::peer::{ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot};
+use crate::shared::PeerSnapshot;
 use crate::wire::internal::Extension;
 use link::Link;
 use multi_publish::Support;
@@ -134,11 +132,11 @@ impl Links {
         LinkState::Pending
     }
 
-    /// Replication has a stream of its own, so that forwarded writes do not delay it.
+    /// Replication has streams of its own, so that neither forwards nor other tenants' batches delay it.
     pub fn replicate<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        leader: &mut Leader<H>,
+        leader: &mut Leader,
         node: &NodeId,
         request: Outgoing,
     ) {
@@ -152,7 +150,7 @@ impl Links {
             family: request.family,
             kind: ForwardKind::Authorized,
             bytes: request.bytes,
-            pin: Some(REPLICATION_SLOT),
+            pin: Some(StreamSlot::of_replication(request.tenant)),
         };
         self.request(cx, id, request);
     }
@@ -177,7 +175,7 @@ impl Links {
     pub fn poll_forward<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        leader: &mut Leader<H>,
+        leader: &mut Leader,
     ) -> Option<(u64, ForwardEvent)> {
         loop {
             let id = *self.woken.last()?;

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use super::link::Link;
-use crate::admin::{PathSnapshot, PeerSnapshot};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
-use crate::driver::quic::{CloseReason, Refuser};
+use crate::driver::transport::{CloseReason, Refuser};
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
 use crate::proto::backoff::Severity;
 use crate::proto::handshake::{CloseCause, HandshakeFailure};
 use crate::proto::peer::{LinkClose, LinkPhase, LinkReport};
+use crate::shared::{PathSnapshot, PeerSnapshot};
 
 /// The TLS alert of two ends without a common application protocol (RFC 7301).
 const NO_APPLICATION_PROTOCOL: u8 = 120;

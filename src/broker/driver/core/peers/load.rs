@@ -7,7 +7,7 @@ use super::stream::StreamState;
 use crate::catalog::NameSet;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
-use crate::driver::quic::{ConnId, StreamId};
+use crate::driver::transport::{ConnId, StreamId};
 use crate::proto::shares::{Pool, Tenant};
 
 /// How much larger the limit is that several tenants share. A refusal costs more than a pause.

@@ -18,12 +18,12 @@ use rustls::pki_types::CertificateDer;
 use super::context::{Context, PeerRequest, Reply};
 use super::host::{Host, Network};
 use super::replication::Leader;
-use crate::admin::{AcceptedPeersSnapshot, CertificateConnections};
 use crate::catalog::NameMap;
-use crate::driver::quic::{CloseReason, ConnId, StreamId, StreamMap};
+use crate::driver::transport::{CloseReason, ConnId, StreamId, StreamMap};
 use crate::logging::Throttle;
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole, HandshakeFault};
 use crate::proto::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
+use crate::shared::{AcceptedPeersSnapshot, CertificateConnections};
 use admission::{Holder, PeerAdmission};
 use load::Load;
 use stream::{Stream, StreamState};
@@ -133,7 +133,7 @@ impl Peers {
     pub fn handle_readable<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        leader: &Leader<H>,
+        leader: &Leader,
         conn: ConnId,
         stream: StreamId,
     ) {

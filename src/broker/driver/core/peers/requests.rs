@@ -3,10 +3,12 @@
 //! A forward is checked for ownership first and for its credential last ([`admit_forward`]). Of a
 //! leader's request only the names are checked here; the replica judges the rest in order of arrival.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::stream::Stream;
-use crate::auth::{Action, Grant, Resource, Verifier};
+use crate::auth::{Action, Grant, Refused, Resource, Verifier};
 use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::driver::core::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
 use crate::driver::core::host::Host;
@@ -28,9 +30,9 @@ use crate::proto::replication::ReplicateAnswer;
 use crate::proto::shares::Tenant;
 use crate::proto::stream::is_valid_commit;
 use crate::wire::internal::{
-    publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk, CacheOp, ConditionalOk,
-    Credential, Extension, Kind, Message, MultiPublish, NotLeader, RecordRole, Records, ReplicaLog,
-    ShardRef, Text,
+    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
+    Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, RecordRole,
+    Records, ReplicaLog, ShardRef, Text,
 };
 
 /// What a credential stands for, if it allows the request.
@@ -39,8 +41,22 @@ type Refusal = (PeerCode, &'static str);
 /// The kind it is refused like, its id, and whether it is a conditional cache operation.
 type RequestId = (Kind, CorrelationId, bool);
 
+/// What a forward's credential must allow.
+#[derive(Clone, Copy)]
+enum Needed<'a> {
+    Publish,
+    Key(Action, &'a str),
+}
+
+#[derive(Clone, Copy)]
+struct Arrival {
+    from: SocketAddr,
+    now: Instant,
+    wall_s: u64,
+}
+
 impl<H: Host> Stream<'_, H> {
-    pub fn handle_request(&mut self, leader: &Leader<H>, message: Message) {
+    pub fn handle_request(&mut self, leader: &Leader, message: Message) {
         let kind = message.kind();
         self.count_request(kind);
         match message {
@@ -50,7 +66,7 @@ impl<H: Host> Stream<'_, H> {
                     leader,
                     (kind, m.correlation, false),
                     &m.shard,
-                    (m.credential, Action::StreamPublish),
+                    (m.credential, Needed::Publish),
                     work,
                 )
             }
@@ -67,7 +83,7 @@ impl<H: Host> Stream<'_, H> {
 
     fn serve_cache_op(
         &mut self,
-        leader: &Leader<H>,
+        leader: &Leader,
         (kind, is_conditional): (Kind, bool),
         request: Result<CacheRequest, Failure>,
         m: CacheOp,
@@ -84,34 +100,35 @@ impl<H: Host> Stream<'_, H> {
         let (id, work) = ((kind, m.correlation, is_conditional), |_| {
             request.map(|request| Work::Cache(request, room))
         });
-        self.serve_forward(leader, id, &m.shard, (m.credential, action), work);
+        let needed = Needed::Key(action, m.key.as_str());
+        self.serve_forward(leader, id, &m.shard, (m.credential, needed), work);
     }
 
     fn serve_forward(
         &mut self,
-        leader: &Leader<H>,
+        leader: &Leader,
         request @ (kind, id, _): RequestId,
         shard: &ShardRef,
-        (credential, action): (Option<Credential>, Action),
+        (credential, needed): (Option<Credential>, Needed<'_>),
         work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
     ) {
         let routes = Arc::clone(&self.cx.routes);
-        let shard_kind = match action {
-            Action::StreamPublish => ShardKind::Stream,
-            _ => ShardKind::Cache,
+        let shard_kind = match needed {
+            Needed::Publish => ShardKind::Stream,
+            Needed::Key(..) => ShardKind::Cache,
         };
         let route = match find_route(&routes, shard_kind, shard) {
             Ok(route) => route,
             Err(refusal) => return self.refuse(kind, id, refusal),
         };
-        let verify = |verifier: &mut Verifier, now_s| {
-            verify(verifier, now_s, credential.as_ref(), names(shard), action)
+        let verify = |verifier: &mut Verifier, arrival| {
+            verify(verifier, arrival, credential.as_ref(), names(shard), needed)
         };
         self.admit(leader, request, (route, shard.generation), verify, work);
     }
 
     /// Serves the publishes of a shared frame as long as the stream may be read.
-    pub fn serve_multi_publish(&mut self, leader: &Leader<H>, frame: &mut MultiPublish) {
+    pub fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
         let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
         let names = frame.names.each_ref().map(Text::as_str);
         let stream = find_stream(&routes, ShardKind::Stream, names);
@@ -128,14 +145,14 @@ impl<H: Host> Stream<'_, H> {
                     continue;
                 }
             };
-            let verify = |verifier: &mut Verifier, now_s| {
+            let verify = |verifier: &mut Verifier, arrival| {
                 let check = || {
                     verify(
                         verifier,
-                        now_s,
+                        arrival,
                         Some(&frame.credential),
                         names,
-                        Action::StreamPublish,
+                        Needed::Publish,
                     )
                 };
                 verdict.get_or_insert_with(check).clone()
@@ -149,10 +166,10 @@ impl<H: Host> Stream<'_, H> {
     /// Submits a forward, or answers why not.
     fn admit(
         &mut self,
-        leader: &Leader<H>,
+        leader: &Leader,
         request @ (kind, id, _): RequestId,
         (route, generation): (Option<&ShardRoute>, Generation),
-        verify: impl FnOnce(&mut Verifier, u64) -> Verified,
+        verify: impl FnOnce(&mut Verifier, Arrival) -> Verified,
         work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
     ) {
         let cx = &mut *self.cx;
@@ -162,9 +179,14 @@ impl<H: Host> Stream<'_, H> {
         };
         let routes = &cx.routes;
         let view = route.map(|route| leader.view(cx, routes, route));
-        let (mut allowed, now_s) = (None, cx.wall_us / 1_000_000);
+        let arrival = Arrival {
+            from: self.conn.remote,
+            now: cx.now,
+            wall_s: cx.wall_us / 1_000_000,
+        };
+        let mut allowed = None;
         let admission = admit_forward(&cx.me, view, generation, load, || {
-            match verify(&mut cx.verifier, now_s).map(|it| allowed = Some(it)) {
+            match verify(&mut cx.verifier, arrival).map(|it| allowed = Some(it)) {
                 Ok(()) => CredentialVerdict::Allowed,
                 Err(verdict) => verdict,
             }
@@ -193,13 +215,11 @@ impl<H: Host> Stream<'_, H> {
         }));
     }
 
-    /// A request of a kind beyond 24, which is refused like one of `kind`.
-    pub fn handle_extension(
-        &mut self,
-        leader: &Leader<H>,
-        (kind, id): (Kind, CorrelationId),
-        extension: Result<Extension, BodyError>,
-    ) {
+    /// A request of a kind above 24.
+    pub fn handle_extension(&mut self, leader: &Leader, kind: ExtensionKind, body: bytes::Bytes) {
+        let id = correlation_of(&body).unwrap_or_default();
+        let extension = Extension::decode(kind, body);
+        let kind = kind.base();
         let detail = match extension {
             Ok(Extension::ConditionalOp(m, condition)) => {
                 self.count_request(kind);
@@ -249,7 +269,8 @@ impl<H: Host> Stream<'_, H> {
                     self.count_request(Kind::records(frame.log));
                     return self.replicate(frame);
                 }
-                None => "an answer where requests belong".to_owned(),
+                // The handshake delivers no answers.
+                None => return self.cx.metrics.internal_faults.inc(),
             },
             Err(error) => error.to_string(),
         };
@@ -468,27 +489,36 @@ fn find_stream<'r>(
 
 fn verify(
     verifier: &mut Verifier,
-    now_s: u64,
+    arrival: Arrival,
     credential: Option<&Credential>,
-    [tenant, namespace, name]: [&str; 3],
-    action: Action,
+    names @ [tenant, namespace, stream]: [&str; 3],
+    needed: Needed<'_>,
 ) -> Verified {
     let token = credential.ok_or(CredentialVerdict::Missing)?;
-    let resource = match action {
-        Action::StreamPublish => Resource::Stream {
+    let verified = verifier.verify_forward(token.as_str(), tenant, arrival.wall_s);
+    let grant = verified.map_err(|denial| {
+        let (remote, subject) = (arrival.from, None);
+        let who = Refused {
+            remote,
             tenant,
-            namespace,
-            stream: name,
-        },
-        _ => Resource::Cache {
-            tenant,
-            namespace,
-            cache: name,
-        },
+            subject,
+        };
+        let event = "the token of a forwarded request was refused";
+        verifier.refusals.log(arrival.now, event, who, denial);
+        CredentialVerdict::Invalid
+    })?;
+    let is_allowed = match needed {
+        Needed::Publish => grant.allows(
+            Action::StreamPublish,
+            &Resource::Stream {
+                tenant,
+                namespace,
+                stream,
+            },
+        ),
+        Needed::Key(action, key) => grant.allows_key(action, names, key, false),
     };
-    match verifier.verify(token.as_str(), tenant, now_s) {
-        Err(_) => Err(CredentialVerdict::Invalid),
-        Ok(grant) if grant.allows(action, &resource) => Ok(grant),
-        Ok(_) => Err(CredentialVerdict::NotAllowed),
-    }
+    is_allowed
+        .then_some(grant)
+        .ok_or(CredentialVerdict::NotAllowed)
 }

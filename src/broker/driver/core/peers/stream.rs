@@ -6,15 +6,15 @@ use super::{Connection, Load};
 use crate::driver::core::context::{peer_code, Context, Timer};
 use crate::driver::core::host::{Host, Network};
 use crate::driver::core::replication::Leader;
-use crate::driver::quic::{ConnId, ReadEnd, StreamId};
+use crate::driver::transport::{ConnId, ReadEnd, StreamId};
 use crate::ids::{CorrelationId, Offset};
 use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
 use crate::proto::convert::greeting_of;
 use crate::proto::handshake::{Incoming, ListenerAction, StreamPlace};
 use crate::proto::outcome::PeerCode;
 use crate::wire::internal::{
-    encode, on_request_event, refusal, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
-    MultiPublish, Text,
+    correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,
+    Message, MultiPublish, Text,
 };
 
 /// No DNS name is longer.
@@ -25,7 +25,7 @@ const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
-    held: Option<Inbound>,
+    held: Option<Frame<Inbound>>,
     /// The publishes of a shared frame that have not been served yet.
     pub unserved: Option<MultiPublish>,
     peer_finished: bool,
@@ -39,7 +39,7 @@ pub(super) struct StreamState {
 impl StreamState {
     pub fn new() -> Self {
         Self {
-            reader: FrameReader::with_extensions(),
+            reader: FrameReader::new(),
             held: None,
             unserved: None,
             peer_finished: false,
@@ -60,7 +60,7 @@ pub(super) struct Stream<'a, H: Host> {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn read(&mut self, leader: &Leader<H>) {
+    pub fn read(&mut self, leader: &Leader) {
         let awaits_greeting = self.state.held.is_some() && self.conn.handshake.peer().is_none();
         // Buffered frames first, or more would be read than is worked on.
         if awaits_greeting || !self.take_frames(leader) {
@@ -78,7 +78,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// True when no whole frame is left and there is room for more.
-    fn take_frames(&mut self, leader: &Leader<H>) -> bool {
+    fn take_frames(&mut self, leader: &Leader) -> bool {
         loop {
             if self.is_full() {
                 self.load.paused.insert(self.id);
@@ -90,7 +90,10 @@ impl<H: Host> Stream<'_, H> {
                 continue;
             }
             let StreamState { held, reader, .. } = self.state;
-            let Some(frame) = held.take().or_else(|| reader.next().map(on_request_event)) else {
+            let Some(frame) = held
+                .take()
+                .or_else(|| reader.next_frame().map(Frame::into_inbound))
+            else {
                 self.state.has_unread = false;
                 return true;
             };
@@ -105,10 +108,18 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// False when the stream must not be read on now.
-    fn handle_frame(&mut self, leader: &Leader<H>, frame: Inbound) -> bool {
+    fn handle_frame(&mut self, leader: &Leader, frame: Frame<Inbound>) -> bool {
         let m = &self.cx.metrics;
-        let Some(incoming) = greeting_of(&frame) else {
-            if let Inbound::Close(reason) = frame {
+        let incoming = match &frame {
+            Frame::Base(inbound) => greeting_of(inbound),
+            Frame::Extension { .. } if self.conn.handshake.is_greeted() => Some(Incoming::Request),
+            // Before the greeting it is refused, as by a broker that lacks the kind.
+            Frame::Extension { body, .. } => {
+                correlation_of(body).map(|correlation| Incoming::UnknownKind { correlation })
+            }
+        };
+        let Some(incoming) = incoming else {
+            if let Frame::Base(Inbound::Close(reason)) = frame {
                 m.frames_refused.inc(fatal_fault(reason));
                 self.conn.fault = Some(reason.name());
             }
@@ -121,13 +132,14 @@ impl<H: Host> Stream<'_, H> {
         };
         match self.conn.handshake.on_frame(place, incoming) {
             ListenerAction::Deliver => match frame {
-                Inbound::Request(message) => self.handle_request(leader, message),
-                Inbound::Refuse { answer, .. } => {
+                Frame::Extension { kind, body } => self.handle_extension(leader, kind, body),
+                Frame::Base(Inbound::Request(message)) => self.handle_request(leader, message),
+                Frame::Base(Inbound::Refuse { answer, .. }) => {
                     m.frames_refused.inc(FrameFault::PeerBody);
                     self.count_refusal(PeerCode::Malformed);
                     self.answer(&answer);
                 }
-                Inbound::StrayAnswer { .. } | Inbound::Close(_) => {}
+                Frame::Base(Inbound::StrayAnswer { .. } | Inbound::Close(_)) => {}
             },
             ListenerAction::Greet {
                 correlation,
@@ -146,12 +158,6 @@ impl<H: Host> Stream<'_, H> {
                 code,
                 detail,
             } => {
-                let peer = self.conn.handshake.peer();
-                let kind = self.state.reader.extension_family();
-                if let Some(extension) = peer.and_then(|_| self.state.reader.take_extension()) {
-                    self.handle_extension(leader, (kind, correlation), extension);
-                    return true;
-                }
                 m.frames_refused.inc(match code {
                     PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
                     _ => FrameFault::PeerBody,

@@ -16,9 +16,8 @@ use shard_executor::rt::{self, Alarm};
 use shard_executor::{Inbox, MeshPort, Signal};
 use storage_uring::Storage;
 
-use super::host::{Host, Limits, Mesh, ReportOutcome, CLIENT_ENDPOINT};
+use super::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
 use super::{Control, EventLoop, LaneMsg, Settings, Setup};
-use crate::admin::SharedState;
 use crate::catalog::engine::notice::Notice;
 use crate::catalog::Catalog;
 use crate::driver::dial_sockets::DialSockets;
@@ -26,9 +25,8 @@ use crate::driver::quic::{
     client_config, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls, SetupError, SharedKeys,
     UdpIo,
 };
-use crate::ids::{Generation, NodeId, ShardId};
 use crate::metrics::CoreMetrics;
-use crate::proto::replication::leader::MajorityAlone;
+use crate::shared::SharedState;
 use crate::tls::PeerTls;
 pub use launch::Launch;
 use network::Quic;
@@ -125,6 +123,7 @@ impl Core {
         let disk = Disk::new(storage);
         let host = System {
             inbox: parts.inbox,
+            origin: (Instant::now(), read_clock(libc::CLOCK_MONOTONIC)),
             state: Arc::clone(&setup.state),
         };
         Ok(Self {
@@ -136,6 +135,7 @@ impl Core {
 
     /// Runs until the control threads stop it.
     pub async fn run(mut self) -> CoreEnd {
+        self.inner.cx.pump.pump.client_endpoint = Some(super::host::CLIENT_ENDPOINT);
         self.inner.start();
         let mut alarm = Alarm::new();
         loop {
@@ -143,7 +143,13 @@ impl Core {
             if self.inner.is_finished() {
                 break;
             }
+            let is_contended = self.inner.cx.is_contended();
+            self.inner.cx.pump.pump.has_short_turns = is_contended;
             if is_busy {
+                if is_contended {
+                    // Where the CPU is shared, what the other tenant waits for may need it: a follower, or the disk's worker.
+                    std::thread::yield_now();
+                }
                 // Lets the storage's tasks submit and the reactor look for completions.
                 rt::yield_now().await;
                 continue;
@@ -241,17 +247,23 @@ pub fn read_clock(clock: libc::clockid_t) -> Duration {
 struct System {
     state: Arc<SharedState>,
     inbox: Inbox<Control>,
+    /// One moment, as an `Instant` and on the monotonic clock.
+    origin: (Instant, Duration),
 }
 
 impl Host for System {
     type Network = Quic;
     type Storage = Disk;
     type Mesh = MeshPort<LaneMsg>;
-    type Gate = MajorityAlone;
     const PUBLISHES_STATUS: bool = true;
 
     fn now(&self) -> Instant {
         Instant::now()
+    }
+
+    fn coarse_now(&self) -> Instant {
+        let (instant, clock) = self.origin;
+        instant + read_clock(libc::CLOCK_MONOTONIC_COARSE).saturating_sub(clock)
     }
 
     fn suspended(&self) -> Duration {
@@ -279,14 +291,6 @@ impl Host for System {
 
     fn notify(&mut self, notice: Notice) {
         self.state.notices.push(notice);
-    }
-
-    fn gate(&mut self, _: &Arc<ShardId>, _: Generation, _: &[NodeId]) -> MajorityAlone {
-        MajorityAlone
-    }
-
-    fn poll_report(&mut self) -> Option<ReportOutcome> {
-        None
     }
 
     #[inline]

@@ -1,7 +1,7 @@
-//! The bare transport under measurement: bulk, echo and handshakes over one pump, without a broker.
+//! Benchmarks of the bare transport: bulk, echo and handshakes over one pump, without a broker.
 //!
-//! The load tool runs a server and a client of this module in two processes and sets them against the
-//! same four functions over another QUIC driver. Nothing here is used by the broker.
+//! The load tool runs a server and a client of this module in two processes, and compares them with the same
+//! four functions over another QUIC driver. The broker uses nothing here.
 
 mod report;
 mod tls;
@@ -33,10 +33,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Why a probe gave no figures.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// The socket or the settings.
+    /// The socket could not be set up, or a setting is invalid.
     #[error(transparent)]
     Setup(#[from] super::SetupError),
-    /// The address or server name.
+    /// The address or server name is invalid.
     #[error("cannot dial: {0}")]
     Connect(#[from] quinn_proto::ConnectError),
     /// The connection ended.
@@ -105,9 +105,9 @@ impl End {
     }
 }
 
-/// Serves until `stop`: swallows unidirectional streams, echoes bidirectional ones. `on_end` gets a
-/// report of every connection when it ends; its CPU time is that of the whole process in its life. `spin`
-/// is given to [`Pump::spin`] before every wait.
+/// Serves until `stop`: discards the data of unidirectional streams and echoes bidirectional ones. `on_end`
+/// gets a report when a connection ends; its CPU time is that of the whole process during the connection.
+/// `spin` is given to [`Pump::spin`] before every wait.
 pub async fn serve(
     io: UdpIo,
     identity: &ProbeIdentity,
@@ -394,7 +394,7 @@ impl Client {
         })
     }
 
-    /// Lets the last close leave.
+    /// Drives the pump until the last close frame is sent, for at most a second.
     pub async fn shut_down(mut self) {
         let give_up = Instant::now() + Duration::from_secs(1);
         while !self.end.pump.is_quiet() && Instant::now() < give_up {

@@ -44,7 +44,7 @@ impl Span {
     }
 }
 
-/// What one end of a probe has seen.
+/// The measurements of one end of a probe.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeReport {
     /// Payload bytes moved.
@@ -53,11 +53,11 @@ pub struct ProbeReport {
     pub operations: u64,
     /// Length of the measured span.
     pub seconds: f64,
-    /// CPU seconds this process used in it.
+    /// CPU seconds that this process used during the span.
     pub cpu_s: f64,
     /// Latencies of the operations, sorted, in nanoseconds.
     pub latencies_ns: Vec<u64>,
-    /// The connection at its end.
+    /// The connection's final statistics.
     pub stats: ConnStats,
 }
 
@@ -83,7 +83,7 @@ pub struct Latencies {
 }
 
 impl Latencies {
-    /// Adds one.
+    /// Adds one sample.
     pub fn record(&mut self, latency: Duration) {
         let ns = latency.as_nanos() as u64;
         if self.samples_ns.len() < LATENCY_SAMPLES {
@@ -94,7 +94,7 @@ impl Latencies {
         }
     }
 
-    /// All kept, sorted.
+    /// The kept samples, sorted, in nanoseconds.
     pub fn into_sorted(mut self) -> Vec<u64> {
         self.samples_ns.sort_unstable();
         self.samples_ns

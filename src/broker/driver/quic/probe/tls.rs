@@ -55,7 +55,7 @@ pub fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, Probe
         .map_err(|e| ProbeError::Tls(e.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth();
-    // Every handshake of the handshake probe is to be a full one.
+    // The handshake probe must measure full handshakes, not resumed ones.
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config))
 }

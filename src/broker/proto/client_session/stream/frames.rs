@@ -87,7 +87,7 @@ impl StreamSession {
         }
     }
 
-    /// On a stream without a way back everything but a publish ends it.
+    /// Handles a frame on a unidirectional stream, which any request but a publish ends.
     fn on_silent_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
         match frame {
             Incoming::Publish(_) => self.take_publish(now, PublishReply::Silent),
@@ -140,7 +140,7 @@ impl StreamSession {
         verdict
     }
 
-    /// Whoever sent it learns of the refusal only where there is a way back.
+    /// Classifies a refused publish. On a unidirectional stream the client cannot be told.
     fn refused_publish(&self, reply: PublishReply) -> RefusedFrame {
         match self.direction {
             StreamDirection::Bidirectional => RefusedFrame::of(reply),
@@ -192,7 +192,7 @@ fn before_auth() -> Refusal {
 fn refused(what: RefusedFrame, refusal: &Refusal) -> Verdict {
     let code = match refusal.code {
         Some(WireCode::Known(code)) => code,
-        // This broker refuses by no code of its own.
+        // Cannot happen: this broker refuses only with known codes.
         Some(WireCode::Other(_)) | None => ErrorCode::Internal,
     };
     Verdict::Refused(what, code)

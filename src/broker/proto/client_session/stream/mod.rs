@@ -1,4 +1,4 @@
-//! One stream of a client: who it is, what it is owed, how it ends.
+//! One client stream: its authentication, its outstanding answers and how it ends.
 //!
 //! ```text
 //! Anonymous --auth ok--> Open --client finished--> Finishing --all answered--> Ended
@@ -18,6 +18,7 @@
 
 mod frames;
 mod window;
+mod withdraw;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -84,13 +85,13 @@ pub enum Verdict {
     Serve,
     /// Take note of the width it declares; nothing is answered.
     Declare,
-    /// It was refused here, and what is told of that is among the actions; to be counted.
+    /// The session refused the frame and has queued any reply; the driver only counts the refusal.
     Refused(RefusedFrame, ErrorCode),
     /// Nothing more to do with it: it came behind the end of its stream, or is no frame.
     Dropped,
 }
 
-/// What was refused before it reached anybody who would have counted it.
+/// The kind of frame that the session itself refused, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusedFrame {
     /// A publish that is answered.
@@ -154,7 +155,7 @@ pub struct StreamSession {
     limits: StreamLimits,
     state: State,
     offer: ClientOffer,
-    /// Each with its place in the window.
+    /// Unsettled publishes, each with its position in the publish window.
     owed: Slots<(PublishReply, u64)>,
     window: Option<Window>,
     serving: usize,
@@ -162,6 +163,8 @@ pub struct StreamSession {
     /// The client reads nothing more of this stream.
     client_deaf: bool,
     draining: bool,
+    /// The refusal with which the stream ends once no answer is outstanding.
+    withdrawn: Option<Box<Refusal>>,
     actions: VecDeque<StreamAction>,
 }
 
@@ -179,6 +182,7 @@ impl StreamSession {
             client_finished: false,
             client_deaf: false,
             draining: false,
+            withdrawn: None,
             actions: VecDeque::new(),
         }
     }
@@ -202,6 +206,7 @@ impl StreamSession {
     pub fn may_read(&self) -> bool {
         match self.state {
             State::Anonymous => true,
+            State::Open if self.withdrawn.is_some() => false,
             State::Open => {
                 let is_window_full = self
                     .window
@@ -227,7 +232,7 @@ impl StreamSession {
     pub fn poll_action(&mut self) -> Option<StreamAction> {
         let next = self.actions.pop_front();
         if next.is_none() && self.owed() == 0 {
-            // A client keeps dozens of idle streams; the room of a busy one is not kept for them.
+            // Free the queue's buffer, because a client keeps dozens of idle streams.
             self.actions = VecDeque::new();
         }
         next
@@ -308,7 +313,7 @@ impl StreamSession {
         is_due
     }
 
-    /// A producer's batch was not written, for a reason of its own.
+    /// Settles an idempotent producer's batch that was refused for `reason`.
     pub(crate) fn settle_refused(&mut self, id: OwedId, reason: RefusedReason) {
         let refusal = client_code::of_refused_batch(&reason);
         let needs = match reason {
@@ -339,6 +344,13 @@ impl StreamSession {
     pub fn answer(&mut self, answer: Answer) {
         if self.end_serving() {
             self.write(Reply::Answer(answer));
+            self.finish_if_done();
+        }
+    }
+
+    /// The driver has written the answer of a request itself, if [`Self::can_answer`].
+    pub(crate) fn on_answered(&mut self) {
+        if self.end_serving() {
             self.finish_if_done();
         }
     }
@@ -444,7 +456,7 @@ impl StreamSession {
         self.write_at(place, reply);
     }
 
-    /// The place of the answer to a publish that has just come.
+    /// Reserves the window position for the answer to a new publish.
     fn next_place(&mut self, reply: PublishReply) -> (PublishReply, u64) {
         let window = self
             .window
@@ -512,12 +524,14 @@ impl StreamSession {
 
     fn finish_if_done(&mut self) {
         let all_out = self.owed.is_empty() && self.serving == 0;
-        if self.state == State::Open && self.client_finished && all_out {
+        if all_out && self.withdrawn.is_some() {
+            self.end_withdrawn();
+        } else if self.state == State::Open && self.client_finished && all_out {
             self.end();
         }
     }
 
-    /// Ends the stream; answers still owed are given up.
+    /// Ends the stream and discards the outstanding answers.
     fn end(&mut self) {
         if self.state == State::Ended {
             return;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::Reply;
 
-/// Places that a quiet stream keeps room for.
+/// How many window entries an idle stream keeps allocated.
 const IDLE_PLACES: usize = 16;
 
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! What a follower's log is asked, and what it wants done.
+//! The requests that a follower's log receives, and the actions that it returns to its driver.
 
 use std::sync::Arc;
 
@@ -10,15 +10,16 @@ use crate::wire::internal::Payloads;
 /// A request as it arrived, with who sent it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FollowerRequest {
-    /// Names the request in its answer.
+    /// An id that the answer repeats.
     pub request: u64,
-    /// The name the sender greeted with, and proved if peers are authenticated.
+    /// The node id from the sender's handshake; verified if peers are authenticated.
     pub sender: Arc<str>,
-    /// Names the connection it came on; a later one has a higher number, and may be another process.
+    /// The number of the connection that carried the request. A later connection has a higher number,
+    /// and may be from another process.
     pub connection: u64,
     /// The generation the sender leads at.
     pub generation: Generation,
-    /// What it asks.
+    /// The operation.
     pub body: ReplicateBody,
 }
 
@@ -32,17 +33,17 @@ pub enum FollowerAction {
         /// Its answer.
         answer: ReplicateAnswer,
     },
-    /// Start disk work; it ends with `on_disk_done`, at once when it is refused. Work of one log becomes
-    /// durable in the order in which it was started, and is not waited for in between.
+    /// Start disk work and report its result with `on_disk_done`, at once if storage refuses it. The
+    /// work of one log is pipelined, and becomes durable in the order in which it was started.
     Disk {
-        /// Names the work; ascending.
+        /// The id of the work; ids ascend.
         ticket: u64,
         /// The work.
         work: DiskWork,
     },
-    /// Read stored records; ends with `on_read`. Only durable records are asked for.
+    /// Read stored records and pass them to `on_read`. Only durable records are requested.
     Read {
-        /// Names the read.
+        /// The id of the read.
         ticket: u64,
         /// First offset wanted.
         from: u64,
@@ -53,15 +54,15 @@ pub enum FollowerAction {
     },
     /// Call `on_state` with what storage says about the log.
     ReportState,
-    /// Something an operator may want to know; nothing is done about it.
+    /// An event to log for the operator; it needs no other action.
     Note(FollowerNote),
 }
 
 /// A change to the log on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskWork {
-    /// Persist the accepted generation. One that does not exceed the stored one only waits for what was
-    /// started before.
+    /// Persist the accepted generation. If it does not exceed the stored one, this only waits for
+    /// earlier work.
     Accept {
         /// The generation.
         generation: Generation,
@@ -73,28 +74,28 @@ pub enum DiskWork {
         /// Who leads at it.
         leader: NodeId,
     },
-    /// Append `payloads` behind the first `skip` at `first_offset`, which is the log's tail or the work
-    /// fails.
+    /// Append `payloads`, except the first `skip`, at `first_offset`. Fails unless that is the log's
+    /// tail.
     Append {
-        /// The generation they came under.
+        /// The generation of the leader that sent the records.
         generation: Generation,
-        /// Where they go.
+        /// The offset of the first appended record.
         first_offset: u64,
         /// The batch.
         payloads: Payloads,
-        /// How many of it are held already.
+        /// How many leading records of the batch the log already holds.
         skip: usize,
     },
-    /// Cut the log back to `tail`.
+    /// Truncate the log to `tail`.
     Truncate {
         /// The generation whose leader disagrees.
         generation: Generation,
         /// The new tail.
         tail: u64,
-        /// Always false: a rebuild places the log anew.
+        /// Always false: a rebuild uses [`DiskWork::Place`].
         is_rebuild: bool,
     },
-    /// Give up the records below `base`, which is at most the tail.
+    /// Trim the records below `base`, which is at most the tail.
     RaiseBase {
         /// The generation whose leader asks.
         generation: Generation,
@@ -115,22 +116,22 @@ pub enum DiskWork {
 pub enum DiskError {
     /// A bounded queue is full; nothing was written.
     Overloaded,
-    /// There is no space; nothing is left of it.
+    /// The disk is full; no part of the work remains in the log.
     Full,
     /// A record is larger than this broker's storage can hold.
     TooLarge,
-    /// The log is not where the work expected it; nothing was written.
+    /// The log's offsets are not what the work expected; nothing was written.
     Moved,
-    /// Recovery refused the log.
+    /// Recovery found the log damaged.
     Damaged,
-    /// A write or a sync failed: the log is finished until the process restarts.
+    /// A write or a sync failed: the log is unusable until the process restarts.
     Failed,
 }
 
 /// Why stored records were not read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StoredReadError {
-    /// They lie below the base by now.
+    /// The records have been trimmed meanwhile.
     Trimmed,
     /// Too many reads wait.
     Overloaded,
@@ -152,10 +153,10 @@ pub enum FollowerNote {
         generation: Generation,
         /// The new tail.
         tail: u64,
-        /// How many records went.
+        /// How many records were removed.
         records: u64,
     },
-    /// The stored bytes differ and may not be dropped.
+    /// A stored record differs from the leader's and may not be truncated.
     Conflict {
         /// The generation whose leader disagrees.
         generation: Generation,
@@ -164,7 +165,7 @@ pub enum FollowerNote {
         /// Why the difference is not repaired.
         why: Undroppable,
     },
-    /// A copy was placed where the leader's log starts.
+    /// An empty log was started at the leader's base.
     Bootstrapped {
         /// Its base.
         base: u64,
@@ -173,14 +174,14 @@ pub enum FollowerNote {
     Rebuilt {
         /// Where the new one starts.
         base: u64,
-        /// How many records went.
+        /// How many records were removed.
         records: u64,
     },
-    /// The copy is about to begin where its leader's log begins by now.
+    /// The log is about to be trimmed to the leader's new base.
     Shortened {
-        /// Its base.
+        /// The new base.
         base: u64,
-        /// How many records went.
+        /// How many records are removed.
         records: u64,
     },
     /// A sync failed: nothing more is stored until the process restarts.

@@ -1,4 +1,4 @@
-//! The checks every request passes before its kind is looked at, in their order.
+//! The checks that every replication request passes, in order, before it is handled according to its kind.
 
 use super::position::mark_at_first_contact;
 use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched};
@@ -51,13 +51,13 @@ impl FollowerLog {
         }
     }
 
-    /// Asked again after every wait, before the log is touched.
+    /// Repeats the checks that may fail after a wait. Called before the log is changed.
     pub(super) fn still_allowed(&self, request: &FollowerRequest) -> Result<(), Refusal> {
         self.authorise(request)?;
         self.usable(&request.body)
     }
 
-    /// Generation, then membership.
+    /// Checks the request's generation, then the membership of both brokers.
     fn authorise(&self, request: &FollowerRequest) -> Result<(), Refusal> {
         let accepted = match self.health {
             LogHealth::Opening => None,
@@ -75,11 +75,11 @@ impl FollowerLog {
             LogHealth::Open => Ok(()),
             LogHealth::Opening => Err((PeerCode::Unavailable, "the log is opening")),
             LogHealth::Broken if is_rebuild => Ok(()),
-            // The one answer after which a leader considers to have the copy made anew. What was stored here
-            // is not known any more to be what that leader wrote.
+            // `LogConflict` is the answer that makes a leader consider a rebuild. It is also true: the
+            // stored records are no longer known to equal the leader's.
             LogHealth::Broken => Err((
                 PeerCode::LogConflict,
-                "the copy is damaged and has to be made anew",
+                "the replica is damaged and must be rebuilt",
             )),
             LogHealth::Unusable => Err((PeerCode::StorageFailed, "the log cannot be opened")),
             LogHealth::Poisoned => Err((
@@ -98,7 +98,8 @@ impl FollowerLog {
         }
     }
 
-    /// What is known of equality with this leader, from the log or from its earlier generations.
+    /// At a leader's first request, derives the match offset from the log, or carries it over from the same
+    /// leader's earlier generation.
     fn make_contact(&mut self, request: &FollowerRequest) {
         let connection = request.connection;
         if let Some(matched) = &mut self.matched {
@@ -120,8 +121,8 @@ impl FollowerLog {
         });
     }
 
-    /// The mark of the generation before stands when the same process has led ever since the newest records
-    /// came: one leader by the views, one connection.
+    /// The previous generation's match offset, if the same process has led since the newest records arrived:
+    /// the assignments name one leader, and the connection is the same.
     fn carried_mark(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
         let was = self.matched.as_ref()?;
         let same_leader = self.leader_since <= newest.generation;
@@ -132,8 +133,8 @@ impl FollowerLog {
     }
 }
 
-/// What a broker that does not follow the shard answers; it keeps no copy to ask. `accepted` is the highest
-/// generation it has ever accepted for the shard.
+/// The answer of a broker that is not a follower of the shard, and so has no replica. `accepted` is the
+/// highest generation that it has ever accepted for the shard.
 pub fn answer_of_outsider(
     me: &NodeId,
     view: Option<&ReplicaView>,
@@ -165,7 +166,7 @@ fn authority(
         let detail = match code {
             PeerCode::FencedEpoch => "a newer generation is known here",
             PeerCode::StaleRoute => "that generation or shard is not known here",
-            _ => "not this shard's leader speaking to its follower",
+            _ => "the sender does not lead this shard, or this broker does not follow it",
         };
         (code, detail)
     })

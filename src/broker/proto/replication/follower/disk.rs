@@ -1,4 +1,4 @@
-//! Disk work in the order it was started, and the answers that rest on it.
+//! Tracks a follower's pending disk work in start order, and sends the answers that wait for it.
 
 use super::{
     DiskError, DiskWork, FollowerAction, FollowerLog, FollowerNote, LogHealth, Owed, OwedAnswer,
@@ -8,7 +8,7 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicateAnswer;
 
 impl FollowerLog {
-    /// Starts disk work and applies it to what is known of the log.
+    /// Starts disk work and applies it to the in-memory state of the log.
     pub(super) fn start(&mut self, work: DiskWork) {
         let at = &mut self.at;
         match &work {
@@ -57,14 +57,14 @@ impl FollowerLog {
         self.release();
     }
 
-    /// Everything from `ticket` on did not happen.
+    /// Handles the failure of work `ticket`, which also voids all later work.
     pub(super) fn work_failed(&mut self, ticket: u64, error: DiskError) {
         if error == DiskError::Failed && self.health != LogHealth::Poisoned {
             self.health = LogHealth::Poisoned;
             self.note(FollowerNote::Poisoned);
         }
         let is_poisoned = self.health == LogHealth::Poisoned;
-        // Work that rests on it and was not handed out is not handed out any more.
+        // Cancel the later work that the driver has not polled yet.
         let pending = &mut self.pending;
         self.outbox.retain(|action| match action {
             FollowerAction::Disk { ticket: later, .. } if *later > ticket => {
@@ -110,7 +110,8 @@ impl FollowerLog {
             OwedAnswer::Fixed(answer) => answer.code().is_none(),
         };
         if is_positive && self.at.accepted > owed.generation {
-            // A newer leader was accepted while the disk worked: the older one counts nothing more here.
+            // A newer leader was accepted during the disk work, so the older one must get no
+            // acknowledgement.
             let detail = "a newer generation is known here";
             return ReplicateAnswer::refused(PeerCode::FencedEpoch, detail);
         }

@@ -1,23 +1,25 @@
-//! One follower's copy of one log.
+//! One follower's replica of one log.
 //!
-//! A request is taken through a fixed order of checks: its own numbers, generation, membership, checksum,
-//! health of the log, the accepted generation persisted, then what its kind says. Requests of a log are
-//! decided one after the other, in the order of their arrival; their disk work is pipelined and each is
-//! answered once everything it rests on is durable, in order.
+//! Every request passes these checks in order: offset overflow, generation, membership, checksum and the log's
+//! health. Then its generation is persisted, and it is handled according to its kind. The requests of a log are
+//! decided one at a time, in arrival order. Their disk work is pipelined, and each is answered, in order, once
+//! all the work that it depends on is durable.
 //!
-//! What it does not do: read frames, know peers, or touch a disk. The bytes to compare with are asked for
-//! in bounded reads ([`FollowerAction::Read`]).
+//! This module does no I/O. It gets the stored records to compare through bounded reads
+//! ([`FollowerAction::Read`]).
 //!
-//! Invariants (by the numbers of the protocol's list):
-//! * I8, I9: the accepted generation only grows, and is on disk before any positive answer or gap at it.
-//! * I10: after an answer at a generation nothing is stored, placed or discarded for an older one.
-//! * I15: a request refused by generation, membership or checksum changes nothing.
-//! * I16: a positive answer never exceeds the match mark nor the durable tail.
+//! Invariants:
+//! * I8, I9: the accepted generation only grows, and is on disk before any positive or `LogGap` answer at that
+//!   generation.
+//! * I10: after an answer at a generation, the log is never changed for an older one.
+//! * I15: a request refused for its generation, membership or checksum changes nothing.
+//! * I16: a positive answer exceeds neither the durable tail nor the match offset, below which the log is known
+//!   to equal the leader's.
 //! * I17: records are stored at the offset the leader named, or not at all.
-//! * I19, I20: only records of an older generation are dropped, from its start on at most, and never one
-//!   that this generation's leader agreed with.
-//! * I21: a bootstrap removes nothing. A rebuild discards the log in one durable step, so that nothing of it
-//!   is compared or answered afterwards, whenever the process dies.
+//! * I19, I20: truncation removes only records of the newest older generation, and never one that matched the
+//!   current leader's log.
+//! * I21: a bootstrap removes nothing. A rebuild discards the log in one durable step, so no old record is
+//!   compared or acknowledged afterwards, even after a crash.
 
 mod action;
 mod checks;
@@ -47,22 +49,22 @@ pub use checks::answer_of_outsider;
 /// Whether the log can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LogHealth {
-    /// It is being opened or closed.
+    /// The log is being opened or closed.
     Opening,
-    /// It can.
+    /// The log is usable.
     Open,
-    /// A sync on it failed since the process started.
+    /// A sync of the log has failed since the process started.
     Poisoned,
-    /// Recovery found damage in it: nothing it says counts, and it can only be made anew.
+    /// Recovery found damage in the log. Only a rebuild makes it usable again.
     Broken,
-    /// It cannot be opened at all on this broker.
+    /// The log cannot be opened at all on this broker.
     Unusable,
 }
 
-/// How a follower's log stands; for `/status`, metrics and tests.
+/// A snapshot of a follower's log, for `/status`, metrics and tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowerState {
-    /// Whether it can be used.
+    /// Whether the log can be used.
     pub health: LogHealth,
     /// First offset held.
     pub base: u64,
@@ -72,7 +74,7 @@ pub struct FollowerState {
     pub durable_tail: u64,
     /// The highest generation accepted.
     pub accepted: Generation,
-    /// Below it the log equals the current leader's, as far as this process knows.
+    /// The match offset: below it, this process knows that the log equals the current leader's.
     pub match_mark: Option<u64>,
     /// Requests not decided yet.
     pub waiting: usize,
@@ -80,12 +82,12 @@ pub struct FollowerState {
     pub owed: usize,
 }
 
-/// What is known of equality with the leader of one generation.
+/// How far the log is known to equal that of one generation's leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Matched {
     generation: Generation,
     mark: Option<u64>,
-    /// The one connection everything of this generation came on; `None` when there were several.
+    /// The connection that carried all requests of this generation; `None` if there were several.
     connection: Option<u64>,
 }
 
@@ -98,23 +100,23 @@ struct Current {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// From the top.
+    /// The request must be decided again, starting with the checks.
     Decide,
     /// Records up to `until` must be durable before they can be read.
     AwaitDurable { from: u64, until: u64 },
-    /// A read is on its way.
+    /// A read of the stored records to compare is in flight.
     Reading { ticket: u64, next: u64, until: u64 },
-    /// Everything started must be durable before the log is changed in another way than at its end.
+    /// All pending disk work must be durable before the log is changed other than by an append.
     AwaitQuiet(Change),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// Drop from here on and store the rest of the batch.
+    /// Truncate the log to `at` and store the rest of the batch.
     Truncate { at: u64 },
-    /// Place an empty log.
+    /// Move the empty log to `base`.
     Bootstrap { base: u64 },
-    /// Discard and place.
+    /// Discard the log and start an empty one at `base`.
     Rebuild { base: u64 },
 }
 
@@ -122,9 +124,9 @@ enum Change {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Pending {
     ticket: u64,
-    /// The durable tail once it is durable.
+    /// The log's durable tail once this work has completed.
     tail_after: u64,
-    /// Until then the log on disk is another.
+    /// The work replaces the log, so until it completes storage reports the old log's offsets.
     is_placing: bool,
     is_done: bool,
 }
@@ -134,47 +136,47 @@ struct Pending {
 struct Owed {
     request: u64,
     generation: Generation,
-    /// The newest ticket it rests on; 0 is none.
+    /// The ticket of the newest disk work that the answer waits for; 0 for none.
     after: u64,
     answer: OwedAnswer,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwedAnswer {
-    /// As far as the log is matched and durable when it is sent.
+    /// Acknowledge the lower of the match offset and the durable tail, as they are when the answer is sent.
     Matched,
     Fixed(ReplicateAnswer),
 }
 
-/// The log is not as thought: started work drains, then storage is asked.
+/// Recovery from failed disk work: pending work drains, then the log's state is read from storage again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resync {
     Draining,
     Asked,
 }
 
-/// One follower's copy of one log.
+/// One follower's replica of one log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FollowerLog {
     me: NodeId,
-    /// It gives up what its leader says it has given up.
+    /// The log is compacted, so it is trimmed whenever the leader announces a new base.
     takes_base: bool,
-    /// Whoever leads next may have less of it than this leader had.
+    /// The log is a companion log, so the next leader may hold less of it than this one.
     is_companion: bool,
     view: Option<ReplicaView>,
-    /// The first generation from which on the views named today's leader without a gap.
+    /// The first generation since which every assignment seen, without a gap, named the current leader.
     leader_since: Generation,
     health: LogHealth,
-    /// The log with all started work applied; `durable_tail` alone lags behind it.
+    /// The log's state with all pending disk work applied; only `durable_tail` waits for completions.
     at: LogState,
     matched: Option<Matched>,
-    /// The newest connection on which an open leader confirmed itself, and its generation.
+    /// The generation and connection of the latest status request by which an open leader confirmed itself.
     confirmed: Option<(Generation, u64)>,
-    /// The generation whose leader disagreed with a record a majority holds.
+    /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
-    /// An operator gave up what was committed before this generation and its leader lacked.
+    /// The generation at which an operator accepted the loss of committed records that its leader lacked.
     accepted_loss: Option<Generation>,
-    /// The base that the leader of a generation has told.
+    /// A generation, and the base to which its leader has allowed retention to trim.
     released: Option<(Generation, u64)>,
     waiting: VecDeque<FollowerRequest>,
     waiting_bytes: usize,
@@ -187,7 +189,7 @@ pub struct FollowerLog {
 }
 
 impl FollowerLog {
-    /// A stream's log that is being opened: everything is refused as unavailable until `on_state`.
+    /// A follower of a stream's log. It refuses every request as unavailable until `on_state`.
     pub fn new(me: NodeId, view: Option<ReplicaView>) -> Self {
         let leader_since = view.as_ref().map_or(Generation(0), |view| view.generation);
         Self {
@@ -214,9 +216,9 @@ impl FollowerLog {
         }
     }
 
-    /// A copy of that log of a shard. One that says the same without its head is given up below the leader's
-    /// base once it is known to equal the leader's: nobody but the leader can tell what stands for the head,
-    /// and whether those who may lead next have it.
+    /// Makes this a follower of `log`. A compacted log is trimmed to the leader's base once it matches the
+    /// leader's log. Only the leader knows which records replace the trimmed ones, and whether every possible
+    /// next leader holds them.
     #[must_use]
     pub fn of_log(self, log: ReplicaLog) -> Self {
         Self {
@@ -228,7 +230,7 @@ impl FollowerLog {
 
     // -- getters --
 
-    /// How the log stands.
+    /// A snapshot of the log's offsets and queues.
     pub fn state(&self) -> FollowerState {
         FollowerState {
             health: self.health,
@@ -242,11 +244,11 @@ impl FollowerLog {
         }
     }
 
-    /// How far the log is known to equal that of the leader this broker reads in its catalog now, if it holds
-    /// a record that this leader wrote in its unbroken run; `None` when it was compared with a former one only.
+    /// The match offset with the leader that the catalog names now. `None` if the log was compared only with a
+    /// former leader's, or holds no record from the current leader's unbroken run of generations.
     ///
-    /// Without such a record whoever leads next may lack what the two of them agree in: a dead leader's suffix
-    /// carries a higher generation than records that were only inherited.
+    /// Without such a record, the next leader may lack the matched records: a dead leader's suffix has a higher
+    /// generation than records that were only inherited.
     pub fn matched_with_leader(&self) -> Option<u64> {
         let generation = self.view.as_ref()?.generation;
         let matched = self.matched.as_ref()?;
@@ -260,7 +262,7 @@ impl FollowerLog {
             .filter(|_| matched.generation == generation && is_of_its_run)
     }
 
-    /// The commit offset, as far as this replica has the records below it synced; for storage to keep.
+    /// The commit offset, capped at the durable tail, for storage to persist.
     pub(crate) fn durable_commit(&self) -> u64 {
         self.at.commit.min(self.at.durable_tail)
     }
@@ -277,14 +279,14 @@ impl FollowerLog {
         self.waiting.is_empty() && self.current.is_none() && self.owed.is_empty()
     }
 
-    /// Whether nothing at all is on its way: no request, no disk work, no action not taken yet.
+    /// Whether no request, disk work or action is pending.
     pub fn is_at_rest(&self) -> bool {
         self.is_idle() && self.pending.is_empty() && self.resync.is_none() && self.outbox.is_empty()
     }
 
     // -- inputs --
 
-    /// The shard's assignment as this broker now reads it; `None` when it reads none.
+    /// Updates the shard's assignment; `None` if the catalog has none.
     pub fn on_view(&mut self, view: Option<ReplicaView>) {
         let continues = match (&self.view, &view) {
             (Some(old), Some(new)) => {
@@ -304,7 +306,7 @@ impl FollowerLog {
         self.accepted_loss = generation;
     }
 
-    /// What storage holds: at opening, and in answer to [`FollowerAction::ReportState`].
+    /// Sets the log's state from storage: at opening, and in answer to [`FollowerAction::ReportState`].
     pub fn on_state(&mut self, state: LogState) {
         self.at = state;
         self.matched = None;
@@ -313,20 +315,21 @@ impl FollowerLog {
             self.health = LogHealth::Open;
         }
         if self.at.durable_tail < self.at.tail {
-            // Somebody else's appends are on their way; nothing is read before they are durable.
+            // Appends that this machine did not start are still in flight. `Accept` completes after them, so no
+            // record is read before it is durable.
             let generation = self.at.accepted;
             self.start(DiskWork::Accept { generation });
         }
     }
 
-    /// Recovery found damage in the log; `accepted` is what is still known of its accepted generation. Its
-    /// leader is told that the copy is no copy of its log, and may have it made anew.
+    /// Recovery found damage in the log; `accepted` is the accepted generation as far as it is still known. The
+    /// leader's requests are refused with `LogConflict`, so that it rebuilds the replica.
     pub fn on_broken(&mut self, accepted: Generation) {
         self.cannot_be_read(accepted);
         self.health = LogHealth::Broken;
     }
 
-    /// The log cannot be opened on this broker, whatever its leader asks.
+    /// The log cannot be opened on this broker, not even for a rebuild.
     pub fn on_unusable(&mut self) {
         self.cannot_be_read(Generation(0));
         self.health = LogHealth::Unusable;
@@ -346,15 +349,15 @@ impl FollowerLog {
         self.health = LogHealth::Opening;
     }
 
-    /// Where storage says that the log begins, whatever is on its way to it: until a copy placed anew is
-    /// durable that is where the old one began.
+    /// Takes the base that storage reports. It is ignored while a bootstrap or rebuild is pending, because
+    /// storage then still reports the old log's base.
     pub fn on_base_seen(&mut self, base: u64) {
         if !self.pending.iter().any(|pending| pending.is_placing) {
             self.on_base_raised(base);
         }
     }
 
-    /// Records below `base` were given up by retention or compaction.
+    /// Retention or compaction has trimmed the records below `base`.
     pub fn on_base_raised(&mut self, base: u64) {
         if base > self.at.base && base <= self.at.tail {
             self.at.base = base;
@@ -362,7 +365,7 @@ impl FollowerLog {
         }
     }
 
-    /// A request arrived. One that finds the queue full is refused at once.
+    /// Queues a request, or refuses it with `Overload` if the queue is full.
     pub fn on_request(&mut self, request: FollowerRequest) {
         let bytes = request.body.wire_bytes();
         let is_full = self.waiting.len() >= FOLLOWER_WAITING_REQUESTS
@@ -378,12 +381,13 @@ impl FollowerLog {
         self.waiting.push_back(request);
     }
 
-    /// Stored records arrived, or cannot be read. `first_offset` is the offset of the first of them.
+    /// Completes a [`FollowerAction::Read`] with the offset of the first record and the records, or with an
+    /// error.
     pub fn on_read(&mut self, ticket: u64, result: Result<(u64, &[Bytes]), StoredReadError>) {
         self.on_marked_read(ticket, result, &[]);
     }
 
-    /// [`Self::on_read`] with the records' marks, as far as they have any.
+    /// As [`Self::on_read`], with the metadata of the records that have any.
     pub(crate) fn on_marked_read(
         &mut self,
         ticket: u64,
@@ -400,14 +404,15 @@ impl FollowerLog {
                 until,
             } if asked == ticket => self.take_read(current, next..until, result, marks),
             stage => {
-                // The answer to a question that is not asked any more.
+                // The result of a read that has been abandoned.
                 current.stage = stage;
                 self.current = Some(current);
             }
         }
     }
 
-    /// Disk work ended. Work may be refused at once, before the next action is taken.
+    /// Completes a [`FollowerAction::Disk`]. The driver may report a refusal at once, before it polls the next
+    /// action.
     pub fn on_disk_done(&mut self, ticket: u64, result: Result<(), DiskError>) {
         match result {
             Ok(()) => self.work_is_durable(ticket),
@@ -454,7 +459,7 @@ impl FollowerLog {
         true
     }
 
-    /// Whether the request being decided could move.
+    /// Resumes the request being decided. Returns false if it has to keep waiting.
     fn go_on(&mut self, current: Current) -> bool {
         let is_ready = match current.stage {
             Stage::Decide => true,
@@ -471,13 +476,13 @@ impl FollowerLog {
             Stage::Decide => self.decide(request),
             Stage::AwaitDurable { from, until } => self.ask_stored(request, from..until),
             Stage::AwaitQuiet(change) => self.make_change(request, change),
-            // INV: never ready, see above.
+            // INV: `is_ready` is false for this stage.
             Stage::Reading { .. } => {}
         }
         true
     }
 
-    // -- shared by the deciding parts --
+    // -- helpers of the request handlers --
 
     fn positions(&self) -> Positions {
         Positions {

@@ -1,34 +1,33 @@
-//! Where a batch may start, what of it is compared, and what a difference allows: pure arithmetic over
-//! the positions of one follower's log.
+//! Pure functions over the offsets of a follower's log: where a batch may start, which part of it is compared,
+//! and when a differing suffix may be truncated.
 
 use std::ops::Range;
 
 use crate::ids::Generation;
 use crate::proto::replication::history::Newest;
 
-/// The positions a decision about records rests on.
+/// The offsets of a follower's log that decide how a batch is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Positions {
     /// First offset held.
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
-    /// Below it the log is known to equal the log of this generation's leader; `None` when nothing is
-    /// known.
+    /// The match offset: below it the log is known to equal the current leader's; `None` if nothing is known.
     pub match_mark: Option<u64>,
     /// The newest generation that left records.
     pub newest: Option<Newest>,
     /// One past the last record known to be held by a majority; 0 when unknown.
     pub commit: u64,
-    /// This generation's leader had the copy given up.
+    /// The current leader has ordered the replica discarded.
     pub is_given_up: bool,
 }
 
-/// What is known at the first contact with the leader of `generation`, from the log alone.
+/// The match offset at the first request from the leader of `generation`, derived from the log alone.
 ///
-/// When the newest records came under that very generation, everything was compared before they were
-/// written. A log that begins at 0 and holds nothing has nothing to compare. One that begins later and is
-/// empty has: records below its base that this leader wrote were never here, and may not be vouched for.
+/// If the newest records arrived under that generation, the log was compared before they were written, so all
+/// of it matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
+/// never have held the leader's records below that base.
 pub fn mark_at_first_contact(
     base: u64,
     tail: u64,
@@ -41,9 +40,9 @@ pub fn mark_at_first_contact(
     (newest?.generation == generation).then_some(tail)
 }
 
-/// The highest start of a batch this follower takes. A batch above it is answered with a gap, even when it
-/// starts at or below the tail: the records between came under an older generation and nobody compared
-/// them.
+/// The highest first offset of a batch that this follower accepts. A batch that starts higher is answered with
+/// `LogGap` even if it starts at or below the tail, because the records in between are of an older generation
+/// and have not been compared.
 pub fn highest_start(at: &Positions) -> u64 {
     if let Some(mark) = at.match_mark {
         return mark.max(at.base);
@@ -53,37 +52,36 @@ pub fn highest_start(at: &Positions) -> u64 {
     at.base.max(known.saturating_sub(1))
 }
 
-/// The part of the batch `[first, end)` that is held and must be compared; empty when there is none.
+/// The part of the batch `[first, end)` that the log already holds and must compare; may be empty.
 pub fn overlap(at: &Positions, first: u64, end: u64) -> Range<u64> {
     let from = first.max(at.base);
     from..end.min(at.tail).max(from)
 }
 
-/// Whether a batch `[first, end)` reaches below what this copy begins with and nothing has shown yet that its
-/// leader ever had what was given up there: the leader's log may have ended before, and what it wrote at those
-/// offsets since was never here. Such a batch proves nothing unless part of it can be compared.
+/// Whether the batch `[first, end)` starts below the log's base, overlaps no stored record, and the log is not
+/// matched up to its base. Such a batch proves no match: the leader's log may have ended below that base, and
+/// this replica never held what the leader wrote there since.
 pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
     first < at.base && at.match_mark < Some(at.base) && overlap(at, first, end).is_empty()
 }
 
-/// Why records from `at` on may not be dropped.
+/// Why a differing suffix may not be truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Undroppable {
-    /// They came under the same generation, or nobody knows under which.
+    /// The newest records are not of an older generation, or their generation is unknown.
     NotOlder,
-    /// The difference reaches further back than the newest older generation.
+    /// The difference lies before the start of the log's newest generation.
     BeforeItsStart,
-    /// This leader has agreed with that record, or written it.
+    /// The current leader has already matched or written that record.
     Agreed,
     /// A majority holds that record.
     BelowCommit,
-    /// It is the first record held of a log whose head was given up: not one record shows that this leader
-    /// had the head.
+    /// The first record of a trimmed log differs, so nothing shows that the leader had the trimmed records.
     NothingAgreed,
 }
 
-/// Whether a difference at `difference` under `generation` may be repaired by dropping everything from
-/// there on. Of a copy that was given up everything may go that this leader has not agreed with since.
+/// Whether the log may be truncated to offset `difference`, where it differs from the leader of `generation`.
+/// If `is_given_up` is set, the generation of the stored records is not checked.
 pub fn droppable(
     at: &Positions,
     generation: Generation,
@@ -109,8 +107,8 @@ pub fn droppable(
     Ok(())
 }
 
-/// Whether this copy once held records, has given up all of them, and nothing shows that this leader ever had
-/// them. There is nothing left to compare: only a new copy can be vouched for.
+/// Whether all of the log's records have been trimmed without having been matched with the current leader.
+/// Nothing is left to compare, so only a rebuild can establish a match.
 pub fn has_nothing_to_show(at: &Positions) -> bool {
     let is_empty = at.base == at.tail && at.base > 0;
     is_empty && at.newest.is_some() && at.match_mark < Some(at.base)
@@ -212,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_copy_begins_with_is_nothing_it_can_repair() {
+    fn a_conflict_at_the_first_record_of_a_trimmed_replica_is_not_repaired() {
         let inside = at(10, 20, None, newest(2, 5, 5));
         let drop = |p: &Positions, d| droppable(p, Generation(3), d);
         assert_eq!(drop(&inside, 10), Err(Undroppable::NothingAgreed));
@@ -224,17 +222,17 @@ mod tests {
             "the leader said that it begins here"
         );
         let whole = at(0, 20, None, newest(2, 0, 0));
-        assert_eq!(drop(&whole, 0), Ok(()), "nothing was given up");
-        let given_up = |mark| Positions {
+        assert_eq!(drop(&whole, 0), Ok(()), "nothing was trimmed");
+        let trimmed = |mark| Positions {
             is_given_up: true,
             ..at(10, 20, Some(mark), newest(3, 5, 5))
         };
-        assert_eq!(drop(&given_up(10), 10), Ok(()));
-        assert_eq!(drop(&given_up(4), 10), Err(Undroppable::NothingAgreed));
+        assert_eq!(drop(&trimmed(10), 10), Ok(()));
+        assert_eq!(drop(&trimmed(4), 10), Err(Undroppable::NothingAgreed));
     }
 
     #[test]
-    fn a_batch_below_a_copy_is_no_evidence_about_it() {
+    fn a_batch_below_a_replica_is_no_evidence_about_it() {
         let unknown = at(10, 20, None, newest(2, 5, 5));
         for (first, end, is_below) in [(5, 8, true), (5, 10, true), (9, 11, false), (10, 12, false)]
         {

@@ -1,4 +1,4 @@
-//! Batches of records: position, comparison, and what is stored.
+//! Handles batches of records: checks their position, compares the overlap and appends the rest.
 
 use std::ops::Range;
 
@@ -31,10 +31,11 @@ impl FollowerLog {
         }
         if has_nothing_to_show(&at) {
             if payloads.is_empty() {
-                // A leader may open on that.
+                // `LogGap`, unlike `LogConflict`, counts towards the majority that the leader needs to
+                // open.
                 return self.owe_gap(&request, at.base);
             }
-            let detail = "all this copy held was given up under an older leader";
+            let detail = "all records of this replica were trimmed under an older leader";
             return self.refuse(&request, PeerCode::LogConflict, detail);
         }
         if payloads.is_empty() {
@@ -48,8 +49,8 @@ impl FollowerLog {
         self.wait(request, Stage::AwaitDurable { from, until });
     }
 
-    /// A batch without records. It brings no evidence of its own: unless something is known already it
-    /// makes nothing count, and the leader is asked for the record below instead.
+    /// Answers an empty batch, which cannot establish a match by itself. Without a match offset, the
+    /// follower requests the preceding record so that it has one to compare.
     fn decide_probe(&mut self, request: &FollowerRequest, first: u64) {
         let is_matched = self.matched.as_ref().is_some_and(|m| m.mark.is_some());
         if is_matched {
@@ -60,7 +61,8 @@ impl FollowerLog {
             return self.owe_gap(request, first - 1);
         }
         if at.base > 0 && at.base < at.tail {
-            // What was given up below may be another leader's; the first record held shows it, or does not.
+            // The trimmed records may have been another leader's. Comparing the first stored record decides
+            // that.
             return self.owe_gap(request, at.base);
         }
         let answer = ReplicateAnswer::Ok {
@@ -69,7 +71,7 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Takes the leader's commit offset as far as this log is known to be the leader's, and answers.
+    /// Adopts the leader's commit offset, up to the match offset, and queues the acknowledgement.
     fn owe_matched(&mut self, request: &FollowerRequest) {
         let told = request.body.commit().min(self.match_mark());
         self.at.commit = self.at.commit.max(told.unwrap_or(0));
@@ -77,11 +79,11 @@ impl FollowerLog {
     }
 
     fn owe_gap(&mut self, request: &FollowerRequest, expected_offset: u64) {
-        let detail = "the batch starts past what this copy can place";
+        let detail = "the batch starts past the records that this replica has matched";
         self.refuse_at(request, (PeerCode::LogGap, detail), expected_offset);
     }
 
-    /// Asks for stored records that are durable by now.
+    /// Starts a read of the stored records to compare, which must be durable.
     pub(super) fn ask_stored(&mut self, request: FollowerRequest, wanted: Range<u64>) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -110,7 +112,7 @@ impl FollowerLog {
         let request = current.request;
         let stored = match result {
             Ok((first, stored)) if first == wanted.start && !stored.is_empty() => stored,
-            // The log was trimmed meanwhile: decided anew with what is held now.
+            // The log was trimmed during the read, so decide the request again.
             Err(StoredReadError::Trimmed) if self.at.base > wanted.start => {
                 return self.wait(request, Stage::Decide);
             }
@@ -162,7 +164,7 @@ impl FollowerLog {
         }
     }
 
-    /// Drops a dead leader's suffix and stores the rest of the batch; everything started is durable.
+    /// Truncates a dead leader's suffix and stores the rest of the batch. No disk work may be pending.
     pub(super) fn drop_suffix(&mut self, request: &FollowerRequest, at: u64) {
         let generation = request.generation;
         let records = self.at.tail - at;
@@ -179,7 +181,8 @@ impl FollowerLog {
         self.store_behind(request);
     }
 
-    /// The batch starts where it may and what is held of it is equal: stores what is not, and answers.
+    /// Appends the part of the batch beyond the tail and queues the acknowledgement. The batch's position
+    /// and overlap must have been checked.
     fn store_behind(&mut self, request: &FollowerRequest) {
         let Some((range, payloads)) = batch(request) else {
             return;
@@ -187,7 +190,7 @@ impl FollowerLog {
         let tail = self.at.tail;
         if range.end > tail {
             self.begin_if_first(request);
-            // Not more than the payloads of the batch: its start is at most the tail.
+            // The batch starts at or below the tail and ends above it, so `skip` is within the batch.
             let skip = (tail - range.start) as usize;
             self.start(DiskWork::Append {
                 generation: request.generation,
@@ -245,7 +248,8 @@ fn first_difference(
     let is_equal = |(sent, held): &(&[u8], &Bytes)| {
         let sent_mark = sent_marks.next().unwrap_or_default().0;
         let held_mark = held_marks.next().copied().unwrap_or_default();
-        // A replica that was once on an older version has records without their publisher.
+        // Records stored by an older version have no publisher, so publishers are compared only if both are
+        // known.
         let publishers = sent_mark.publisher.zip(held_mark.publisher);
         *sent == &held[..]
             && sent_mark.role == held_mark.role

@@ -1,4 +1,4 @@
-//! What a follower tells its leader of its log, and which process of that leader it follows.
+//! Answers status requests, and detects a second process that leads under the same node id.
 
 use super::{FollowerLog, FollowerRequest, OwedAnswer};
 use crate::proto::replication::types::ReplicateAnswer;
@@ -8,8 +8,8 @@ impl FollowerLog {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
             if self.match_mark() == Some(self.at.tail) {
-                // Stands for Raft's no-op entry without taking an offset: from here on this log
-                // outranks every suffix of an older leader.
+                // The history entry serves as Raft's no-op entry without using an offset: from now
+                // on this log outranks every suffix of an older leader.
                 self.begin_if_first(request);
             }
         }
@@ -17,8 +17,9 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Whether the sender's name was confirmed on a later connection. A leader dials again only
-    /// once it has left its connection, so whoever reads the refusal is a second process.
+    /// Whether the leader of this generation has confirmed itself on a later connection than the
+    /// request's. A leader redials only after abandoning its connection, so only a second process
+    /// can read the refusal.
     pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
         self.confirmed.is_some_and(|(generation, connection)| {
             generation == request.generation && request.connection < connection

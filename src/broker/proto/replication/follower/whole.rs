@@ -1,4 +1,4 @@
-//! Requests about a whole copy: placing an empty one, trimming one, discarding one.
+//! Handles the requests that move a log's base: bootstrap, trim and rebuild.
 
 use super::{
     Change, DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, OwedAnswer,
@@ -13,7 +13,7 @@ impl FollowerLog {
         if self.at.base == self.at.tail {
             // An empty log has nothing to keep.
             if is_there && self.at.history.is_empty() {
-                // The leader has nothing below, either.
+                // The leader has no records below `base` either, so the logs match.
                 self.match_from(&request, base);
                 return self.owe_ok(&request, base);
             }
@@ -24,18 +24,18 @@ impl FollowerLog {
             let known = mark.map_or(base, |mark| mark.min(self.at.durable_tail));
             return self.owe_ok(&request, known.max(base));
         }
-        let detail = "this copy holds records that start elsewhere";
+        let detail = "this replica holds records that start at another offset";
         self.refuse(&request, PeerCode::LogConflict, detail);
     }
 
-    /// The leader has nothing below `base` any more.
+    /// Handles the notice that the leader has trimmed its log to `base`.
     ///
-    /// A compacted log that is matched that far follows; the leader says so only once the records
-    /// that replace the head are here. A main log that is not matched that far drops the head that
-    /// nobody can compare now and keeps the rest, where a rebuild would discard committed records.
+    /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once the
+    /// replacing records are here. A main log that does not match that far drops its prefix, which can no
+    /// longer be compared, and keeps the rest. A rebuild would discard committed records.
     ///
-    /// A stream keeps what is matched or committed until its own retention lets it go too, so a leader that
-    /// has trimmed too much takes nothing from it.
+    /// A stream keeps matched or committed records until its own retention also releases them, so a leader
+    /// that trims too much cannot make it lose any.
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
         let is_matched = self.match_mark() >= Some(base);
         let is_held = self.at.base < base && base <= self.at.durable_tail;
@@ -72,7 +72,7 @@ impl FollowerLog {
         self.wait(request, Stage::AwaitQuiet(Change::Rebuild { base }));
     }
 
-    /// Nothing started is left: changes the log, if the sender may still ask for it.
+    /// Applies `change` once no disk work is pending, if the sender is still the authorised leader.
     pub(super) fn make_change(&mut self, request: FollowerRequest, change: Change) {
         if let Err((code, detail)) = self.still_allowed(&request) {
             return self.refuse(&request, code, detail);
@@ -96,10 +96,11 @@ impl FollowerLog {
         self.start(DiskWork::Place { generation, base });
         self.released = None;
         if self.health == LogHealth::Broken {
-            // What recovery refused takes no event before it is placed anew.
+            // Storage accepts no other work for a damaged log before `Place`, so the generation is
+            // persisted only now.
             self.health = LogHealth::Open;
             if generation == self.at.accepted {
-                // That may be known only from the shard's other logs.
+                // The accepted generation may have been known only from the shard's other logs.
                 self.start(DiskWork::Accept { generation });
             }
             self.accept(request);

@@ -1,4 +1,4 @@
-//! What a follower's answer does to its cursor: the table of answers, one row a function.
+//! Applies a follower's answer to its cursor, with one function for each kind of answer.
 
 use super::cursor::{AskId, Cursor, Halt, LogView, Pause, PauseCause, Sent};
 use super::halt::HaltReason;
@@ -8,54 +8,54 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::{ReplicaStatus, DUPLICATE_LEADER};
 use crate::proto::MonoTime;
 
-/// What a request came to.
+/// The outcome of a request to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Answered {
     /// The follower's durable offset.
     Ok { durable: u64 },
     Refused {
         code: PeerCode,
-        /// Binding with `LogGap`.
+        /// With `LogGap`, the offset to resend from; otherwise a hint.
         expected: u64,
     },
-    /// Not a byte of it left.
+    /// No byte of the request was sent.
     NotSent,
-    /// Sent, and no answer is coming; it may have been taken.
+    /// The request was sent and no answer will come; the follower may have applied it.
     Unknown,
-    /// What the follower holds.
+    /// The follower's answer to a status request.
     Status(ReplicaStatus),
 }
 
-/// What the shard has to know of an answer.
+/// The effects of an answer that concern the whole shard, not just one cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct News {
+pub(super) struct Effects {
     /// The follower refuses older leaders from now on.
     pub is_fencing: bool,
     pub moved: bool,
     /// A newer generation exists.
     pub superseded: bool,
-    /// Another process leads under this broker's name.
+    /// Another process leads under this broker's node id.
     pub duplicate: bool,
-    /// The follower holds records up to here that this leader cannot have given it.
+    /// The follower's tail, if it holds records that this leader cannot have sent it.
     pub ahead: Option<u64>,
     pub halted: Option<HaltReason>,
     pub paused: Option<PauseCause>,
-    pub rebuild: Option<RebuildNews>,
+    pub rebuild: Option<RebuildStep>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RebuildNews {
-    /// The follower has discarded its copy.
+pub(super) enum RebuildStep {
+    /// The follower has discarded its replica.
     Started,
     Refused,
-    /// The new copy is level.
+    /// The rebuilt replica has caught up.
     Completed,
-    /// The follower went away while its copy was being made; the slot is free for another.
+    /// The follower became unreachable during its rebuild, which frees the rebuild slot.
     Interrupted,
 }
 
-/// What an answer is held against.
-pub(super) struct Setting<'a> {
+/// The leader's state that is needed to interpret an answer.
+pub(super) struct Context<'a> {
     pub log: &'a LogView,
     pub generation: Generation,
     pub limits: &'a ShipLimits,
@@ -64,60 +64,65 @@ pub(super) struct Setting<'a> {
 }
 
 impl Cursor {
-    /// Takes the answer to one request.
-    pub(super) fn on_answer(&mut self, id: AskId, answer: Answered, at: &mut Setting<'_>) -> News {
-        let mut news = News::default();
+    /// Applies the answer to request `id`. Only fencing is honoured for a request that is no longer in the
+    /// window.
+    pub(super) fn on_answer(
+        &mut self,
+        id: AskId,
+        answer: Answered,
+        at: &mut Context<'_>,
+    ) -> Effects {
+        let mut effects = Effects::default();
         if let Answered::Refused {
             code: PeerCode::FencedEpoch,
             expected,
         } = answer
         {
             if expected == DUPLICATE_LEADER {
-                news.duplicate = true;
-                return news;
+                effects.duplicate = true;
+                return effects;
             }
-            // Honoured whatever it answers: nothing makes a newer generation go away.
-            news.superseded = true;
-            self.halt_for(HaltReason::Fenced, at, &mut news);
-            return news;
+            // This applies even to an abandoned request, because a newer generation never goes away.
+            effects.superseded = true;
+            self.halt_for(HaltReason::Fenced, at, &mut effects);
+            return effects;
         }
         let place = self.window.iter().position(|(sent, _)| *sent == id);
         let Some((_, sent)) = place.and_then(|place| self.window.remove(place)) else {
-            return news;
+            return effects;
         };
         if let Sent::Records { bytes, .. } = sent {
             self.window_bytes -= bytes;
         }
         if let Sent::Base { base } = sent {
             if self.base_is_refused(base, answer) {
-                return news;
+                return effects;
             }
         }
-        if self.on_exchange((id, sent), answer, (at.log, at.generation), &mut news) {
-            return news;
+        if self.on_exchange((id, sent), answer, (at.log, at.generation), &mut effects) {
+            return effects;
         }
         match answer {
-            // Not about this leader's records: no vote.
-            Answered::Ok { durable } if durable > self.shipped => news.ahead = Some(durable),
-            Answered::Ok { durable } => self.on_ok(sent, durable, at, &mut news),
+            // The follower acknowledges records that this leader never sent, so the answer is not counted.
+            Answered::Ok { durable } if durable > self.shipped => effects.ahead = Some(durable),
+            Answered::Ok { durable } => self.on_ok(sent, durable, at, &mut effects),
             Answered::Refused { code, expected } => {
-                // The window first: it still knows the lowest place.
+                // Put the request back first, so that `discard` rewinds to its offset too.
                 self.window.push_front((id, sent));
                 self.discard();
-                self.on_refused(sent, code, expected, at, &mut news);
+                self.on_refused(sent, code, expected, at, &mut effects);
             }
             Answered::NotSent | Answered::Unknown | Answered::Status(_) => {
                 self.window.push_front((id, sent));
                 self.discard();
-                self.on_lost(sent, at, &mut news);
+                self.on_lost(sent, at, &mut effects);
             }
         }
-        news
+        effects
     }
 
-    /// Whether a follower that was told where the log begins refuses that, which is no fault. One that holds
-    /// records from elsewhere says so and changes nothing at that; some do not know the message. Any other is
-    /// told again, unless it has heard it.
+    /// Whether the follower harmlessly refused a notice of the leader's base: its log starts elsewhere, or it
+    /// does not know the message. If the notice was lost or failed for another reason, it is sent again.
     fn base_is_refused(&mut self, base: u64, answer: Answered) -> bool {
         let is_refused = match answer {
             Answered::Refused { code, .. } => matches!(
@@ -135,18 +140,18 @@ impl Cursor {
         is_refused
     }
 
-    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Setting<'_>, news: &mut News) {
+    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Context<'_>, effects: &mut Effects) {
         self.is_started = true;
         self.is_known_to_take_it = true;
         self.forget_faults();
-        news.is_fencing = true;
+        effects.is_fencing = true;
         self.exchange.on_progress(durable, at.now);
         let before = self.position;
         match sent {
             Sent::Probe { at: probed } => {
                 self.next = durable;
                 self.position = before.max(Some(durable));
-                // Asked at the base itself, it has said that it ends below.
+                // The probe was at the leader's base and the follower ends below it, so it needs a bootstrap.
                 self.must_offer |= probed == at.log.base && durable < probed;
             }
             Sent::Records { end, .. } => {
@@ -156,10 +161,10 @@ impl Cursor {
                 } else if self.window.is_empty() && self.fetching.is_none() {
                     self.next = durable;
                     let wait = self.stale.next(at.limits.stale_base, at.limits.stale_max);
-                    self.pause_for(PauseCause::Behind, wait, at.now, news);
+                    self.pause_for(PauseCause::Behind, wait, at.now, effects);
                 }
             }
-            // It begins there by now; how far it is, others say.
+            // These answers do not update the follower's position.
             Sent::Base { .. } | Sent::Status { .. } => {}
             Sent::Bootstrap | Sent::Trim => {
                 self.must_offer = false;
@@ -171,20 +176,20 @@ impl Cursor {
                 self.exchange.on_rebuilt(durable);
                 self.must_offer = false;
                 self.next = durable;
-                // What it had answered before, it has thrown away.
+                // The follower has discarded everything that it acknowledged before.
                 self.position = Some(durable);
-                news.rebuild = Some(RebuildNews::Started);
+                effects.rebuild = Some(RebuildStep::Started);
             }
         }
-        news.moved = self.position != before;
-        self.finish_rebuild_when_level(at.log, news);
+        effects.moved = self.position != before;
+        self.finish_rebuild_when_caught_up(at.log, effects);
     }
 
-    pub(super) fn finish_rebuild_when_level(&mut self, log: &LogView, news: &mut News) {
-        let is_level = self.position.is_some_and(|position| position >= log.synced);
-        if self.holds_slot && self.halt.is_none() && is_level && news.rebuild.is_none() {
+    pub(super) fn finish_rebuild_when_caught_up(&mut self, log: &LogView, effects: &mut Effects) {
+        let is_caught_up = self.position.is_some_and(|position| position >= log.synced);
+        if self.holds_slot && self.halt.is_none() && is_caught_up && effects.rebuild.is_none() {
             self.refused_rebuilds.reset();
-            news.rebuild = Some(RebuildNews::Completed);
+            effects.rebuild = Some(RebuildStep::Completed);
         }
     }
 
@@ -193,14 +198,14 @@ impl Cursor {
         sent: Sent,
         code: PeerCode,
         expected: u64,
-        at: &mut Setting<'_>,
-        news: &mut News,
+        at: &mut Context<'_>,
+        effects: &mut Effects,
     ) {
         if sent == Sent::Rebuild {
-            return self.on_rebuild_refused(code, at, news);
+            return self.on_rebuild_refused(code, at, effects);
         }
         match code {
-            PeerCode::LogGap => self.on_gap(sent, expected, at, news),
+            PeerCode::LogGap => self.on_gap(sent, expected, at, effects),
             PeerCode::LogConflict => {
                 let reason = match sent {
                     Sent::Bootstrap | Sent::Trim => HaltReason::NeedsBootstrap,
@@ -210,7 +215,7 @@ impl Cursor {
                     | Sent::Status { .. }
                     | Sent::Rebuild => HaltReason::Diverged,
                 };
-                self.halt_for(reason, at, news);
+                self.halt_for(reason, at, effects);
                 if let Some(halt) = &mut self.halt {
                     halt.differs_at = expected;
                 }
@@ -220,46 +225,52 @@ impl Cursor {
                     true => self.stale.next(at.limits.probe_base, at.limits.probe_max),
                     false => self.stale.next(at.limits.stale_base, at.limits.stale_max),
                 };
-                self.pause_for(PauseCause::StaleRoute, wait, at.now, news);
+                self.pause_for(PauseCause::StaleRoute, wait, at.now, effects);
             }
-            PeerCode::Unavailable => self.pause_passing(PauseCause::Unavailable, at, news),
-            PeerCode::Overload => self.pause_passing(PauseCause::Overload, at, news),
-            PeerCode::Unauthorized => self.halt_for(HaltReason::Unauthorized, at, news),
-            PeerCode::Malformed => self.on_damaged(sent, at, news),
+            PeerCode::Unavailable => self.pause_passing(PauseCause::Unavailable, at, effects),
+            PeerCode::Overload => self.pause_passing(PauseCause::Overload, at, effects),
+            PeerCode::Unauthorized => self.halt_for(HaltReason::Unauthorized, at, effects),
+            PeerCode::Malformed => self.on_damaged(sent, at, effects),
             PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => {
-                self.halt_for(HaltReason::Unsupported, at, news);
+                self.halt_for(HaltReason::Unsupported, at, effects);
             }
             PeerCode::StorageFailed => {
-                // A full disk may have space again at any moment. It is reported once.
-                self.pause_for(PauseCause::StorageFailed, at.limits.probe_max, at.now, news);
+                // A full disk may have space again at any moment, so keep retrying. The failure is reported once.
+                self.pause_for(
+                    PauseCause::StorageFailed,
+                    at.limits.probe_max,
+                    at.now,
+                    effects,
+                );
                 if !std::mem::replace(&mut self.storage_failed, true) {
-                    news.halted = Some(HaltReason::Storage);
+                    effects.halted = Some(HaltReason::Storage);
                 }
             }
             PeerCode::FencedEpoch => {}
         }
     }
 
-    fn on_gap(&mut self, sent: Sent, expected: u64, at: &mut Setting<'_>, news: &mut News) {
+    fn on_gap(&mut self, sent: Sent, expected: u64, at: &mut Context<'_>, effects: &mut Effects) {
         self.is_known_to_take_it = true;
         self.is_started = true;
-        news.is_fencing = true;
+        effects.is_fencing = true;
         self.damaged = 0;
-        // It does not hold what it is asking for, whatever it said before.
+        // The follower lacks the records from `expected` on, whatever it acknowledged before.
         if self.position.is_some_and(|position| position > expected) {
             self.position = Some(expected);
-            news.moved = true;
+            effects.moved = true;
         }
-        // Nothing it holds was compared with this log, and its head was somebody else's, or was given up for
-        // records that this log lacks. Shipping on from where it asks would leave a hole that nobody can see.
+        // None of the follower's records was compared with this log, and it starts above what this log is known
+        // to cover: its trimmed prefix may be another leader's. Shipping from `expected` could leave an
+        // undetectable hole.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
-        // An empty stream has nothing by which to compare it, and loses nothing by beginning where this log does.
+        // An empty stream replica has no record to compare, and loses nothing by restarting at the leader's base.
         let is_empty_ahead = (self.exchange.status()).is_some_and(|it| {
             (it.base, it.tail) == (expected, expected) && it.generation != Some(at.generation)
         }) && expected > at.log.base;
         let is_anothers =
             is_anothers || (is_empty_ahead && self.position.is_none() && at.log.restated.is_none());
-        // It asks for a record to compare, and there is none: it is told where the log begins.
+        // The follower wants a record to compare and the leader has none there, so it gets a bootstrap.
         let has_nothing = match sent {
             Sent::Probe { at: probed } => probed == expected && expected >= at.log.synced,
             Sent::Records { .. }
@@ -280,13 +291,13 @@ impl Cursor {
         }
         if self.gaps >= at.limits.patience {
             self.gaps = 0;
-            self.pause_passing(PauseCause::GapLoop, at, news);
+            self.pause_passing(PauseCause::GapLoop, at, effects);
         }
     }
 
-    fn on_damaged(&mut self, sent: Sent, at: &mut Setting<'_>, news: &mut News) {
+    fn on_damaged(&mut self, sent: Sent, at: &mut Context<'_>, effects: &mut Effects) {
         if matches!(sent, Sent::Probe { .. }) && !self.probe_refused {
-            // Some followers do not take a batch without records; one with records says the same.
+            // Some followers reject an empty batch. A batch with records serves as the probe instead.
             self.probe_refused = true;
             return;
         }
@@ -296,50 +307,50 @@ impl Cursor {
         }
         self.damaged = 0;
         if self.is_known_to_take_it {
-            self.halt_for(HaltReason::Malformed, at, news);
+            self.halt_for(HaltReason::Malformed, at, effects);
         } else {
-            // Older peers say so of a kind they do not know.
-            self.halt_for(HaltReason::Unsupported, at, news);
+            // Older peers answer `Malformed` to a message kind that they do not know.
+            self.halt_for(HaltReason::Unsupported, at, effects);
         }
     }
 
-    fn on_lost(&mut self, sent: Sent, at: &mut Setting<'_>, news: &mut News) {
+    fn on_lost(&mut self, sent: Sent, at: &mut Context<'_>, effects: &mut Effects) {
         if sent == Sent::Rebuild {
-            return self.put_off_rebuild(at, news);
+            return self.put_off_rebuild(at, effects);
         }
-        self.pause_passing(PauseCause::Unreachable, at, news);
+        self.pause_passing(PauseCause::Unreachable, at, effects);
         if self.holds_slot {
-            news.rebuild = Some(RebuildNews::Interrupted);
+            effects.rebuild = Some(RebuildStep::Interrupted);
         }
     }
 
-    fn on_rebuild_refused(&mut self, code: PeerCode, at: &mut Setting<'_>, news: &mut News) {
+    fn on_rebuild_refused(&mut self, code: PeerCode, at: &mut Context<'_>, effects: &mut Effects) {
         let is_shippable =
             self.position >= Some(at.log.base) && self.halted() == Some(HaltReason::NeedsBootstrap);
         let start = self.exchange.status().map_or(0, |it| it.base);
         match code {
-            // A follower that only begins too late is better than none.
+            // The follower refused, and its only fault is that its log starts too late: keep shipping to it.
             PeerCode::LogConflict if is_shippable && start > at.log.base => {
                 (self.halt, self.exchange.allowed_start) = (None, start);
                 self.start_over();
-                news.rebuild = Some(RebuildNews::Refused);
+                effects.rebuild = Some(RebuildStep::Refused);
             }
             PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => {
-                // It cannot be told to; the halt stays for an operator.
+                // The follower does not support rebuilds, so it stays halted until an operator acts.
                 if let Some(halt) = &mut self.halt {
                     halt.is_asked = false;
                     halt.rebuild_at = MonoTime::from_micros(u64::MAX);
                 }
-                news.rebuild = Some(RebuildNews::Refused);
+                effects.rebuild = Some(RebuildStep::Refused);
             }
             PeerCode::Unauthorized => {
-                news.rebuild = Some(RebuildNews::Refused);
-                self.halt_for(HaltReason::Unauthorized, at, news);
+                effects.rebuild = Some(RebuildStep::Refused);
+                self.halt_for(HaltReason::Unauthorized, at, effects);
             }
             PeerCode::StorageFailed => {
-                // Its disk may have space again at any moment: the wait does not grow.
+                // The follower's disk may have space again at any moment, so the retry delay does not grow.
                 self.refused_rebuilds.reset();
-                self.put_off_rebuild(at, news);
+                self.put_off_rebuild(at, effects);
             }
             PeerCode::StaleRoute
             | PeerCode::Unavailable
@@ -347,11 +358,11 @@ impl Cursor {
             | PeerCode::Malformed
             | PeerCode::LogGap
             | PeerCode::LogConflict
-            | PeerCode::FencedEpoch => self.put_off_rebuild(at, news),
+            | PeerCode::FencedEpoch => self.put_off_rebuild(at, effects),
         }
     }
 
-    fn put_off_rebuild(&mut self, at: &mut Setting<'_>, news: &mut News) {
+    fn put_off_rebuild(&mut self, at: &mut Context<'_>, effects: &mut Effects) {
         let wait = self
             .refused_rebuilds
             .next(at.limits.failed_base, at.limits.failed_max);
@@ -359,18 +370,23 @@ impl Cursor {
             halt.is_asked = false;
             halt.rebuild_at = at.now + wait;
         }
-        news.rebuild = Some(RebuildNews::Refused);
+        effects.rebuild = Some(RebuildStep::Refused);
     }
 
-    pub(super) fn halt_for(&mut self, reason: HaltReason, at: &mut Setting<'_>, news: &mut News) {
+    pub(super) fn halt_for(
+        &mut self,
+        reason: HaltReason,
+        at: &mut Context<'_>,
+        effects: &mut Effects,
+    ) {
         self.discard();
         self.pause = None;
         self.must_offer = false;
-        news.moved |= self.position.is_some();
-        news.halted = Some(reason);
-        if self.holds_slot && news.rebuild.is_none() {
-            // A copy that diverges again while it is made: the next attempt is a new one.
-            news.rebuild = Some(RebuildNews::Refused);
+        effects.moved |= self.position.is_some();
+        effects.halted = Some(reason);
+        if self.holds_slot && effects.rebuild.is_none() {
+            // The replica was halted again during its rebuild: this attempt ends and frees its slot.
+            effects.rebuild = Some(RebuildStep::Refused);
         }
         let wait = match self.holds_slot {
             true => self
@@ -386,7 +402,7 @@ impl Cursor {
         });
     }
 
-    fn pause_passing(&mut self, cause: PauseCause, at: &mut Setting<'_>, news: &mut News) {
+    fn pause_passing(&mut self, cause: PauseCause, at: &mut Context<'_>, effects: &mut Effects) {
         let limits = at.limits;
         let wait = match at.log.is_probing {
             true => self.passing.next(limits.probe_base, limits.probe_max),
@@ -394,7 +410,7 @@ impl Cursor {
                 .passing
                 .next_jittered(limits.passing_base, limits.passing_max, at.random),
         };
-        self.pause_for(cause, wait, at.now, news);
+        self.pause_for(cause, wait, at.now, effects);
     }
 
     fn pause_for(
@@ -402,13 +418,13 @@ impl Cursor {
         cause: PauseCause,
         wait: std::time::Duration,
         now: MonoTime,
-        news: &mut News,
+        effects: &mut Effects,
     ) {
         self.pause = Some(Pause {
             until: now + wait,
             cause,
         });
-        news.paused = Some(cause);
+        effects.paused = Some(cause);
     }
 
     pub(super) fn forget_faults(&mut self) {

@@ -1,13 +1,12 @@
-//! One follower's place in one log: what it is asked next.
+//! The leader's view of one follower's progress in one log, and the request to send next.
 //!
-//! What an answer does to it is in [`answers`](super::answers).
+//! Answers are applied in [`answers`](super::answers).
 //!
-//! A cursor starts with a batch without records at the place where the leader's own generation
-//! begins, less one: the answer says how far the follower is matched, so that a follower that is
-//! level costs one small exchange whatever the log's length, and one that is not is compared from
-//! the boundary on. Then batches follow each other on one ordered stream, several at a time.
-//! Anything but `ReplicateOk` throws the whole window away, and what was in it is asked again:
-//! positions resolve what had arrived after all.
+//! A cursor starts with a probe: an empty batch at the offset just before the leader's generation begins. The
+//! answer says how far the follower's log matches. So a caught-up follower costs one small exchange however long
+//! the log is, and any other is compared from the generation boundary on. Then batches are pipelined on one ordered
+//! stream. A refusal or a lost answer discards the window of requests in flight, and their records are sent again;
+//! the follower skips those it already has.
 
 use std::collections::VecDeque;
 
@@ -18,65 +17,66 @@ use super::status::Exchange;
 use crate::ids::Offset;
 use crate::proto::MonoTime;
 
-/// Names one request of one cursor; grows with each.
+/// The id of a request to a follower. Ids ascend within one cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct AskId(pub u64);
 
-/// What a follower is asked.
+/// A request to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Ask {
-    /// A batch without records, at this offset.
+    /// An empty batch at this offset, which finds out how far the follower's log matches.
     Probe { at: Offset },
-    /// Read records from here on, report them with `on_fetched`, and send them.
+    /// Read records starting at `from`, report them with `on_fetched`, and send them.
     Fetch {
         from: Offset,
         max_bytes: u32,
         max_records: u32,
     },
-    /// Where the leader's log begins: one that holds nothing places its copy there.
+    /// Announces the leader's base. A follower with an empty log starts its log there.
     Bootstrap { base: Offset },
-    /// Discard the copy and begin here.
+    /// The follower discards its log and starts an empty one at `base`.
     Rebuild { base: Offset },
-    /// What it holds; see [`ReplicateBody::Status`](crate::proto::replication::ReplicateBody::Status).
+    /// Requests the follower's status; see
+    /// [`ReplicateBody::Status`](crate::proto::replication::ReplicateBody::Status).
     Status { confirm: bool },
-    /// Trim the log to where the leader's begins.
+    /// The follower trims its log to the leader's base.
     Trim { base: Offset },
 }
 
-/// A request to carry out.
+/// A request for the driver to carry out, with its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Asked {
     pub id: AskId,
     pub ask: Ask,
 }
 
-/// What a fetch came to.
+/// The result of reading the leader's log for an [`Ask::Fetch`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fetched {
-    /// Records from the asked offset to `end`, at least one.
+    /// At least one record, from the requested offset up to `end`.
     Records { end: Offset, bytes: u64 },
-    /// The offset is below what the leader keeps.
+    /// The requested offset is below the leader's base.
     Trimmed,
     /// The leader's own log cannot be read now.
     Failed,
 }
 
-/// The leader's log as a cursor has to know it.
+/// The offsets of the leader's log that a cursor needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogView {
     pub base: u64,
     /// One past the last synced record; nothing above it is shipped.
     pub synced: u64,
-    /// On the main log of a `Quorum` shard: one past what is known committed. A copy may not be
-    /// placed above it: its answer would move the mark over records nobody holds.
+    /// The known commit offset, on the main log of a `Quorum` shard only. A replica must not be started above it:
+    /// its answer would advance the commit offset over records that it does not hold.
     pub committed: Option<u64>,
-    /// Where a copy may begin at most of which nothing was compared with this log. What stands for the head
-    /// of one that begins higher, this log may never have had.
+    /// The highest base accepted of a follower whose records have not been compared with this log. One that starts
+    /// higher may have trimmed records that this log never had.
     pub heads_end: u64,
-    /// The shard is not open yet: failed probes are repeated at their own pace.
+    /// The shard is not open yet, so failed requests are retried on the probe schedule.
     pub is_probing: bool,
-    /// Where a follower must have come to before it is told of the base, of a log whose base followers
-    /// take over: everything that says what the records below it said.
+    /// For a compacted log, the offset that a follower must reach before it is told the base. The records below
+    /// this offset preserve the state of those that compaction trimmed.
     pub restated: Option<u64>,
 }
 
@@ -87,22 +87,22 @@ impl LogView {
     }
 }
 
-/// Why a cursor waits.
+/// Why shipping to a follower is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PauseCause {
     /// The follower has not seen this generation yet.
     StaleRoute,
     Unavailable,
     Overload,
-    /// Nothing was sent, or no answer came.
+    /// The request could not be sent, or no answer came.
     Unreachable,
-    /// Its disk failed; it is asked again now and then.
+    /// The follower's disk is full or has failed; it is retried periodically.
     StorageFailed,
-    /// It asks for the same place again and again.
+    /// The follower keeps answering `LogGap` without progress.
     GapLoop,
-    /// It finds every copy of a batch damaged.
+    /// The follower finds every resend of a batch damaged.
     Damaged,
-    /// It answers less than it was sent.
+    /// The follower acknowledged less than it was sent.
     Behind,
     /// The leader's own log could not be read.
     OwnRead,
@@ -117,15 +117,15 @@ pub(super) struct Pause {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Halt {
     pub reason: HaltReason,
-    /// When a rebuild may be asked for.
+    /// The earliest time at which a rebuild may be requested.
     pub rebuild_at: MonoTime,
-    /// One is on its way.
+    /// A rebuild request is in flight.
     pub is_asked: bool,
-    /// The offset of the record that differs, as far as the follower said.
+    /// The offset of the first differing record, if the follower named one.
     pub differs_at: u64,
 }
 
-/// What is on its way.
+/// A request in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
     Probe {
@@ -137,7 +137,8 @@ pub(super) enum Sent {
         bytes: u64,
     },
     Bootstrap,
-    /// Where the log begins by now, to a follower that holds more; nothing depends on its answer.
+    /// A notice of the leader's new base, to a follower that has the records from there on. Shipping does not
+    /// depend on its answer.
     Base {
         base: u64,
     },
@@ -145,39 +146,40 @@ pub(super) enum Sent {
     Status {
         confirm: bool,
     },
-    /// In place of a bootstrap, to a follower that may hold the base.
+    /// Sent instead of a bootstrap, to a follower that may hold the record at the leader's base.
     Trim,
 }
 
-/// Where a cursor stands, for listings and tests.
+/// A cursor's state, for status reports and tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CursorPhase {
-    /// No answer at this generation yet.
+    /// The follower has not answered at this generation yet.
     Start,
     Shipping,
     Paused(PauseCause),
-    /// The follower has to be told where the leader's log begins.
+    /// The follower must be bootstrapped or trimmed to the leader's base.
     Offering,
     Halted(HaltReason),
-    /// A new copy is on its way.
+    /// The follower has discarded its log and is being refilled.
     Rebuilding,
 }
 
-/// One follower's place in one log, at one generation.
+/// The leader's view of one follower's progress in one log, at one generation.
 #[derive(Debug)]
 pub struct Cursor {
-    /// Where comparison begins.
+    /// The offset at which the comparison of the two logs begins.
     start: u64,
-    /// How far this leader can have filled the follower: its tail when it began, or what it has sent since.
+    /// The highest tail that the follower can have got from this leader: the leader's tail at its start, or the end
+    /// of what it has sent since.
     pub(super) shipped: u64,
     pub(super) exchange: Exchange,
     /// The next offset to fetch; a guess until the first answer.
     pub(super) next: u64,
-    /// The highest offset answered at this generation.
+    /// The highest offset that the follower acknowledged at this generation.
     pub(super) position: Option<u64>,
-    /// The first answer that says where the follower is has come.
+    /// An answer has shown where the follower's log ends.
     pub(super) is_started: bool,
-    /// The follower does not take a batch without records.
+    /// The follower rejects empty batches, so it cannot be probed.
     pub(super) probe_refused: bool,
     pub(super) must_offer: bool,
     pub(super) window: VecDeque<(AskId, Sent)>,
@@ -187,9 +189,9 @@ pub struct Cursor {
     pub(super) pause: Option<Pause>,
     pub(super) halt: Option<Halt>,
     pub(super) holds_slot: bool,
-    /// The base it was told of at this generation.
+    /// The base that the follower was last told at this generation.
     pub(super) told_base: u64,
-    /// The follower has accepted something of this log on this connection.
+    /// The follower has understood a request for this log on the current connection.
     pub(super) is_known_to_take_it: bool,
     pub(super) gaps: u32,
     pub(super) last_gap: u64,
@@ -200,7 +202,7 @@ pub struct Cursor {
     pub(super) refused_rebuilds: Doubling,
 }
 
-/// What a cursor wants now.
+/// The request that a cursor would send next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Want {
     Nothing,
@@ -211,9 +213,9 @@ pub(super) enum Want {
         from: u64,
     },
     Bootstrap,
-    /// Tell it where the log begins by now.
+    /// Tell the follower of a compacted log the leader's new base.
     Base,
-    /// Let retention trim its stream below this offset.
+    /// Allow the follower's retention to trim the stream below `base`.
     Release {
         base: u64,
     },
@@ -224,7 +226,8 @@ pub(super) enum Want {
 }
 
 impl Cursor {
-    /// A cursor of a new generation. `start` is where comparison begins; it counts as nothing.
+    /// A cursor for a new generation. The comparison of logs begins at `start`, which does not count as
+    /// acknowledged.
     pub fn new(start: u64) -> Self {
         Self {
             start,
@@ -254,22 +257,22 @@ impl Cursor {
         }
     }
 
-    /// What counts for the mark: the position, unless the follower is halted.
+    /// The position that counts towards the commit offset; `None` if the follower is halted or has not answered.
     pub fn counted(&self) -> Option<u64> {
         self.position.filter(|_| self.halt.is_none())
     }
 
-    /// The highest offset answered at this generation, halted or not.
+    /// The highest offset that the follower acknowledged at this generation, even if it is halted.
     pub fn position(&self) -> Option<u64> {
         self.position
     }
 
-    /// Whether it is to go on from where it is, though it may have to wait.
+    /// Whether shipping is running or merely paused, as opposed to halted.
     pub(super) fn is_shipped_to(&self) -> bool {
         self.halt.is_none()
     }
 
-    /// Why nothing is shipped, when an operator has to know.
+    /// Why shipping has stopped, if the reason is one to show an operator.
     pub fn halted(&self) -> Option<HaltReason> {
         let paused = self
             .pause
@@ -278,14 +281,20 @@ impl Cursor {
         self.halt.map(|halt| halt.reason).or(paused)
     }
 
-    /// Why the copy has to be made anew, or is being made anew: until it is level it is nothing to lead with.
-    pub fn made_anew(&self) -> Option<HaltReason> {
+    /// Why the replica needs a rebuild or is being rebuilt. It must not be promoted until it has caught up.
+    pub fn rebuild_reason(&self) -> Option<HaltReason> {
         let halted = self.halt.map(|halt| halt.reason);
         let halted = halted.filter(|reason| reason.is_rebuildable());
         halted.or(self.holds_slot.then_some(HaltReason::NeedsBootstrap))
     }
 
-    /// Where the cursor stands.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `rebuild_reason`")]
+    pub fn made_anew(&self) -> Option<HaltReason> {
+        self.rebuild_reason()
+    }
+
+    /// The cursor's state.
     pub fn phase(&self) -> CursorPhase {
         if let Some(halt) = self.halt {
             return CursorPhase::Halted(halt.reason);
@@ -303,12 +312,12 @@ impl Cursor {
         }
     }
 
-    /// Requests on their way.
+    /// How many requests are in flight or being fetched.
     pub fn in_flight(&self) -> usize {
         self.window.len() + usize::from(self.fetching.is_some())
     }
 
-    /// When [`Self::on_time`] has something to do.
+    /// When a pause ends, a rebuild may be retried or the commit offset must be sent.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if let Some(halt) = self.halt {
             return (halt.reason.is_rebuildable() && !halt.is_asked).then_some(halt.rebuild_at);
@@ -318,7 +327,7 @@ impl Cursor {
             .or(self.exchange.commit_due)
     }
 
-    /// Time passed.
+    /// Ends the pause and the commit offset's linger time if they have expired by `now`.
     pub fn on_time(&mut self, now: MonoTime) {
         self.exchange.commit_due.take_if(|due| *due <= now);
         if self.pause.is_some_and(|pause| pause.until <= now) {
@@ -326,7 +335,7 @@ impl Cursor {
         }
     }
 
-    /// What it wants at `now`.
+    /// The request that is due at `now`.
     pub(super) fn want(&self, log: &LogView, limits: &ShipLimits, now: MonoTime) -> Want {
         if let Some(halt) = self.halt {
             let may = halt.reason.is_rebuildable()
@@ -335,7 +344,7 @@ impl Cursor {
                 && log.may_place();
             return if may { Want::Rebuild } else { Want::Nothing };
         }
-        // A follower that has no room for records still grants leases.
+        // A follower whose disk is full still gets status requests, because its answers grant leases.
         let may_ask = self.exchange.must_ask && self.is_paused_for_storage();
         if (self.pause.is_some_and(|pause| now < pause.until) && !may_ask)
             || self.fetching.is_some()
@@ -356,8 +365,8 @@ impl Cursor {
         }
         let is_below = self.is_started && self.next < log.base;
         if is_below && !self.must_offer && !self.probe_refused && log.restated.is_some() {
-            // It may hold more than it has said, and an offer of the base would have it give up what it cannot
-            // do without yet: it is asked how far it is.
+            // Probe first: the follower may hold more than it has acknowledged, and a bootstrap would make it trim
+            // records whose compacted replacements it does not have yet.
             return match is_alone {
                 true => Want::Probe { at: log.base },
                 false => Want::Nothing,
@@ -383,7 +392,7 @@ impl Cursor {
             return Want::Fetch { from: self.next };
         }
         match self.position {
-            // It has said where to go on, and not yet that it holds what is below.
+            // The follower has named the offset to continue from, but has not acknowledged the records below it.
             None if is_alone && self.probe_refused && log.synced > log.base => Want::Fetch {
                 from: log.synced - 1,
             },
@@ -398,14 +407,15 @@ impl Cursor {
         self.position.is_some() && self.storage_failed && self.pause.is_some_and(is_for_storage)
     }
 
-    /// Whether the follower, which holds all that stands for what was given up, is to be told.
+    /// Whether the follower is due a notice of the base: it holds the records that replace those that compaction
+    /// trimmed.
     fn is_owed_the_base(&self, log: &LogView) -> bool {
         let holds_all = log.restated.is_some_and(|end| self.position >= Some(end));
         self.told_base < log.base && holds_all && log.may_place()
     }
 
     fn has_room(&self, limits: &ShipLimits) -> bool {
-        // Before the first answer one exchange at a time: all behind it would be thrown away.
+        // Until the first answer the offset is a guess, and pipelined batches would be wasted.
         let batches = if self.is_started {
             limits.window_batches
         } else {
@@ -414,7 +424,7 @@ impl Cursor {
         self.window.len() < batches && self.window_bytes < limits.window_bytes
     }
 
-    /// Takes up what [`Self::want`] said.
+    /// Turns the result of [`Self::want`] into a request and records it as in flight.
     pub(super) fn ask(&mut self, want: Want, log: &LogView, limits: &ShipLimits) -> Option<Asked> {
         self.shipped = self.shipped.max(log.base);
         let trims = self.exchange.is_understood();
@@ -446,7 +456,7 @@ impl Cursor {
                 }
             }
             Want::Base => {
-                // Not again, unless it may not have heard it.
+                // The notice is repeated only if it may have been lost.
                 self.told_base = log.base;
                 let base = Offset(log.base);
                 // Version 0.1.0 trims on a bootstrap; the protocol has other followers refuse it.
@@ -475,7 +485,8 @@ impl Cursor {
         Some(Asked { id, ask })
     }
 
-    /// A fetch is done. True: send the records under that id, now, behind everything sent before.
+    /// Completes a fetch. Returns true if the records are to be sent now as request `id`, after everything sent
+    /// before.
     pub fn on_fetched(
         &mut self,
         id: AskId,
@@ -505,7 +516,7 @@ impl Cursor {
                 false
             }
             Fetched::Trimmed => {
-                // What is on its way ends below the leader's base; its answers say where it is.
+                // The batches in flight end below the leader's base, so the follower must be told that base.
                 self.must_offer = true;
                 false
             }
@@ -522,22 +533,22 @@ impl Cursor {
         }
     }
 
-    /// Whether that fetch is on its way and was not given up.
+    /// Whether fetch `id` is in progress and has not been abandoned.
     pub(super) fn awaits(&self, id: AskId) -> bool {
         self.fetching.is_some_and(|(awaited, _)| awaited == id)
     }
 
-    /// How far the follower is has to be known before it is offered the base: see [`Self::want`]. One that
-    /// takes no batch without records cannot be asked, and records to ask it with are gone.
+    /// Makes the cursor probe the follower before it sends a bootstrap; [`Self::want`] says why. This is impossible
+    /// if the follower rejects empty batches, since the records to probe with are trimmed.
     pub(super) fn ask_before_offer(&mut self) {
         if !self.probe_refused {
             (self.must_offer, self.is_started) = (false, false);
         }
     }
 
-    /// The follower's connection has come up anew.
+    /// The connection to the follower has been established again.
     pub fn on_peer_up(&mut self) {
-        // A new process has not been told.
+        // The follower may be a new process, which has not been told the base.
         (self.is_known_to_take_it, self.told_base) = (false, 0);
         self.pause
             .take_if(|pause| pause.cause == PauseCause::Unreachable);
@@ -547,7 +558,7 @@ impl Cursor {
         self.restart_if(was_unsupported.is_some());
     }
 
-    /// The catalog was read again, and this shard's assignment is as before.
+    /// The catalog was reloaded, and this shard's assignment is unchanged.
     pub fn on_view(&mut self) {
         self.pause
             .take_if(|pause| pause.cause == PauseCause::StaleRoute);
@@ -560,7 +571,7 @@ impl Cursor {
         self.restart_if(was_refused.is_some());
     }
 
-    /// Forgets where the follower was.
+    /// Forgets the follower's position and the requests in flight.
     pub(super) fn start_over(&mut self) {
         self.discard();
         (self.next, self.position, self.told_base) = (self.start, None, 0);
@@ -568,14 +579,14 @@ impl Cursor {
         self.exchange.compare_at = None;
     }
 
-    /// Also forgets what is on its way, unless that is a rebuild, whose answer starts over anyway.
+    /// As [`Self::start_over`], unless a rebuild request is in flight: its answer resets the cursor anyway.
     pub(super) fn forget_answers(&mut self) {
         if !self.halt.is_some_and(|halt| halt.is_asked) {
             self.start_over();
         }
     }
 
-    /// Ends a halt that waits for a rebuild: the operator may have seen to the replica.
+    /// Ends a halt that waits for a rebuild and requests a status, since an operator may have repaired the replica.
     pub(super) fn look_again(&mut self) {
         let waits = |halt: &mut Halt| halt.reason.is_rebuildable() && !halt.is_asked;
         if self.halt.take_if(waits).is_some() {
@@ -597,7 +608,7 @@ impl Cursor {
         id
     }
 
-    /// Throws away what was sent after that request; what was sent before is still answered.
+    /// Abandons the requests sent after `id`. The answers to earlier ones still count.
     pub(super) fn discard_after(&mut self, id: AskId) {
         while self.window.back().is_some_and(|(later, _)| *later > id) {
             if let Some((_, Sent::Records { bytes, .. })) = self.window.pop_back() {
@@ -607,7 +618,7 @@ impl Cursor {
         self.fetching = None;
     }
 
-    /// Throws the window away; the lowest offset that was in it is asked for again.
+    /// Abandons all requests in flight and rewinds to the lowest offset among them.
     pub(super) fn discard(&mut self) {
         let lowest = self.window.iter().filter_map(|(_, sent)| sent.first());
         let fetching = self.fetching.map(|(_, first)| first);
@@ -622,7 +633,7 @@ impl Cursor {
 }
 
 impl Sent {
-    /// The first offset it is about, if any.
+    /// The first offset of a probe or batch.
     pub(super) fn first(self) -> Option<u64> {
         match self {
             Self::Probe { at } => Some(at),

@@ -1,22 +1,20 @@
-//! The place where a stored report gates the mark.
+//! The gate between a majority's acknowledgement and the publication of the commit offset.
 //!
-//! With a catalog on an engine, a mark may be published, and a follower's copy discarded, only
-//! once the catalog has stored a report that names who holds what: then whoever the catalog may
-//! promote holds every acknowledged record, without a clock. A catalog file stores no reports;
-//! there the majority alone decides, and promotion is an operator's act.
+//! Brokers and the simulator use only [`MajorityAlone`], which holds nothing back; on etcd the in-sync replicas decide
+//! instead. The trait remains because it is public.
 
 use crate::ids::Generation;
 
 use super::halt::HaltReason;
 
-/// Names one report on its way.
+/// The id of a pending report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReportId(pub u64);
 
-/// One follower as a report sees it.
+/// One follower's entry in a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowerPosition {
-    /// What it has answered at this generation.
+    /// The highest offset that the follower acknowledged at this generation.
     pub answered: Option<u64>,
     pub halted: Option<HaltReason>,
 }
@@ -27,7 +25,7 @@ pub struct Report<'a> {
     pub generation: Generation,
     /// The leader's synced tail, read after the answers.
     pub leader_tail: u64,
-    /// The mark to be published once this is stored.
+    /// The commit offset to publish once this report is stored.
     pub mark: Option<u64>,
     /// The end of the leader's log when it began, or resumed, to lead.
     pub floor: u64,
@@ -36,8 +34,8 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Places of the followers that may be promoted on this report: they have answered at least
-    /// the mark, and hold all that this leader inherited.
+    /// The indexes of the followers that may be promoted on this report: they have acknowledged the
+    /// commit offset and all records that this leader inherited.
     pub fn caught_up(&self) -> impl Iterator<Item = usize> + '_ {
         let least = self.mark.unwrap_or(self.leader_tail).max(self.floor);
         let all = self.followers.iter().enumerate();
@@ -48,10 +46,10 @@ impl Report<'_> {
     }
 }
 
-/// What became of a report at once.
+/// The immediate result of submitting a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Submitted {
-    /// What it says holds: its mark may be published.
+    /// The report is in effect, so its commit offset may be published.
     Stored,
     /// [`ShardLeader::on_report`](super::ShardLeader::on_report) follows.
     Pending(ReportId),
@@ -59,19 +57,19 @@ pub enum Submitted {
 
 /// Stores reports, or stands for a catalog that does not.
 pub trait ReportGate {
-    /// Whether promotion is decided by comparing logs, as it is without reports: then the mark
-    /// must wait for a record of the leader's own (see [`super::QuorumMark::new`]).
+    /// Whether promotion is decided by comparing logs, as it is without reports. Then nothing is
+    /// committed before a record that this leader wrote (see [`super::QuorumMark::new`]).
     const COMPARES_LOGS: bool;
 
-    /// Wants `report` stored. At most one of a shard is pending at a time.
+    /// Starts storing `report`. A shard has at most one pending report.
     fn submit(&mut self, report: &Report<'_>) -> Submitted;
 
-    /// Whether no stored report of this generation names that follower, so that its copy may be
+    /// Whether no stored report of this generation lists that follower, so that its replica may be
     /// discarded.
     fn is_unnamed(&self, follower: usize) -> bool;
 }
 
-/// The catalog file: the synced majority alone releases a mark.
+/// The gate for a catalog file: an offset is committed as soon as a majority has synced it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MajorityAlone;
 
@@ -92,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn i25_a_report_names_only_who_holds_the_mark_and_the_floor() {
+    fn i25_a_report_names_only_who_holds_the_commit_offset_and_the_floor() {
         let at = |answered| FollowerPosition {
             answered,
             halted: None,

@@ -1,25 +1,26 @@
-//! Why nothing is shipped to a follower, and what becomes of it.
+//! The reasons for which a leader stops shipping to a follower, and their remedies.
 
 /// Why shipping to a follower stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum HaltReason {
-    /// Its records differ from the leader's in a way it may not repair by itself.
+    /// The follower's records differ from the leader's, and truncation is not allowed to repair
+    /// that.
     Diverged,
-    /// It holds records, and needs some the leader no longer has.
+    /// The follower's log is not empty, and needs records that the leader has trimmed.
     NeedsBootstrap,
-    /// It knows a newer generation.
+    /// The follower knows a newer generation.
     Fenced,
-    /// It does not know the kind of message.
+    /// The follower does not know the message kind.
     Unsupported,
-    /// It says that this broker is not its leader, at the same generation.
+    /// The follower's catalog names another leader or replica set at the same generation.
     Unauthorized,
-    /// Its disk failed.
+    /// The follower's disk is full or has failed.
     Storage,
-    /// It finds every resend of a batch malformed.
+    /// The follower finds every resend of a batch malformed.
     Malformed,
-    /// It holds records that the leader lacks; the shard is closed.
+    /// The follower holds records that the leader lacks; the shard is closed.
     LeaderBehind,
-    /// It follows another process with the leader's node id; the shard is closed.
+    /// The follower follows another process with the leader's node id; the shard is closed.
     DuplicateLeader,
 }
 
@@ -52,7 +53,7 @@ impl HaltReason {
         }
     }
 
-    /// What an operator does about it.
+    /// Advice for the operator, with a catalog file.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => {
@@ -72,7 +73,7 @@ impl HaltReason {
         }
     }
 
-    /// The same with a catalog on etcd.
+    /// Advice for the operator, with a catalog on etcd.
     pub(crate) const fn remedy_on_etcd(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => "it is rebuilt once a rebuild slot is free and etcd no longer lists it as in sync; if it stays listed, compare the replicas with `felix-uring log dump`, stop the broker with the wrong one and run `felix-uring log delete` there",
@@ -82,7 +83,7 @@ impl HaltReason {
         }
     }
 
-    /// Whether discarding the follower's copy would resolve it.
+    /// Whether rebuilding the follower's replica would resolve the halt.
     pub const fn is_rebuildable(self) -> bool {
         match self {
             Self::Diverged | Self::NeedsBootstrap => true,

@@ -7,18 +7,18 @@ use crate::limits;
 /// The bounds of one shard's shipping; the same for every shard of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShipLimits {
-    /// Payload bytes of one batch, give or take one record.
+    /// The most payload bytes in one batch, give or take one record.
     pub batch_bytes: u32,
-    /// Records of one batch.
+    /// The most records in one batch.
     pub batch_records: u32,
-    /// Batches of one cursor on their way.
+    /// The most batches that one cursor has in flight.
     pub window_batches: usize,
-    /// Payload bytes of one cursor on their way; one batch may exceed it when it is alone.
+    /// A cursor starts no further batch while it has this many payload bytes in flight.
     pub window_bytes: u64,
     /// First wait after `StaleRoute`; doubles.
     pub stale_base: Duration,
     pub stale_max: Duration,
-    /// Ceiling of the first wait after a passing fault; doubles, with full jitter below it.
+    /// Upper bound of the first, jittered wait after a transient fault; doubles.
     pub passing_base: Duration,
     pub passing_max: Duration,
     /// First wait after a refused rebuild; doubles.
@@ -26,11 +26,12 @@ pub struct ShipLimits {
     pub failed_max: Duration,
     /// First wait between two probes of a shard that is not open yet; doubles.
     pub probe_base: Duration,
-    /// Also the wait after `StorageFailed`.
+    /// The longest wait between probes, and the wait after `StorageFailed`.
     pub probe_max: Duration,
     /// How often a halted follower looks for a free rebuild slot.
     pub slot_poll: Duration,
-    /// `LogGap` answers without progress, and damaged batches, before a wait.
+    /// How many `LogGap` answers without progress cause a pause, and how many resends of a damaged
+    /// batch cause a halt.
     pub patience: u32,
 }
 

@@ -1,30 +1,31 @@
-//! The leader's half of replication: what is shipped to whom, what a majority holds, and when a
-//! shard may be written to.
+//! The leader's side of replication: what is shipped to each follower, the commit offset, and when
+//! a shard accepts writes.
 //!
-//! One [`ShardLeader`] a shard and generation. It holds a [`Cursor`] for each follower and log, the
-//! [`QuorumMark`] of the shard, and the [`Opening`] that comes before the first write. A driver (or
-//! a simulator) asks it what a follower wants next ([`ShardLeader::next_ask`]), reads the records,
-//! sends them on one ordered stream a follower, and reports every answer; nothing is sent unasked,
-//! so the driver's room towards a peer is the only queue there is.
+//! There is one [`ShardLeader`] for each shard and generation. It holds a [`Cursor`] for each
+//! follower and log, the commit offset ([`QuorumMark`]), and the [`Opening`] that precedes the
+//! first write. The driver pulls the next request for a follower ([`ShardLeader::next_ask`]), reads
+//! the records, sends them on that follower's ordered stream, and reports every answer. Requests
+//! are produced only when the driver has room to send, so they never queue here.
 //!
-//! What it does not do: store, read, encode, look at a clock. Time and randomness come in.
+//! This module does no I/O or encoding. The time and a random seed are passed in.
 //!
-//! Invariants (numbers of the replication design, section 11):
-//! * I23, I24: the mark never exceeds the leader's synced tail, never moves back, and a majority
-//!   has answered at least that at this generation.
-//! * I25: a mark is released by the [`ReportGate`] only; on etcd, by the in-sync replicas.
-//! * I27, I31: a halted follower, and the place where a cursor starts, count as nothing.
-//! * I28: after a `FencedEpoch` answer nothing is asked for and no mark moves.
-//! * I29: a rebuild is asked for only once the gate says that no stored report names the follower,
-//!   and never for `fenced` or `unsupported`.
-//! * I30: no bootstrap or rebuild of a `Quorum` shard has a base above what is known committed.
+//! Invariants:
+//! * I23, I24: the commit offset never exceeds the leader's synced tail and never falls, and a
+//!   majority has acknowledged it at this generation.
+//! * I25: on etcd, only the in-sync replicas release a commit offset.
+//! * I27, I31: neither a halted follower nor a cursor's initial offset counts towards it.
+//! * I28: after a `FencedEpoch` answer no request is sent and the commit offset stays.
+//! * I29: a follower is rebuilt only once no stored report lists it, and never for the halt reasons
+//!   `fenced` or `unsupported`.
+//! * I30: no bootstrap or rebuild of a `Quorum` shard has a base above what is known to be
+//!   committed.
 
 mod answers;
+mod commit_offset;
 mod cursor;
 mod gate;
 mod halt;
 mod limits;
-mod mark;
 mod opening;
 mod pace;
 mod readers;
@@ -37,11 +38,13 @@ mod waits;
 mod tests;
 
 pub use answers::Answered;
+pub use commit_offset::QuorumMark;
 pub use cursor::{Ask, AskId, Asked, Cursor, CursorPhase, Fetched, LogView, PauseCause};
-pub use gate::{FollowerPosition, MajorityAlone, Report, ReportGate, ReportId, Submitted};
+pub use gate::MajorityAlone;
+#[doc(hidden)]
+pub use gate::{FollowerPosition, Report, ReportGate, ReportId, Submitted};
 pub use halt::HaltReason;
 pub use limits::ShipLimits;
-pub use mark::QuorumMark;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
 pub(crate) use shard::{takeover_wait, FollowerFacts, InSyncSpec};

@@ -1,26 +1,26 @@
-//! What a broker does before it takes the first write of a shard at a generation.
+//! The steps that a leader takes before it accepts the first write at a generation.
 //!
 //! ```text
-//! Recording --own A = g and (g, tail) synced--> Probing --majority fenced--> Open
-//!                                              (no followers: Open at once)
+//! Recording --generation and its start synced--> Probing --majority fenced--> Open
+//! (without followers, Probing is skipped)
 //! ```
 //!
-//! Probing sends each follower a batch without records. Who answers `ReplicateOk` or `LogGap` has
-//! made the generation durable and refuses every older leader from then on; with a majority of
-//! those no older leader can get another record onto a majority.
+//! Probing sends each follower an empty batch. A follower that answers `ReplicateOk` or `LogGap`
+//! has persisted the generation and refuses every older leader from then on. Once a majority has
+//! done so, no older leader can commit another record.
 
 use crate::ids::{Generation, NodeId};
 use crate::proto::replication::types::LogState;
 use crate::wire::internal::ReplicaLog;
 
-/// A log of the shard as it stands on the leader's disk when it begins to lead.
+/// The on-disk state of one of the shard's logs when this broker starts leading.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogStart {
     pub log: ReplicaLog,
     pub state: LogState,
 }
 
-/// A broker may not lead a shard at a generation.
+/// Why a broker may not lead a shard at a generation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeadRefusal {
     #[error("generation {accepted} was accepted here already; the catalog names {asked}: use {accepted} or more, and a leader that holds what was written since")]
@@ -79,7 +79,8 @@ impl LogStart {
                 entries = before;
             }
         }
-        // Numbers without a hole: a generation this log never saw may have had another leader.
+        // A gap in the generation numbers ends the run: a generation that this log never saw may
+        // have had another leader.
         let mut expected = generation.0.checked_sub(1);
         for entry in entries.iter().rev() {
             if Some(entry.generation.0) != expected || entry.leader != *me {
@@ -92,16 +93,16 @@ impl LogStart {
     }
 }
 
-/// How far the opening of a shard is.
+/// The phase of a shard's opening.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OpeningPhase {
     /// The generation is being made durable in this broker's own logs.
     Recording,
-    /// A majority has not been fenced yet.
+    /// Fewer than a majority of replicas have accepted the generation.
     Probing,
-    /// Writes are taken.
+    /// The shard accepts writes.
     Open,
-    /// A newer generation exists: nothing is taken, sent or counted any more.
+    /// A newer generation exists: nothing is accepted, shipped or committed any more.
     Fenced,
     /// The generation could not be made durable here.
     Failed,
@@ -124,16 +125,16 @@ impl OpeningPhase {
 #[derive(Debug, Clone)]
 pub struct Opening {
     phase: OpeningPhase,
-    /// Logs whose generation is not durable yet.
+    /// How many logs have yet to persist the generation.
     to_record: usize,
     majority: usize,
-    /// Who has answered a probe, in the order of the followers.
+    /// For each follower, whether it has accepted the generation.
     fenced: Vec<bool>,
 }
 
 impl Opening {
-    /// An opening with `followers` followers, `to_record` logs of which have to take the
-    /// generation down first.
+    /// An opening for a shard with `followers` followers, where `to_record` logs must first persist
+    /// the generation.
     pub fn new(followers: usize, to_record: usize) -> Self {
         let members = followers + 1;
         let mut opening = Self {
@@ -154,7 +155,7 @@ impl Opening {
         self.phase == OpeningPhase::Open
     }
 
-    /// One log's generation is durable, or will never be.
+    /// One log has persisted the generation, or has failed to.
     pub fn on_recorded(&mut self, is_durable: bool) {
         if self.phase != OpeningPhase::Recording {
             return;
@@ -174,7 +175,8 @@ impl Opening {
         self.step();
     }
 
-    /// The shard state says that the shard is open. True if that opens it.
+    /// Opens the shard because its first report is stored on etcd. Returns false unless it was
+    /// probing.
     pub(super) fn open(&mut self) -> bool {
         let opens = self.phase == OpeningPhase::Probing;
         if opens {

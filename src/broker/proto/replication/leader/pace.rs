@@ -1,4 +1,4 @@
-//! How long a cursor waits before it asks again.
+//! Exponential backoff for a cursor's retries.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ impl Doubling {
         base.saturating_mul(factor).min(max)
     }
 
-    /// The next wait, evenly spread below a doubling ceiling, so that the followers of one peer
-    /// that comes back do not all ask at one moment. At least a sixteenth of the ceiling.
+    /// The next wait, uniformly random below a doubling ceiling and at least a sixteenth of it. The
+    /// jitter keeps all cursors from retrying at once when a peer comes back.
     pub fn next_jittered(&mut self, base: Duration, max: Duration, random: &mut u64) -> Duration {
         let ceiling = self.next(base, max);
         let micros = ceiling.as_micros() as u64;

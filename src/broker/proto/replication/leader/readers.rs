@@ -1,48 +1,47 @@
 //! What readers of a log may see: subscribers and consumer groups, at the broker that leads its shard.
 //!
-//! Invariant I48: no reader of a `Quorum` shard sees what lies at or past the mark.
+//! Invariant I48: no reader of a `Quorum` shard sees a record at or past the commit offset.
 
-/// The highest mark that readers of a shard were shown by a broker, over all the generations at which it leads
-/// without anybody else in between. A new generation begins without a mark of its own; what was on a majority
-/// stays there.
+/// The highest commit offset that this broker has shown to a shard's readers, over consecutive generations that
+/// it led. A new generation starts without a commit offset, but what was committed before stays readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ShownMark(Option<u64>);
 
 impl ShownMark {
-    /// The shard's leader has published a mark. The first ones of a new generation may lie below what was shown,
-    /// and take nothing back. Gives what is shown from now on.
+    /// Takes a newly published commit offset and returns the one that readers see. The first ones of a new
+    /// generation may be lower than an earlier one, and do not lower it.
     pub fn raise(&mut self, mark: u64) -> u64 {
         let shown = self.0.map_or(mark, |shown| shown.max(mark));
         self.0 = Some(shown);
         shown
     }
 
-    /// `None` while nothing was shown.
+    /// `None` until a commit offset has been published.
     pub fn get(self) -> Option<u64> {
         self.0
     }
 }
 
-/// What a log's readers are held back by.
+/// What limits how far a log's readers may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldBackBy {
-    /// What is not durable here.
+    /// Records must be durable on this broker.
     Durability,
-    /// What is not known to be on a majority, either.
+    /// Records must be durable on this broker and committed.
     Mark(ShownMark),
 }
 
-/// Where a log's records may be shown up to.
+/// How far a log may be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readable {
-    /// Up to here.
+    /// Records below this offset may be read.
     Below(u64),
-    /// Nothing is known to be on a majority since this broker took the shard.
+    /// No commit offset is known since this broker became the leader.
     NoMark,
 }
 
 impl Readable {
-    /// Of a log with that durable tail.
+    /// The readable range of a log whose synced records end at `durable_tail`.
     pub fn of(held_back: HeldBackBy, durable_tail: u64) -> Self {
         match held_back {
             HeldBackBy::Durability => Self::Below(durable_tail),
@@ -80,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_see_nothing_at_or_past_the_mark() {
+    fn readers_see_nothing_at_or_past_the_commit_offset() {
         assert_eq!(Readable::of(marked(&[5]), 7), Readable::Below(5));
         assert_eq!(Readable::of(marked(&[9]), 7), Readable::Below(7));
         assert_eq!(Readable::of(marked(&[]), 7), Readable::NoMark);
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_a_new_generation_takes_nothing_back() {
+    fn a_commit_offset_of_a_new_generation_takes_nothing_back() {
         assert_eq!(Readable::of(marked(&[5, 3]), 7), Readable::Below(5));
         assert_eq!(Readable::of(marked(&[5, 6]), 7), Readable::Below(6));
     }

@@ -1,9 +1,9 @@
-//! A cursor's exchanges beyond kinds 1 to 24: what the follower holds, the commit offset, and marks.
-//! A follower that knows none of them is shipped to without them.
+//! A cursor's use of the protocol extensions beyond message kinds 1 to 24: status requests, the commit offset
+//! and record metadata. A follower that does not support them is replicated to without them.
 
 use std::time::Duration;
 
-use super::answers::{Answered, News};
+use super::answers::{Answered, Effects};
 use super::cursor::{AskId, Cursor, LogView, Sent, Want};
 use crate::ids::Generation;
 use crate::proto::outcome::PeerCode;
@@ -13,47 +13,51 @@ use crate::proto::MonoTime;
 /// How long a commit offset waits for a batch to travel with before it is sent alone.
 const COMMIT_LINGER: Duration = Duration::from_millis(200);
 
-/// What a follower has said of its log.
+/// A follower's answer to a status request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Heard {
     Status(ReplicaStatus),
     Damaged,
-    /// It does not know the question.
+    /// The follower does not support status requests.
     Unsupported,
 }
 
-/// How far these exchanges are on the present connection. The default makes none of them.
+/// The state of the protocol extensions on the current connection. The default uses none of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Exchange {
     pub heard: Option<Heard>,
     pub must_ask: bool,
-    /// The question also displaces any other process of this leader.
+    /// The follower has answered a status request on this connection.
+    has_answered: bool,
+    /// The next status request also fences any other process with this leader's node id.
     pub claims: bool,
     must_confirm: bool,
-    /// A conflict has raised the question once more.
+    /// A `LogConflict` has already caused one repeated status request.
     has_asked_again: bool,
-    /// The record to compare first, of a follower that takes its log for the leader's.
+    /// The offset of the record to compare first, if the follower's log is of this generation and it would not
+    /// compare any by itself.
     pub compare_at: Option<u64>,
-    /// It cannot be trimmed to the base: it is offered a bootstrap.
+    /// The follower cannot trim to the leader's base, so it is sent a bootstrap instead.
     pub trim_refused: bool,
     takes_commit: bool,
     commit_sent: bool,
-    /// Batches go with marks and times (kind 36), unless it is no broker of this kind.
+    /// Batches carry record metadata and timestamps (kind 36), if the follower supports the extensions.
     takes_marks: bool,
     marks_sent: bool,
-    /// It has refused them, and has not taken any since.
+    /// The follower has refused record metadata, and has not accepted any since.
     refused_marks: bool,
     pub commit_told: u64,
     pub commit_due: Option<MonoTime>,
-    /// A base of the leader's stream that the follower is told once it has reached the second offset. Later ones
-    /// wait, or a follower that lags would never be told any.
+    /// A base of the leader's stream, and the offset that the follower must reach before it is told that base.
+    /// Later bases do not replace it, or a lagging follower would never be told any.
     pub owed_base: Option<(u64, u64)>,
-    /// The limits allow the follower to begin here.
+    /// The retention limits allow the follower's log to start at this offset.
     pub allowed_start: u64,
 }
 
 impl Exchange {
-    /// A new connection: the process, its build and its disk may all be others.
+    /// Resets the state for a new connection, behind which the process, its version and its disk may all have
+    /// changed.
     pub fn restart(&mut self, is_main: bool) {
         *self = Self {
             heard: self.heard,
@@ -75,12 +79,12 @@ impl Exchange {
         }
     }
 
-    /// Whether the follower knows this broker's own kinds.
+    /// Whether the follower supports the protocol extensions.
     pub fn is_understood(&self) -> bool {
         self.heard.is_some_and(|heard| heard != Heard::Unsupported)
     }
 
-    /// The commit offset for a batch that is sent now.
+    /// The commit offset to attach to a batch that ends at `end`, if any. Records it as sent.
     pub fn take_commit(&mut self, commit: u64, end: u64) -> Option<u64> {
         if !self.takes_commit || commit == 0 {
             return None;
@@ -89,14 +93,14 @@ impl Exchange {
         Some(commit)
     }
 
-    /// Whether a batch that is sent now goes with its marks.
+    /// Whether to attach record metadata to the batch that is sent now. Records it as sent.
     pub fn take_marks(&mut self) -> bool {
         let takes = self.takes_marks && self.is_understood();
         self.marks_sent |= takes;
         takes
     }
 
-    /// Whether it is known that the follower would lose marks.
+    /// Whether the follower is known not to store record metadata.
     pub fn lacks_marks(&self) -> bool {
         self.refused_marks || self.heard == Some(Heard::Unsupported)
     }
@@ -123,12 +127,13 @@ impl Exchange {
 }
 
 impl Cursor {
-    /// Whether the follower has yet to say what it holds on the present connection.
+    /// Whether the follower has yet to answer a status request on the current connection.
     pub(crate) fn awaits_status(&self) -> bool {
-        self.exchange.must_ask
+        self.exchange.must_ask && !self.exchange.has_answered
     }
 
-    /// What an open leader has to tell a follower of the main log, given what it would send otherwise.
+    /// The request for a follower of an open shard's main log: a confirmation of the generation, or a probe that
+    /// carries the commit offset, if one is due. Otherwise `other`.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;
         let is_free = self.pause.is_none() && self.fetching.is_none() && !exchange.must_ask;
@@ -143,7 +148,8 @@ impl Cursor {
         }
         let is_idle = other == Want::Nothing && self.window.is_empty() && self.next == position;
         let is_owed = exchange.takes_commit && exchange.commit_told < commit.min(position);
-        // It may have been upgraded, and clients are refused until that is known.
+        // The follower may have been upgraded, and writes that need record metadata are refused until that is
+        // known.
         let may_take_marks =
             exchange.refused_marks && exchange.takes_marks && exchange.is_understood();
         let is_due = is_owed && exchange.commit_due.is_none() || may_take_marks;
@@ -153,13 +159,14 @@ impl Cursor {
         }
     }
 
-    /// Takes an answer that only these exchanges have. False: it is one for the table of answers.
+    /// Handles the answers that are specific to the extensions. Returns false if [`Self::on_answer`] must handle
+    /// it.
     pub(super) fn on_exchange(
         &mut self,
         (id, sent): (AskId, Sent),
         answer: Answered,
         (log, leading): (&LogView, Generation),
-        news: &mut News,
+        effects: &mut Effects,
     ) -> bool {
         use PeerCode::{LogConflict, Malformed, UnsupportedKind};
         let code = match answer {
@@ -171,26 +178,27 @@ impl Cursor {
         let exchange = &mut self.exchange;
         match (sent, answer, code) {
             (Sent::Status { confirm }, Answered::Status(status), _) => {
-                exchange.heard = Some(Heard::Status(status));
+                (exchange.heard, exchange.has_answered) = (Some(Heard::Status(status)), true);
                 match confirm && !std::mem::take(&mut exchange.claims) {
                     true => exchange.must_confirm = false,
                     false => exchange.must_ask = false,
                 }
-                self.on_status(status, log, leading, news);
+                self.on_status(status, log, leading, effects);
             }
             (Sent::Status { .. }, Answered::Ok { .. }, _)
             | (Sent::Status { .. }, _, Some(UnsupportedKind | Malformed)) => {
                 exchange.heard = Some(Heard::Unsupported);
                 (exchange.must_ask, exchange.must_confirm) = (false, false);
-                // A peer that calls an unknown kind malformed would say the same of kind 26.
+                // A peer that calls an unknown kind malformed would also reject the commit offset (kind 26).
                 exchange.takes_commit &= code != Some(Malformed);
             }
             (Sent::Status { .. }, _, Some(LogConflict)) => {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // Nothing it said it holds can conflict with this batch. Retention may have emptied it
-            // since, and then it is rebuilt without a majority's agreement.
+            // By its last status, the follower holds nothing that could conflict with this batch, so request a
+            // new status. Retention may have emptied its log since, and an empty log is rebuilt without a
+            // majority's agreement.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again
@@ -225,22 +233,22 @@ impl Cursor {
         status: ReplicaStatus,
         log: &LogView,
         leading: Generation,
-        news: &mut News,
+        effects: &mut Effects,
     ) {
         if !self.is_paused_for_storage() {
             self.forget_faults();
         }
-        news.moved = true;
+        effects.moved = true;
         let is_ours = status.generation == Some(leading);
         if status.commit > self.shipped || (is_ours && status.tail > self.shipped) {
-            news.ahead = Some(status.tail);
+            effects.ahead = Some(status.tail);
         }
         if self.position > Some(status.tail) {
-            // Its disk was replaced or restored.
+            // The follower's log has shrunk, so its disk was replaced or restored.
             self.start_over();
         }
-        // It would vouch for all it holds of this generation without a look at the bytes, and a
-        // restored leader may have written other records at the same offsets.
+        // The follower would acknowledge all its records of this generation without comparing them, but a
+        // restored leader may have written different records at the same offsets.
         let first = status.generation_start.max(status.base).max(log.base);
         let last = status.tail.checked_sub(1).filter(|last| *last >= first);
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);

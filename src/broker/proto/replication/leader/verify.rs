@@ -1,8 +1,9 @@
 //! Whether a broker's logs are fit to lead with, judged by what its followers hold.
 //!
-//! Raft's election restriction, for a leader that a catalog names. A follower labels what it copies
-//! with its leader's generation, so a newer generation on a shorter log proves nothing unless this
-//! broker led that generation itself. Reasons: `docs/decisions/0006-trust-nothing-at-start.md`.
+//! This is Raft's election restriction, for a leader that a catalog names. A follower stores
+//! replicated records under its current leader's generation, so a newer generation on a shorter log
+//! proves nothing unless this broker led that generation itself. Reasons:
+//! `docs/decisions/0006-trust-nothing-at-start.md`.
 
 use std::fmt;
 
@@ -10,29 +11,31 @@ use super::halt::HaltReason;
 use crate::ids::{Generation, NodeId};
 use crate::proto::replication::types::{log_word, LogState, ReplicaLog, ReplicaStatus};
 
-/// One of the leader's logs as it was when the leader began.
+/// One of the leader's logs, as it was when this broker started leading.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog {
     pub tail: u64,
     generation: Option<Generation>,
-    /// This broker led that generation: no replica has more of it, unless this one lost some.
+    /// This broker led `generation`, so no replica has more of its records unless this broker lost
+    /// some.
     led_it: bool,
     /// The generation at which an operator accepted a loss, and where the log ended then.
     loss: Option<(Generation, u64)>,
 }
 
-/// How a follower's log stands to the leader's, from harmless to decisive.
+/// How a follower's log compares with the leader's, ordered from harmless to decisive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
-    /// It holds nothing, and may have lost its disk.
+    /// The follower holds nothing, and may have lost its disk.
     Blank,
-    /// It can hold nothing committed that the leader lacks.
+    /// The follower cannot hold a committed record that the leader lacks.
     NotAhead,
-    /// It holds more of a generation that the leader had caught up with.
+    /// The follower holds more records of the leader's newest generation, whose start the leader had
+    /// reached.
     Longer,
-    /// It may hold committed records that the leader lacks.
+    /// The follower may hold committed records that the leader lacks.
     Ahead,
-    /// It proves that the leader lacks acknowledged records.
+    /// The follower proves that the leader lacks acknowledged records.
     Proof,
 }
 
@@ -55,13 +58,14 @@ impl OwnLog {
         });
     }
 
-    /// Whether `other` holds records that an operator gave up.
-    pub fn is_given_up(&self, other: &ReplicaStatus) -> bool {
+    /// Whether `other` holds records whose loss an operator has accepted.
+    pub fn is_accepted_loss(&self, other: &ReplicaStatus) -> bool {
         let both = self.loss.zip(other.generation);
         both.is_some_and(|((generation, end), newest)| newest < generation && other.tail > end)
     }
 
-    /// Whether this broker wrote the newest records of `other`, and still answers for them.
+    /// Whether this broker wrote the newest records of `other`, and no accepted loss excuses it from
+    /// holding them.
     pub fn wrote(&self, other: &ReplicaStatus, leading: Generation) -> bool {
         let is_forgiven = other.generation < self.loss.map(|(generation, _)| generation);
         let is_same = other.generation == self.generation;
@@ -78,12 +82,12 @@ impl OwnLog {
         self.tail == 0 && self.generation.is_none()
     }
 
-    /// How `other` stands to this log, which is to be led at `leading`.
+    /// Compares a follower's status with this log, which is to be led at generation `leading`.
     pub fn judge(&self, other: &ReplicaStatus, leading: Generation) -> Standing {
         let is_longer = other.tail > self.tail;
         let is_same = other.generation == self.generation;
         let is_ours = self.wrote(other, leading);
-        if other.tail == 0 || self.is_given_up(other) {
+        if other.tail == 0 || self.is_accepted_loss(other) {
             Standing::Blank
         } else if other.commit > self.tail || (is_ours && is_longer) {
             Standing::Proof
@@ -99,7 +103,8 @@ impl OwnLog {
     }
 }
 
-/// Whether the followers heard so far show that the leader, one of `members`, lacks nothing committed.
+/// Whether the statuses received so far show that the leader, one of `members` replicas, holds every
+/// committed record.
 pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
     let count = |standing| heard.iter().filter(|is| **is == standing).count();
     let mut votes = 1 + count(Standing::NotAhead);
@@ -107,7 +112,8 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
         votes += count(Standing::Blank);
     }
     if members.is_multiple_of(2) {
-        // Half of an even set meets every majority: what only the other half holds is not committed.
+        // Half of an even set overlaps every majority, so records that only the other half holds are
+        // not committed.
         votes += count(Standing::Longer).min(1);
     }
     count(Standing::Proof) == 0 && votes > members / 2
@@ -117,12 +123,12 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dispute {
     pub reason: HaltReason,
-    /// The follower that showed it; of several, the one that holds the most.
+    /// The follower that provided the evidence; of several, the one that holds the most.
     pub follower: NodeId,
     pub log: ReplicaLog,
     /// Where that follower's log ends.
     pub theirs: Option<u64>,
-    /// Where the leader's ended when it began.
+    /// Where the leader's log ended when it started leading.
     pub ours: u64,
 }
 

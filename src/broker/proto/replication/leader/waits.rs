@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use crate::proto::MonoTime;
 
-/// The waiting writes of one shard, in the order of its log. `W` is who is told.
+/// The writes of one shard that wait for the commit offset, in log order. `W` identifies the writer
+/// to answer.
 ///
-/// Invariant: what goes in comes out exactly once, released, expired or failed; a wait outlives a
-/// change of generation under the same leader.
+/// Invariant: every write leaves the queue exactly once, as released, expired or failed. A write
+/// keeps waiting across a change of generation under the same leader.
 #[derive(Debug)]
 pub struct QuorumWaits<W> {
     waiting: VecDeque<Wait<W>>,
@@ -36,22 +37,22 @@ impl<W> QuorumWaits<W> {
         self.waiting.push_back(Wait { end, deadline, who });
     }
 
-    /// The next write that the mark has passed.
+    /// The next write that ends at or below the commit offset `mark`.
     pub fn pop_released(&mut self, mark: u64) -> Option<W> {
         self.pop_if(|wait| wait.end <= mark)
     }
 
-    /// The next write that has waited as long as it may.
+    /// The next write whose deadline has passed.
     pub fn pop_expired(&mut self, now: MonoTime) -> Option<W> {
         self.pop_if(|wait| wait.deadline <= now)
     }
 
-    /// The next write, whatever it waits for: the shard is lost, or the broker stops.
+    /// The next write, unconditionally; for when leadership is lost or the broker stops.
     pub fn pop_any(&mut self) -> Option<W> {
         self.pop_if(|_| true)
     }
 
-    /// When [`Self::pop_expired`] has something.
+    /// The earliest deadline of a waiting write.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         self.waiting.front().map(|wait| wait.deadline)
     }
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_released_by_the_mark_that_reaches_its_end() {
+    fn a_write_is_released_by_the_commit_offset_that_reaches_its_end() {
         let at = MonoTime::from_micros;
         let mut waits = QuorumWaits::default();
         waits.push(10, at(5), 'a');

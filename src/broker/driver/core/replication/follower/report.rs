@@ -5,13 +5,13 @@ use std::sync::Arc;
 use storage_uring::LogRef;
 
 use super::Follower;
-use crate::admin::ShardSnapshot;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::ShardId;
 use crate::proto::replication::follower::FollowerNote;
 use crate::proto::replication::types::{logs_of, ReplicaLog};
 use crate::proto::replication::ReplicaLogKey;
+use crate::shared::ShardSnapshot;
 
 impl Follower {
     /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.

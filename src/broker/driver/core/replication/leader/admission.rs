@@ -207,8 +207,8 @@ impl Held {
     }
 }
 
-impl<H: Host> LedShard<H> {
-    fn meets(&self, cx: &Context<H>, need: Need) -> bool {
+impl LedShard {
+    fn meets<H: Host>(&self, cx: &Context<H>, need: Need) -> bool {
         let Some(machine) = &self.machine else {
             return false;
         };
@@ -228,7 +228,7 @@ impl<H: Host> LedShard<H> {
     }
 
     /// Lets held requests go on, or refuses them.
-    pub(super) fn review_held(&mut self, cx: &mut Context<H>, held: &mut Held) {
+    pub(super) fn review_held<H: Host>(&mut self, cx: &mut Context<H>, held: &mut Held) {
         for need in Need::ALL {
             let Some(until) = self.held[need as usize].until else {
                 continue;
@@ -247,9 +247,9 @@ impl<H: Host> LedShard<H> {
     }
 }
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// Returns the request if it may be served now. Otherwise it is held, or has been refused.
-    pub fn admit(
+    pub fn admit<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         ticket: Ticket,
@@ -316,7 +316,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Finds the shards whose writes wait for a second replica under a new catalog.
-    pub(super) fn find_shards_on_one_disk(&mut self, cx: &Context<H>) {
+    pub(super) fn find_shards_on_one_disk<H: Host>(&mut self, cx: &Context<H>) {
         let Some(view) = cx.routes.catalog().view() else {
             return;
         };
@@ -354,7 +354,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Refuses the writes that cannot wait for a second replica until the next round of housekeeping.
-    pub(super) fn expire_writes_to_one_disk(&mut self, cx: &mut Context<H>) {
+    pub(super) fn expire_writes_to_one_disk<H: Host>(&mut self, cx: &mut Context<H>) {
         let next_round = cx.mono + cx.limits.housekeeping_period;
         let mut queues = std::mem::take(&mut self.held.on_one_disk);
         for queue in queues.values_mut() {
@@ -380,7 +380,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// When all leases have ended that this process, or the one before it, may have granted.
-    pub(super) fn serves_from(&self, cx: &Context<H>, shard: &ShardId) -> MonoTime {
+    pub(super) fn serves_from<H: Host>(&self, cx: &Context<H>, shard: &ShardId) -> MonoTime {
         if state_of(&cx.routes, shard).is_none_or(|state| state.clean_start) {
             return MonoTime::ZERO;
         }
@@ -390,7 +390,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Call it for each catalog, before a shard is led by it.
-    pub(super) fn note_older_releases(&mut self, cx: &Context<H>) {
+    pub(super) fn note_older_releases<H: Host>(&mut self, cx: &Context<H>) {
         let Some(view) = cx.routes.catalog().view() else {
             return;
         };

@@ -8,15 +8,16 @@ use storage_uring::LogRef;
 use super::super::{log_kind, log_state};
 use super::shard_state::{facts_of, state_of};
 use super::{Leader, LedShard};
-use crate::admin::ShardFailure;
 use crate::catalog::{Consistency, RouteTable};
 use crate::driver::core::context::Context;
-use crate::driver::core::host::{Host, Storage};
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
+    takeover_wait, HaltReason, LogStart, MajorityAlone, OpeningPhase, ShardLeader, ShardSpec,
+    ShownMark,
 };
 use crate::proto::replication::types::{log_word, logs_of};
+use crate::shared::ShardFailure;
 use crate::wire::internal::{ShardRef, Text};
 
 /// What a leader's machine is made from.
@@ -40,10 +41,10 @@ impl Assignment {
     }
 }
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// Shards are lost, gained, or led on at another generation. `other_logs` are those besides the
     /// main logs that may have writes in flight.
-    pub fn handle_catalog<'a>(
+    pub fn handle_catalog<'a, H: Host>(
         &mut self,
         cx: &mut Context<H>,
         other_logs: impl Iterator<Item = (&'a ShardId, LogRef)>,
@@ -66,7 +67,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Takes up every replicated shard the catalog gives this core.
-    pub fn lead_assigned(&mut self, cx: &mut Context<H>) {
+    pub fn lead_assigned<H: Host>(&mut self, cx: &mut Context<H>) {
         self.note_older_releases(cx);
         self.has_quorum_shards = false;
         for route in Arc::clone(&cx.routes).shards() {
@@ -85,7 +86,7 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    fn lead(&mut self, cx: &mut Context<H>, shard: &Arc<ShardId>, assignment: Assignment) {
+    fn lead<H: Host>(&mut self, cx: &mut Context<H>, shard: &Arc<ShardId>, assignment: Assignment) {
         let mut logs = Vec::new();
         for &kind in logs_of(shard.kind) {
             let opened = match logs.is_empty() {
@@ -113,6 +114,7 @@ impl<H: Host> Leader<H> {
             return self.decline(cx, shard, "a name is too long to be replicated".to_owned());
         };
         let id = self.shards.insert(LedShard {
+            tenant: cx.tenant(&shard.tenant),
             shard: Arc::clone(shard),
             since: assignment.generation,
             was_open_at: None,
@@ -138,7 +140,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Under the same leader, uncommitted writes wait on for the new commit offset.
-    fn reassign(&mut self, cx: &mut Context<H>, id: u64) {
+    fn reassign<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(led) = self.shards.get_mut(id) else {
             return;
         };
@@ -175,7 +177,7 @@ impl<H: Host> Leader<H> {
         self.start_machine(cx, id);
     }
 
-    fn resign(&mut self, cx: &mut Context<H>, id: u64) {
+    fn resign<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(mut led) = self.shards.remove(id) else {
             return;
         };
@@ -193,7 +195,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Waits until the logs have settled: writes of an earlier role would be counted wrongly.
-    fn start_machine(&mut self, cx: &mut Context<H>, id: u64) {
+    fn start_machine<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(led) = self.shards.get_mut(id) else {
             return;
         };
@@ -222,16 +224,20 @@ impl<H: Host> Leader<H> {
             limits: cx.settings.ship_limits,
             seed: cx.host.random_u64(),
         };
-        let gate = cx.host.gate(&led.shard, spec.generation, &spec.followers);
+        cx.host.observe(Decision::LeaderStarting {
+            shard: &led.shard,
+            spec: &spec,
+        });
         let facts = facts_of(&cx.routes, &self.unreachable, &led.shard);
         let begun = match state_of(&cx.routes, &led.shard).zip(facts) {
             Some((state, facts)) => led
                 .in_sync_spec(cx, state, self.numbers.next_range())
                 .and_then(|in_sync| {
-                    ShardLeader::begin_in_sync(spec, gate, &starts, in_sync, facts)
+                    ShardLeader::begin_in_sync(spec, MajorityAlone, &starts, in_sync, facts)
                         .map_err(|it| it.to_string())
                 }),
-            None => ShardLeader::begin_unverified(spec, gate, &starts).map_err(|it| it.to_string()),
+            None => ShardLeader::begin_unverified(spec, MajorityAlone, &starts)
+                .map_err(|it| it.to_string()),
         };
         match begun {
             Ok(mut machine) => {
@@ -251,7 +257,12 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    pub(super) fn refuse_to_lead(&mut self, cx: &Context<H>, shard: &Arc<ShardId>, error: String) {
+    pub(super) fn refuse_to_lead<H: Host>(
+        &mut self,
+        cx: &Context<H>,
+        shard: &Arc<ShardId>,
+        error: String,
+    ) {
         if !self.refused.contains_key(shard) {
             tracing::error!(%shard, error, "this broker may not lead the shard");
         }
@@ -270,7 +281,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Every completion that the storage had has been handled.
-    pub fn handle_completions_done(&mut self, cx: &mut Context<H>) {
+    pub fn handle_completions_done<H: Host>(&mut self, cx: &mut Context<H>) {
         // Not "durable to its tail": a new leader may have truncated records that are in flight.
         let is_settled = |log| cx.storage.is_settled(log);
         self.lost.on_completions_looked_at(is_settled);
@@ -287,7 +298,7 @@ impl<H: Host> Leader<H> {
 
     /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
     /// a new connection shows that the follower of an idle shard came back with less than it had.
-    pub fn housekeep(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+    pub fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
         let is_full = cx.watch_space();
         if cx.is_on_etcd() {
             self.check_storage(cx, is_full);

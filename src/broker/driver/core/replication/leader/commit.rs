@@ -33,7 +33,7 @@ const CONDITIONAL_READS: usize = 4;
 /// The context as the parts above replication get it: with the leader's rules for their logs.
 pub(crate) struct Leading<'a, H: Host> {
     cx: &'a mut Context<H>,
-    leader: &'a mut Leader<H>,
+    leader: &'a mut Leader,
 }
 
 /// A reply that waits for the commit offset.
@@ -216,11 +216,11 @@ impl<H: Host> Leading<'_, H> {
         };
         let led = self.leader.shards.get(id);
         let machine = led.and_then(|led| led.machine.as_ref());
-        machine.map_or(0, |machine| machine.held_by_heirs(kind))
+        machine.map_or(0, |machine| machine.replicated_offset(kind))
     }
 }
 
-impl<H: Host> LedShard<H> {
+impl LedShard {
     fn needs_quorum(&self, log: LogRef) -> bool {
         self.assignment.is_quorum && log == self.main_log()
     }
@@ -244,7 +244,7 @@ impl<H: Host> LedShard<H> {
     }
 
     /// On etcd every log has a commit offset, and `leader` writes may wait for the lease.
-    pub(super) fn review_waits(&mut self, cx: &mut Context<H>) {
+    pub(super) fn review_waits<H: Host>(&mut self, cx: &mut Context<H>) {
         for queue in 0..QUEUES {
             if self.waits[queue].is_empty() {
                 continue;
@@ -258,7 +258,7 @@ impl<H: Host> LedShard<H> {
     }
 
     /// The shard's log at that index is committed up to `commit`.
-    pub(super) fn release_waits(&mut self, cx: &mut Context<H>, at: usize, commit: u64) {
+    pub(super) fn release_waits<H: Host>(&mut self, cx: &mut Context<H>, at: usize, commit: u64) {
         self.release_queue(cx, at, commit);
         if at == 0 {
             self.release_queue(cx, CONDITIONAL_WRITES, commit);
@@ -266,20 +266,20 @@ impl<H: Host> LedShard<H> {
         }
     }
 
-    fn release_queue(&mut self, cx: &mut Context<H>, queue: usize, end: u64) {
+    fn release_queue<H: Host>(&mut self, cx: &mut Context<H>, queue: usize, end: u64) {
         while let Some(reply) = self.waits[queue].pop_released(end) {
             cx.reply(reply.ticket, Ok(reply.response));
         }
     }
 
-    pub(super) fn expire_waits(&mut self, cx: &mut Context<H>) {
+    pub(super) fn expire_waits<H: Host>(&mut self, cx: &mut Context<H>) {
         while let Some(reply) = self.waits.iter_mut().find_map(|it| it.pop_expired(cx.mono)) {
             cx.metrics.quorum_timeouts.inc();
             reply.fail(cx, Failure::QuorumTimeout, Failure::NotReady);
         }
     }
 
-    pub(super) fn fail_waits(&mut self, cx: &mut Context<H>) {
+    pub(super) fn fail_waits<H: Host>(&mut self, cx: &mut Context<H>) {
         while let Some(reply) = self.waits.iter_mut().find_map(QuorumWaits::pop_any) {
             cx.metrics.quorum_leadership_lost.inc();
             reply.fail(cx, Failure::LeadershipLost, Failure::Moved);
@@ -287,13 +287,13 @@ impl<H: Host> LedShard<H> {
     }
 }
 
-impl<H: Host> Leader<H> {
-    pub fn with<'a>(&'a mut self, cx: &'a mut Context<H>) -> Leading<'a, H> {
+impl Leader {
+    pub fn with<'a, H: Host>(&'a mut self, cx: &'a mut Context<H>) -> Leading<'a, H> {
         Leading { cx, leader: self }
     }
 
     /// What readers of a log may see.
-    pub fn readable(&self, cx: &Context<H>, log: LogRef) -> Readable {
+    pub fn readable<H: Host>(&self, cx: &Context<H>, log: LogRef) -> Readable {
         let is_quorum = || cx.shard_of(log).is_some_and(|shard| cx.is_quorum(shard));
         let held_back = match self.quorum_shard(log) {
             Some(led) => HeldBackBy::Mark(led.shown),
@@ -304,7 +304,7 @@ impl<H: Host> Leader<H> {
         Readable::of(held_back, cx.storage.durable_tail(log))
     }
 
-    fn quorum_shard(&self, log: LogRef) -> Option<&LedShard<H>> {
+    fn quorum_shard(&self, log: LogRef) -> Option<&LedShard> {
         let (id, _) = self.by_log.get(&log)?;
         self.shards.get(*id).filter(|led| led.needs_quorum(log))
     }

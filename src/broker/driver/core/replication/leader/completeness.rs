@@ -14,9 +14,9 @@ use crate::proto::stream::Label;
 /// Allows for the difference between clocks that agree.
 const AGE_MARGIN_US: u64 = 5_000_000;
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// Call it in each round of housekeeping.
-    pub(super) fn check_starts(&mut self, cx: &mut Context<H>, id: u64) {
+    pub(super) fn check_starts<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(led) = self.shards.get(id) else {
             return;
         };
@@ -41,7 +41,12 @@ impl<H: Host> Leader<H> {
     }
 
     /// The leader has read the last record that a follower lacks.
-    pub fn handle_before_start(&mut self, cx: &mut Context<H>, led: (u64, u64), read: ReadResult) {
+    pub fn handle_before_start<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        led: (u64, u64),
+        read: ReadResult,
+    ) {
         let (Some(shard), Ok(read)) = (self.shards.get(led.0).map(|it| &it.shard), read) else {
             return;
         };
@@ -55,7 +60,7 @@ impl<H: Host> Leader<H> {
         self.judge_start(cx, led, read.first_offset + 1, is_old);
     }
 
-    fn judge_start(
+    fn judge_start<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         (id, epoch): (u64, u64),

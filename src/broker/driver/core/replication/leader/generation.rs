@@ -15,8 +15,13 @@ use crate::ids::Generation;
 use crate::proto::replication::types::log_word;
 use crate::wire::internal::ReplicaLog;
 
-impl<H: Host> Leader<H> {
-    pub(super) fn record_generation(&mut self, cx: &mut Context<H>, id: u64, kind: ReplicaLog) {
+impl Leader {
+    pub(super) fn record_generation<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        kind: ReplicaLog,
+    ) {
         let Some(led) = self.shards.get_mut(id) else {
             return;
         };
@@ -33,7 +38,13 @@ impl<H: Host> Leader<H> {
     }
 
     /// The completion of [`Self::record_generation`].
-    pub fn handle_recorded(&mut self, cx: &mut Context<H>, id: u64, epoch: u64, is_durable: bool) {
+    pub fn handle_recorded<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        epoch: u64,
+        is_durable: bool,
+    ) {
         if let Some(led) = self.shards.get(id).filter(|_| is_durable) {
             cx.state
                 .note_accepted(&led.shard, led.assignment.generation);
@@ -45,7 +56,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Makes sure that what is appended next follows the record of its generation.
-    pub(super) fn begin(
+    pub(super) fn begin<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         log: LogRef,
@@ -91,7 +102,13 @@ impl<H: Host> Leader<H> {
     }
 
     /// The completion of [`Self::begin`].
-    pub fn handle_begun(&mut self, cx: &Context<H>, log: LogRef, of: Generation, is_durable: bool) {
+    pub fn handle_begun<H: Host>(
+        &mut self,
+        cx: &Context<H>,
+        log: LogRef,
+        of: Generation,
+        is_durable: bool,
+    ) {
         if !is_durable {
             self.begun[log.index()].take_if(|begun| begun.0 == of);
         } else if let Some(shard) = cx.shard_of(log) {

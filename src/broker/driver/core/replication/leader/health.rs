@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use super::{state_of, Leader, LedShard};
-use crate::admin::lag::{FollowerLag, FollowerState};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::NodeId;
 use crate::proto::replication::leader::{CursorPhase, FollowerIdx};
+use crate::shared::lag::{FollowerLag, FollowerState};
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// Sets the gauges and lists every follower. Call it once for each report.
-    pub fn check_followers(
+    pub fn check_followers<H: Host>(
         &self,
         cx: &Context<H>,
         is_reachable: impl Fn(&NodeId) -> bool,
@@ -43,8 +43,8 @@ impl<H: Host> Leader<H> {
     }
 }
 
-impl<H: Host> LedShard<H> {
-    fn follower_lag(
+impl LedShard {
+    fn follower_lag<H: Host>(
         &self,
         cx: &Context<H>,
         at: FollowerIdx,

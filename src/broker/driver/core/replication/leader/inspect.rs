@@ -8,9 +8,9 @@ use crate::ids::ShardId;
 use crate::proto::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
 use crate::wire::client::messages::{InspectedAssignment, InspectedReplica, ShardInspection};
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// Fills in all but what the log itself says, which is there already.
-    pub fn inspect(&self, cx: &Context<H>, shard: &ShardId, view: &mut ShardInspection) {
+    pub fn inspect<H: Host>(&self, cx: &Context<H>, shard: &ShardId, view: &mut ShardInspection) {
         let Some(route) = cx.routes.shard(shard) else {
             return;
         };
@@ -61,7 +61,7 @@ impl<H: Host> Leader<H> {
     }
 }
 
-impl<H: Host> LedShard<H> {
+impl LedShard {
     fn replicas(&self, tail: u64) -> Vec<InspectedReplica> {
         let inspected = |(follower, node): (FollowerIdx, _)| {
             let machine = self.machine.as_ref()?;

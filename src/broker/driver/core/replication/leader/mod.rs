@@ -28,25 +28,26 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
-use crate::admin::ShardFailure;
 use crate::catalog::engine::disks::CoreDisk;
 use crate::catalog::{NameMap, NameSet, RouteTable, ShardRoute};
 use crate::driver::core::context::{Context, Slots, Timer};
-use crate::driver::core::host::{Decision, Host, ReportOutcome, Storage};
+use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::ownership::{Owner, Serving, ShardView};
 use crate::proto::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
 };
+use crate::proto::shares::Tenant;
 use crate::proto::MonoTime;
+use crate::shared::ShardFailure;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 
 pub(crate) use commit::Leading;
 pub(super) use shard_state::state_of;
 pub(crate) use ship::{LinkState, Outgoing};
 
-pub(crate) struct Leader<H: Host> {
-    shards: Slots<LedShard<H>>,
+pub(crate) struct Leader {
+    shards: Slots<LedShard>,
     by_shard: NameMap<Arc<ShardId>, u64>,
     by_log: NameMap<LogRef, (u64, ReplicaLog)>,
     /// Shards whose machine starts once their logs have no write in flight.
@@ -81,15 +82,16 @@ pub(crate) struct Leader<H: Host> {
 }
 
 /// A replicated shard.
-struct LedShard<H: Host> {
+struct LedShard {
     shard: Arc<ShardId>,
+    tenant: Tenant,
     assignment: assign::Assignment,
     /// The shard as requests name it.
     shard_ref: ShardRef,
     /// The main log comes first.
     logs: Vec<(ReplicaLog, LogRef)>,
     /// `None` while writes of an earlier role are in flight.
-    machine: Option<ShardLeader<H::Gate>>,
+    machine: Option<ShardLeader>,
     is_settling: bool,
     /// Counts the machines, so that a result meant for an earlier one finds nothing.
     epoch: u64,
@@ -110,7 +112,7 @@ struct LedShard<H: Host> {
     timer_at: Option<MonoTime>,
 }
 
-impl<H: Host> LedShard<H> {
+impl LedShard {
     fn main_log(&self) -> LogRef {
         self.logs[0].1
     }
@@ -128,11 +130,11 @@ impl<H: Host> LedShard<H> {
     }
 
     /// Whether a fenced machine's writes may yet be committed under this leader.
-    fn awaits_catalog(&self, cx: &Context<H>) -> bool {
+    fn awaits_catalog<H: Host>(&self, cx: &Context<H>) -> bool {
         cx.is_on_etcd() && self.dispute().is_none()
     }
 
-    fn arm_timer(&mut self, cx: &mut Context<H>, id: u64) {
+    fn arm_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let of_machine = self.machine.as_ref().and_then(ShardLeader::next_deadline);
         // What is due already waits for something other than time.
         let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
@@ -152,7 +154,7 @@ impl<H: Host> LedShard<H> {
     }
 }
 
-impl<H: Host> Leader<H> {
+impl Leader {
     pub fn new() -> Self {
         Self {
             shards: Slots::default(),
@@ -179,7 +181,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Who owns a shard and whether it can be served, for the admission of a request.
-    pub fn view<'r>(
+    pub fn view<'r, H: Host>(
         &self,
         cx: &Context<H>,
         routes: &'r RouteTable,
@@ -197,7 +199,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Whether a shard this broker leads can be served.
-    fn serving(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
+    fn serving<H: Host>(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
         if cx.has_failed(&route.shard_id) {
             return Serving::StorageFailed;
         }
@@ -221,15 +223,15 @@ impl<H: Host> Leader<H> {
         })
     }
 
-    fn find(&self, shard: &ShardId) -> Option<&LedShard<H>> {
+    fn find(&self, shard: &ShardId) -> Option<&LedShard> {
         self.shards.get(*self.by_shard.get(shard)?)
     }
 
-    pub fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader<H::Gate>> {
+    pub fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader> {
         self.find(shard)?.machine.as_ref()
     }
 
-    fn machine(&mut self, id: u64, epoch: u64) -> Option<&mut ShardLeader<H::Gate>> {
+    fn machine(&mut self, id: u64, epoch: u64) -> Option<&mut ShardLeader> {
         let led = self.shards.get_mut(id).filter(|led| led.epoch == epoch)?;
         led.machine.as_mut()
     }
@@ -249,7 +251,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// The start or the durable tail of a log moved.
-    pub fn handle_log_moved(&mut self, cx: &mut Context<H>, log: LogRef) {
+    pub fn handle_log_moved<H: Host>(&mut self, cx: &mut Context<H>, log: LogRef) {
         if let Some(&(id, kind)) = self.by_log.get(&log) {
             let (base, durable_tail) = (cx.storage.base(log), cx.storage.durable_tail(log));
             self.drive(cx, id, |machine| machine.on_log(kind, base, durable_tail));
@@ -257,7 +259,7 @@ impl<H: Host> Leader<H> {
         self.readable.push(log);
     }
 
-    pub fn handle_timer(&mut self, cx: &mut Context<H>, id: u64) {
+    pub fn handle_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         if let Some(led) = self.shards.get_mut(id) {
             led.timer_at = None;
             led.expire_waits(cx);
@@ -266,18 +268,8 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    pub fn handle_report(&mut self, cx: &mut Context<H>, report: ReportOutcome) {
-        let led = self.find(&report.shard);
-        if led.is_some_and(|led| led.assignment.generation == report.generation) {
-            let id = self.by_shard[&report.shard];
-            self.drive(cx, id, |machine| {
-                machine.on_report(report.id, report.is_stored)
-            });
-        }
-    }
-
-    pub fn handle_link_up(&mut self, cx: &mut Context<H>, node: &NodeId) {
-        let place = |led: &LedShard<H>| led.assignment.followers.iter().position(|it| it == node);
+    pub fn handle_link_up<H: Host>(&mut self, cx: &mut Context<H>, node: &NodeId) {
+        let place = |led: &LedShard| led.assignment.followers.iter().position(|it| it == node);
         for id in self.shards.tokens() {
             if let Some(at) = self.shards.get(id).and_then(place) {
                 self.drive(cx, id, |machine| machine.on_peer_up(FollowerIdx(at as u16)));
@@ -286,11 +278,11 @@ impl<H: Host> Leader<H> {
         self.wake_queue(node);
     }
 
-    fn drive(
+    fn drive<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         id: u64,
-        input: impl FnOnce(&mut ShardLeader<H::Gate>),
+        input: impl FnOnce(&mut ShardLeader),
     ) {
         if let Some(machine) = self.shards.get_mut(id).and_then(|led| led.machine.as_mut()) {
             input(machine);
@@ -299,7 +291,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Carries out what a machine decided, and queues what it wants to send.
-    fn run(&mut self, cx: &mut Context<H>, id: u64) {
+    fn run<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         if cx.is_on_etcd() {
             self.review(cx, id);
         }
@@ -314,13 +306,14 @@ impl<H: Host> Leader<H> {
         if let Some(machine) = &led.machine {
             for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
                 let wants = || machine.wants(follower, cx.mono);
-                self.shipping.enqueue(node, (id, follower), wants);
+                self.shipping
+                    .enqueue(node, led.tenant, (id, follower), wants);
             }
         }
         led.arm_timer(cx, id);
     }
 
-    fn take_events(&mut self, cx: &mut Context<H>, id: u64) {
+    fn take_events<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         while let Some(led) = self.shards.get_mut(id) {
             let Some(machine) = &mut led.machine else {
                 return;

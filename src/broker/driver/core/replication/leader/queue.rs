@@ -2,34 +2,32 @@
 //!
 //! Bounds: each shard and follower is queued once; requests and bytes in flight
 //! ([`SHIP_LANE_REQUESTS`], [`SHIP_LANE_BYTES`]); reads from the disk ([`SHIP_LANE_DISK_READS`]), none of
-//! which begins while there is no room for what it brings.
+//! which begins while there is no room for what it brings. Tenants take turns, and share the requests and bytes.
 
-use std::collections::VecDeque;
 use std::hash::Hash;
 
 use crate::catalog::NameSet;
 use crate::limits::{SHIP_LANE_BYTES, SHIP_LANE_DISK_READS, SHIP_LANE_REQUESTS};
+use crate::proto::shares::{Cap, Pool, Queues, Tenant};
 
 /// `P` names a shard and one of its followers.
 #[derive(Debug)]
 pub(super) struct ReplicationQueue<P> {
-    ready: VecDeque<P>,
+    ready: Queues<P>,
     queued: NameSet<P>,
-    requests: usize,
-    bytes: u64,
+    in_flight: InFlight,
     disk_reads: usize,
-    waiting_reads: VecDeque<u64>,
+    waiting_reads: Queues<u64>,
 }
 
 impl<P> Default for ReplicationQueue<P> {
     fn default() -> Self {
         Self {
-            ready: VecDeque::new(),
+            ready: Queues::default(),
             queued: NameSet::default(),
-            requests: 0,
-            bytes: 0,
+            in_flight: InFlight::default(),
             disk_reads: 0,
-            waiting_reads: VecDeque::new(),
+            waiting_reads: Queues::default(),
         }
     }
 }
@@ -45,15 +43,17 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     /// An entry that is queued already keeps its place.
-    pub fn push(&mut self, place: P) {
+    pub fn push(&mut self, tenant: Tenant, place: P) {
         if self.queued.insert(place) {
-            self.ready.push_back(place);
+            self.ready.push(tenant, place);
         }
     }
 
-    /// The first entry, if there is room for a request.
-    pub fn pop(&mut self) -> Option<P> {
-        let place = self.has_room().then(|| self.ready.pop_front())??;
+    /// The first entry of the next tenant with room for a request. `is_shared` says whether there are several tenants.
+    pub fn pop(&mut self, is_shared: bool) -> Option<P> {
+        let place = self
+            .ready
+            .pop(|it| self.in_flight.has_room(it, is_shared))?;
         self.queued.remove(&place);
         Some(place)
     }
@@ -64,14 +64,16 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     /// A fetch has to go to the disk.
-    pub fn push_read(&mut self, token: u64) {
-        self.waiting_reads.push_back(token);
+    pub fn push_read(&mut self, tenant: Tenant, token: u64) {
+        self.waiting_reads.push(tenant, token);
     }
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
-    pub fn pop_read(&mut self) -> Option<u64> {
-        let may_read = self.has_room() && self.disk_reads < SHIP_LANE_DISK_READS;
-        let token = may_read.then(|| self.waiting_reads.pop_front())??;
+    pub fn pop_read(&mut self, is_shared: bool) -> Option<u64> {
+        let may_read = self.disk_reads < SHIP_LANE_DISK_READS;
+        let token = self
+            .waiting_reads
+            .pop(|it| may_read && self.in_flight.has_room(it, is_shared))?;
         self.disk_reads += 1;
         Some(token)
     }
@@ -81,19 +83,29 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     /// A request is in flight.
-    pub fn sent(&mut self, bytes: u64) {
-        self.requests += 1;
-        self.bytes += bytes;
+    pub fn sent(&mut self, tenant: Tenant, bytes: u64) {
+        self.in_flight.requests.take(tenant, 1);
+        self.in_flight.bytes.take(tenant, bytes as usize);
     }
 
     /// A request has ended.
-    pub fn ended(&mut self, bytes: u64) {
-        self.requests = self.requests.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(bytes);
+    pub fn ended(&mut self, tenant: Tenant, bytes: u64) {
+        self.in_flight.requests.release(tenant, 1);
+        self.in_flight.bytes.release(tenant, bytes as usize);
     }
+}
 
-    fn has_room(&self) -> bool {
-        self.requests < SHIP_LANE_REQUESTS && self.bytes < SHIP_LANE_BYTES
+#[derive(Debug, Default)]
+struct InFlight {
+    requests: Pool,
+    bytes: Pool,
+}
+
+impl InFlight {
+    fn has_room(&self, tenant: Tenant, is_shared: bool) -> bool {
+        let cap = |max| Cap { max, is_shared };
+        self.requests.has_room(tenant, cap(SHIP_LANE_REQUESTS))
+            && self.bytes.has_room(tenant, cap(SHIP_LANE_BYTES as usize))
     }
 }
 
@@ -101,43 +113,59 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
 mod tests {
     use super::*;
 
+    const A: Tenant = Tenant(1);
+
+    #[test]
+    fn a_tenant_leaves_room_in_flight_to_another() {
+        for (bytes, share) in [(1, 192), (1 << 20, 6)] {
+            let mut queue = ReplicationQueue::default();
+            (0..1000).for_each(|shard| queue.push(A, shard));
+            let sent = std::iter::from_fn(|| queue.pop(true).map(|_| queue.sent(A, bytes)));
+            assert_eq!(sent.count(), share);
+            queue.push(Tenant(2), 1000);
+            assert_eq!(queue.pop(true), Some(1000));
+            queue.retain(|_| false);
+            assert!(!queue.has_work());
+        }
+    }
+
     #[test]
     fn each_is_queued_once_however_often_it_is_put_there() {
         let mut queue = ReplicationQueue::default();
         for _ in 0..1000 {
-            queue.push('a');
-            queue.push('b');
+            queue.push(A, 'a');
+            queue.push(A, 'b');
         }
         assert!(queue.contains('a') && !queue.contains('c'));
         assert_eq!(
-            (queue.pop(), queue.pop(), queue.pop()),
+            (queue.pop(false), queue.pop(false), queue.pop(false)),
             (Some('a'), Some('b'), None)
         );
         assert!(!queue.contains('a') && !queue.has_work());
-        queue.push('a');
-        assert_eq!(queue.pop(), Some('a'), "and may be queued again");
+        queue.push(A, 'a');
+        assert_eq!(queue.pop(false), Some('a'), "and may be queued again");
     }
 
     #[test]
     fn without_room_nobody_is_asked_and_nothing_is_read() {
         let mut queue = ReplicationQueue::default();
-        queue.push('a');
+        queue.push(A, 'a');
         for token in 0..10 {
-            queue.push_read(token);
+            queue.push_read(A, token);
         }
-        queue.sent(SHIP_LANE_BYTES);
-        assert_eq!((queue.pop(), queue.pop_read()), (None, None));
+        queue.sent(A, SHIP_LANE_BYTES);
+        assert_eq!((queue.pop(false), queue.pop_read(false)), (None, None));
         assert!(queue.has_work());
-        queue.ended(SHIP_LANE_BYTES);
-        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read()).collect();
+        queue.ended(A, SHIP_LANE_BYTES);
+        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read(false)).collect();
         assert_eq!(reads, (0..SHIP_LANE_DISK_READS as u64).collect::<Vec<_>>());
         queue.read_ended();
-        assert_eq!(queue.pop_read(), Some(SHIP_LANE_DISK_READS as u64));
+        assert_eq!(queue.pop_read(false), Some(SHIP_LANE_DISK_READS as u64));
         for _ in 0..SHIP_LANE_REQUESTS {
-            queue.sent(1);
+            queue.sent(A, 1);
         }
-        assert_eq!(queue.pop(), None);
-        queue.ended(1);
-        assert_eq!(queue.pop(), Some('a'));
+        assert_eq!(queue.pop(false), None);
+        queue.ended(A, 1);
+        assert_eq!(queue.pop(false), Some('a'));
     }
 }

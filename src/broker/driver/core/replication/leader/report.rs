@@ -1,7 +1,6 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
 use super::{Leader, LedShard};
-use crate::admin::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
 use crate::ids::ShardId;
@@ -10,12 +9,13 @@ use crate::proto::convert::PeerReply;
 use crate::proto::outcome::{PeerCode, SendResult};
 use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent};
 use crate::proto::replication::types::log_word;
+use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 
 /// Replicas listed as halted by one core; the rest is in the metrics.
 const MAX_LISTED_HALTS: usize = 1024;
 const MAX_LISTED_BEHIND: usize = 256;
 
-impl<H: Host> LedShard<H> {
+impl LedShard {
     fn remedy(&self, reason: HaltReason) -> &'static str {
         match self.machine.as_ref().and_then(|it| it.in_sync_replicas()) {
             Some(_) => reason.remedy_on_etcd(),
@@ -23,7 +23,7 @@ impl<H: Host> LedShard<H> {
         }
     }
 
-    pub(super) fn report_event(&self, cx: &Context<H>, event: &ShardEvent) {
+    pub(super) fn report_event<H: Host>(&self, cx: &Context<H>, event: &ShardEvent) {
         let metrics = &cx.metrics;
         let (shard, generation) = (&self.shard, self.assignment.generation);
         let node = |follower: FollowerIdx| {
@@ -81,7 +81,7 @@ impl<H: Host> LedShard<H> {
     }
 }
 
-impl<H: Host> Leader<H> {
+impl Leader {
     pub(super) fn log_changes(&mut self) {
         let (opened, given_up) = std::mem::take(&mut self.changes);
         if opened + given_up > 0 {
@@ -95,7 +95,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Sets the gauges and lists the halted replicas.
-    pub fn snapshot(&self, cx: &Context<H>) -> ReplicationSnapshot {
+    pub fn snapshot<H: Host>(&self, cx: &Context<H>) -> ReplicationSnapshot {
         let m = &cx.metrics;
         let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
         let mut halted = Vec::new();

@@ -72,9 +72,9 @@ impl ProposalNumbers {
     }
 }
 
-impl<H: Host> LedShard<H> {
+impl LedShard {
     /// The error says why this broker's log is unfit to lead (I54).
-    pub(super) fn in_sync_spec(
+    pub(super) fn in_sync_spec<H: Host>(
         &self,
         cx: &Context<H>,
         state: &ShardState,
@@ -99,8 +99,8 @@ impl<H: Host> LedShard<H> {
     }
 }
 
-impl<H: Host> Leader<H> {
-    pub(super) fn review(&mut self, cx: &mut Context<H>, id: u64) {
+impl Leader {
+    pub(super) fn review<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(LedShard {
             shard,
             machine: Some(machine),
@@ -118,14 +118,19 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    pub fn handle_stored(&mut self, cx: &mut Context<H>, proposal: &ProposalId) {
+    pub fn handle_stored<H: Host>(&mut self, cx: &mut Context<H>, proposal: &ProposalId) {
         if let Some(&id) = self.by_shard.get(&proposal.shard) {
             self.drive(cx, id, |machine| machine.on_stored(proposal.number));
         }
     }
 
     /// Whether a broker answers pings.
-    pub fn handle_reachable(&mut self, cx: &mut Context<H>, node: &NodeId, is_reachable: bool) {
+    pub fn handle_reachable<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        node: &NodeId,
+        is_reachable: bool,
+    ) {
         let is_news = match is_reachable {
             true => self.unreachable.remove(node),
             false => self.unreachable.insert(node.clone()),
@@ -138,7 +143,7 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    pub(super) fn update_facts(&mut self, cx: &Context<H>, id: u64) {
+    pub(super) fn update_facts<H: Host>(&mut self, cx: &Context<H>, id: u64) {
         let Some(led) = self.shards.get_mut(id) else {
             return;
         };
@@ -150,7 +155,7 @@ impl<H: Host> Leader<H> {
 
     /// Tells the member how this core's storage stands, and gives up the shards that it cannot serve. A full disk
     /// is no reason for that: the planner hands those shards over if another replica has room.
-    pub(super) fn check_storage(&mut self, cx: &mut Context<H>, is_full: bool) {
+    pub(super) fn check_storage<H: Host>(&mut self, cx: &mut Context<H>, is_full: bool) {
         let damaged = cx.storage.damaged_logs();
         let damaged: BTreeSet<_> = damaged
             .iter()
@@ -218,7 +223,12 @@ impl<H: Host> Leader<H> {
     }
 
     /// This broker cannot lead the shard at its present generation.
-    pub(super) fn decline(&mut self, cx: &mut Context<H>, shard: &Arc<ShardId>, error: String) {
+    pub(super) fn decline<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        shard: &Arc<ShardId>,
+        error: String,
+    ) {
         if let Some(generation) = state_of(&cx.routes, shard).map(|state| state.generation) {
             let refusal = (self.numbers.next_range(), Proposed::Refusal(error.clone()));
             propose(cx, shard, generation, refusal);
@@ -227,7 +237,11 @@ impl<H: Host> Leader<H> {
     }
 
     /// Hands over the shards that have drained. `has_batches` tells of large batches in progress.
-    pub fn hand_over(&mut self, cx: &mut Context<H>, has_batches: impl Fn(&ShardId) -> bool) {
+    pub fn hand_over<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        has_batches: impl Fn(&ShardId) -> bool,
+    ) {
         if self.draining.is_empty() {
             return;
         }

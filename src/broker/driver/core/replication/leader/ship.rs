@@ -24,6 +24,7 @@ use crate::proto::replication::frames::RequestFrame;
 use crate::proto::replication::leader::{Answered, Ask, AskId, Fetched, FollowerIdx, OpeningPhase};
 use crate::proto::replication::types::is_main;
 use crate::proto::replication::ReplicateBody;
+use crate::proto::shares::Tenant;
 use crate::proto::stream::marks_of;
 use crate::proto::MonoTime;
 use crate::wire::internal::{Payloads, ReplicaLog};
@@ -44,6 +45,7 @@ pub(crate) enum LinkState {
 /// A request for a link, which calls [`Leader::encode`] when it can send it.
 pub(crate) struct Outgoing {
     pub id: u64,
+    pub tenant: Tenant,
     pub family: Family,
     pub bytes: u32,
 }
@@ -73,6 +75,7 @@ struct Broker {
 /// Which machine made a request, and for whom.
 struct Origin {
     led: u64,
+    tenant: Tenant,
     epoch: u64,
     follower: FollowerIdx,
     log: ReplicaLog,
@@ -92,13 +95,19 @@ struct Fetch {
 
 impl Shipping {
     /// Queues a shard's follower at its broker, if there is something to send.
-    pub fn enqueue(&mut self, node: &NodeId, entry: (u64, FollowerIdx), wants: impl Fn() -> bool) {
+    pub fn enqueue(
+        &mut self,
+        node: &NodeId,
+        tenant: Tenant,
+        entry: (u64, FollowerIdx),
+        wants: impl Fn() -> bool,
+    ) {
         let broker = match self.brokers.get_mut(node) {
             Some(broker) => broker,
             None => self.brokers.entry(node.clone()).or_default(),
         };
         if !broker.queue.contains(entry) && wants() {
-            broker.queue.push(entry);
+            broker.queue.push(tenant, entry);
             if !std::mem::replace(&mut broker.is_woken, true) {
                 self.woken.push(node.clone());
             }
@@ -130,7 +139,7 @@ impl Shipping {
     }
 }
 
-impl<H: Host> Leader<H> {
+impl Leader {
     /// The state of the link to a broker changed.
     pub fn wake_queue(&mut self, node: &NodeId) {
         self.shipping.wake(node);
@@ -159,7 +168,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// The broker cannot be dialled before `at`.
-    pub fn retry_queue(&mut self, cx: &mut Context<H>, node: NodeId, at: MonoTime) {
+    pub fn retry_queue<H: Host>(&mut self, cx: &mut Context<H>, node: NodeId, at: MonoTime) {
         let broker = self.shipping.brokers.get_mut(&node);
         if broker.is_some_and(|broker| !std::mem::replace(&mut broker.has_timer, true)) {
             cx.timers.push(at, Timer::ReplicationQueue { node });
@@ -167,10 +176,14 @@ impl<H: Host> Leader<H> {
     }
 
     /// The next request to a broker whose link is up, as long as its queue has room.
-    pub fn poll_request(&mut self, cx: &mut Context<H>, node: &NodeId) -> Option<Outgoing> {
+    pub fn poll_request<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        node: &NodeId,
+    ) -> Option<Outgoing> {
         loop {
             let queue = &mut self.shipping.brokers.get_mut(node)?.queue;
-            while let Some(id) = queue.pop_read() {
+            while let Some(id) = queue.pop_read(cx.has_several_tenants()) {
                 let fetch = self.shipping.fetches.get(id)?;
                 if let Some(led) = self.shards.get(fetch.origin.led) {
                     cx.metrics.ship_disk_reads.inc();
@@ -181,7 +194,7 @@ impl<H: Host> Leader<H> {
                     queue.read_ended();
                 }
             }
-            let (id, follower) = queue.pop()?;
+            let (id, follower) = queue.pop(cx.has_several_tenants())?;
             let Some(led) = self.shards.get_mut(id) else {
                 continue;
             };
@@ -201,9 +214,10 @@ impl<H: Host> Leader<H> {
                 continue;
             };
             // It may have more, after the others.
-            queue.push((id, follower));
+            queue.push(led.tenant, (id, follower));
             let origin = Origin {
                 led: id,
+                tenant: led.tenant,
                 epoch: led.epoch,
                 follower,
                 log,
@@ -217,7 +231,12 @@ impl<H: Host> Leader<H> {
         }
     }
 
-    fn prepare(&mut self, cx: &mut Context<H>, origin: Origin, wanted: Ask) -> Option<Outgoing> {
+    fn prepare<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        origin: Origin,
+        wanted: Ask,
+    ) -> Option<Outgoing> {
         let body = match wanted {
             Ask::Fetch {
                 from,
@@ -249,7 +268,7 @@ impl<H: Host> Leader<H> {
     }
 
     /// Takes the batch another follower got, or recent commits, or queues a read from the disk.
-    fn fetch(&mut self, cx: &mut Context<H>, fetch: Fetch) -> Option<Outgoing> {
+    fn fetch<H: Host>(&mut self, cx: &mut Context<H>, fetch: Fetch) -> Option<Outgoing> {
         let recent = self.shipping.batches.get(fetch.log, fetch.from);
         if let Some(batch) = recent.filter(|batch| batch.payloads.len() <= fetch.max_records) {
             return self.send_batch(cx, fetch, Ok(batch));
@@ -261,12 +280,14 @@ impl<H: Host> Leader<H> {
             return self.send_read(cx, fetch, Ok(read));
         }
         let broker = self.shipping.brokers.get_mut(&fetch.origin.node)?;
-        broker.queue.push_read(self.shipping.fetches.insert(fetch));
+        broker
+            .queue
+            .push_read(fetch.origin.tenant, self.shipping.fetches.insert(fetch));
         None
     }
 
     /// The disk answered a fetch. Returns the request that carries its records.
-    pub fn handle_fetched(
+    pub fn handle_fetched<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         id: u64,
@@ -279,11 +300,17 @@ impl<H: Host> Leader<H> {
         self.machine(fetch.origin.led, fetch.origin.epoch)?;
         // It left the queue while it waited. Without this the next fetch would wait for an answer.
         let entry = (fetch.origin.led, fetch.origin.follower);
-        self.shipping.enqueue(&node, entry, || true);
+        self.shipping
+            .enqueue(&node, fetch.origin.tenant, entry, || true);
         Some((node, self.send_read(cx, fetch, read)?))
     }
 
-    fn send_read(&mut self, cx: &mut Context<H>, of: Fetch, read: ReadResult) -> Option<Outgoing> {
+    fn send_read<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        of: Fetch,
+        read: ReadResult,
+    ) -> Option<Outgoing> {
         let batch = match read {
             Ok(mut read) if read.first_offset == of.from && !read.records.is_empty() => {
                 read.records.truncate(of.max_records);
@@ -302,7 +329,7 @@ impl<H: Host> Leader<H> {
         self.send_batch(cx, of, batch)
     }
 
-    fn send_batch(
+    fn send_batch<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         Fetch { origin, from, .. }: Fetch,
@@ -352,14 +379,20 @@ impl<H: Host> Leader<H> {
         let machine = self.machine(origin.led, origin.epoch)?;
         let body = machine.with_commit(origin.follower, origin.log, body);
         let (family, bytes) = (body.family(), (FRAME_HEAD_BYTES + body.wire_bytes()) as u64);
-        self.shipping.queue(&origin.node)?.sent(bytes);
+        let tenant = origin.tenant;
+        self.shipping.queue(&origin.node)?.sent(tenant, bytes);
         let id = self.shipping.in_flight.insert((origin, body, bytes));
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Some(Outgoing { id, family, bytes })
+        Some(Outgoing {
+            id,
+            tenant,
+            family,
+            bytes,
+        })
     }
 
     /// The frame of a request; `None` when it may not be sent any more (INV-8).
-    pub fn encode(
+    pub fn encode<H: Host>(
         &mut self,
         cx: &Context<H>,
         id: u64,
@@ -388,12 +421,17 @@ impl<H: Host> Leader<H> {
     }
 
     /// A follower's response, or the reason why there is none.
-    pub fn handle_response(&mut self, cx: &mut Context<H>, id: u64, result: SendResult<PeerReply>) {
+    pub fn handle_response<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        result: SendResult<PeerReply>,
+    ) {
         let Some((to, _, bytes)) = self.shipping.in_flight.remove(id) else {
             return;
         };
         if let Some(broker) = self.shipping.wake(&to.node) {
-            broker.queue.ended(bytes);
+            broker.queue.ended(to.tenant, bytes);
             if matches!(result, SendResult::Ok(_)) {
                 broker.heard_at = cx.mono;
             }

@@ -1,4 +1,4 @@
-//! The scenarios of the protocol's list that a follower decides, by their numbers.
+//! Replication failure scenarios that a follower decides.
 
 use super::super::*;
 use super::support::*;
@@ -31,7 +31,7 @@ fn take_over(f: &mut Replica, generation: u64, leader: &str, prefix: u64, own: &
 }
 
 #[test]
-fn n02_lost_acknowledgement() {
+fn a_resent_batch_is_stored_once() {
     let mut f = holding(10);
     let batch = names("a", 10..20);
     assert_eq!(f.records(1, 10, &refs(&batch)), ok(20));
@@ -41,7 +41,7 @@ fn n02_lost_acknowledgement() {
 }
 
 #[test]
-fn n03_resend_with_more() {
+fn a_longer_resend_appends_only_the_new_records() {
     let mut f = holding(20);
     assert_eq!(f.records(1, 10, &refs(&names("a", 10..25))), ok(25));
     let all: Vec<String> = names("a", 0..25);
@@ -49,7 +49,7 @@ fn n03_resend_with_more() {
 }
 
 #[test]
-fn n04_resplit_in_transit() {
+fn moved_record_boundaries_fail_the_checksum() {
     let mut f = holding(3);
     let before = f.synced.clone();
     let original = payloads(&["ab", "c"]);
@@ -64,7 +64,7 @@ fn n04_resplit_in_transit() {
 }
 
 #[test]
-fn n05_deposed_leader_and_a_restarted_follower() {
+fn a_restarted_follower_still_fences_a_deposed_leader() {
     let mut f = holding(5);
     take_over(&mut f, 5, "e", 5, &names("e", 5..6));
     f.set_view(view(4, "d"));
@@ -79,7 +79,7 @@ fn n05_deposed_leader_and_a_restarted_follower() {
 }
 
 #[test]
-fn n06_rebuild_by_a_superseded_leader() {
+fn a_superseded_leader_cannot_rebuild() {
     let mut f = holding(5);
     take_over(&mut f, 4, "d", 5, &[]);
     take_over(&mut f, 5, "e", 5, &[]);
@@ -95,7 +95,7 @@ fn n06_rebuild_by_a_superseded_leader() {
 }
 
 #[test]
-fn n07_bootstrap_over_records() {
+fn a_bootstrap_never_discards_records() {
     let mut f = holding(50);
     let before = f.synced.clone();
     assert_eq!(refusal(f.bootstrap(1, 100)), refused(PeerCode::LogConflict));
@@ -104,7 +104,7 @@ fn n07_bootstrap_over_records() {
     assert_eq!((f.synced.base, f.synced.tail()), (100, 100));
 }
 
-/// A copy of a log that says the same without its head, of 50 records of generation 1.
+/// A replica of a compacted log, with 50 records of generation 1.
 fn holding_a_state() -> Replica {
     let mut f = holding(50);
     f.machine = f.machine.clone().of_log(ReplicaLog::Counters);
@@ -112,20 +112,20 @@ fn holding_a_state() -> Replica {
 }
 
 #[test]
-fn a_copy_of_a_state_gives_up_what_its_leader_has_given_up() {
+fn a_replica_of_a_compacted_log_trims_as_far_as_its_leader() {
     let mut f = holding_a_state();
     assert_eq!(f.trim(1, 30), ok(50));
     assert_eq!((f.applied.base, f.applied.tail()), (30, 50));
     assert_eq!(f.bootstrap(1, 30), ok(50), "it starts there");
     assert_eq!(f.records(1, 50, &["a50"]), ok(51));
     assert_eq!(f.synced.bytes(), names("a", 30..51));
-    // An earlier word, late.
+    // A delayed notice of an earlier base.
     assert_eq!(refusal(f.trim(1, 20)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 30);
 }
 
 #[test]
-fn a_copy_keeps_what_it_does_not_know_to_be_its_leaders() {
+fn a_replica_trims_no_records_that_it_has_not_matched() {
     // A stream leaves it to its retention.
     let mut f = holding(50);
     assert_eq!(f.trim(1, 30), ok(50));
@@ -144,7 +144,7 @@ fn a_copy_keeps_what_it_does_not_know_to_be_its_leaders() {
     assert_eq!(f.applied.base, 0);
     assert_eq!(f.trim(2, 20), ok(20));
     assert_eq!(f.applied.base, 20);
-    // From a leader that is none any more.
+    // A notice from a former leader.
     let late = f.send_from("a", 1, ReplicateBody::Trim { base_offset: 40 });
     let late = f.answer(late).expect("an answer");
     assert_eq!(refusal(late), refused(PeerCode::FencedEpoch));
@@ -153,7 +153,7 @@ fn a_copy_keeps_what_it_does_not_know_to_be_its_leaders() {
 
 /// Between what was stored and what is on the disk a crash may come: the head may be all there is of it.
 #[test]
-fn a_copy_keeps_its_head_while_what_comes_behind_is_on_its_way_to_the_disk() {
+fn a_replica_does_not_trim_while_later_records_are_unsynced() {
     let mut f = holding_a_state();
     f.syncs_at_once = false;
     f.send_from(
@@ -170,7 +170,7 @@ fn a_copy_keeps_its_head_while_what_comes_behind_is_on_its_way_to_the_disk() {
 }
 
 #[test]
-fn a_copy_made_anew_goes_on_giving_up_heads() {
+fn a_rebuilt_replica_goes_on_trimming() {
     let mut f = holding_a_state();
     assert_eq!(f.rebuild(1, 10), ok(10));
     assert_eq!(f.records(1, 10, &refs(&names("a", 10..40))), ok(40));
@@ -196,9 +196,9 @@ fn a_main_log_is_trimmed_to_where_a_new_leader_can_compare_it() {
     assert_eq!(f.records(2, 30, &["a30"]), ok(31));
 }
 
-/// Whoever looks at the disk before the new copy is there sees where the old one began.
+/// Until the rebuilt log is durable, storage reports the old log's base.
 #[test]
-fn where_the_old_copy_began_is_nothing_about_the_new_one() {
+fn where_the_old_replica_began_is_nothing_about_the_new_one() {
     let mut f = trimmed_to(20, 25);
     f.machine = f.machine.clone().of_log(ReplicaLog::Counters);
     f.syncs_at_once = false;
@@ -214,7 +214,7 @@ fn where_the_old_copy_began_is_nothing_about_the_new_one() {
 }
 
 #[test]
-fn n08_bootstrap_twice_and_over_an_empty_log() {
+fn a_bootstrap_of_an_empty_log_can_be_repeated() {
     let mut f = Replica::new(Stored::default(), view(1, "a"));
     assert_eq!(f.bootstrap(1, 100), ok(100));
     assert_eq!(f.bootstrap(1, 100), ok(100));
@@ -230,7 +230,7 @@ fn n08_bootstrap_twice_and_over_an_empty_log() {
 }
 
 #[test]
-fn n10_a_damaged_log_is_left_alone_until_its_leader_has_it_made_anew() {
+fn a_damaged_log_is_left_alone_until_its_leader_rebuilds_it() {
     let mut f = holding(5);
     f.machine.on_broken(Generation(1));
     f.applied = Stored {
@@ -292,7 +292,7 @@ fn trimmed_to(base: u64, tail: u64) -> Replica {
 }
 
 #[test]
-fn a_copy_that_begins_behind_its_leaders_end_never_vouches_for_what_it_lacks() {
+fn a_replica_that_begins_behind_its_leaders_end_never_vouches_for_what_it_lacks() {
     // The leader of 2 had 40 records when it began and writes 40 to 60 itself.
     for tail in [50, 55] {
         for (first, until) in [(39, 39), (39, 40), (40, 45), (40, 50), (45, 50)] {
@@ -322,14 +322,14 @@ fn a_copy_that_begins_behind_its_leaders_end_never_vouches_for_what_it_lacks() {
     let mut sent = names("a", 50..53);
     sent.extend(names("b", 53..56));
     assert_eq!(f.records(2, 50, &refs(&sent)), ok(56));
-    // Told to begin anew it begins where the leader's log does.
+    // After a rebuild the replica starts at the leader's base.
     let mut f = trimmed_to(50, 55);
     assert_eq!(f.rebuild(2, 0), ok(0));
     assert_eq!((f.synced.base, f.synced.tail()), (0, 0));
 }
 
 #[test]
-fn n11_gap_repair_does_not_hide_a_stale_suffix() {
+fn gap_repair_does_not_hide_a_stale_suffix() {
     let mut f = holding(85);
     take_over(&mut f, 2, "dead", 85, &names("dead", 85..90));
     f.set_view(view(3, "c"));
@@ -344,7 +344,7 @@ fn n11_gap_repair_does_not_hide_a_stale_suffix() {
 }
 
 #[test]
-fn n12_follower_longer_than_the_new_leader() {
+fn a_longer_follower_is_truncated_at_the_new_leaders_first_write() {
     let mut f = holding(10);
     take_over(&mut f, 2, "b", 10, &names("b", 10..13));
     f.set_view(view(3, "c"));
@@ -364,7 +364,7 @@ fn n12_follower_longer_than_the_new_leader() {
 }
 
 #[test]
-fn n13_disk_full_in_a_batch() {
+fn a_batch_that_meets_a_full_disk_leaves_nothing() {
     let mut f = holding(60);
     f.syncs_at_once = false;
     let request = f.send_from(
@@ -383,7 +383,7 @@ fn n13_disk_full_in_a_batch() {
 }
 
 #[test]
-fn n13_what_was_pipelined_behind_a_full_disk_is_refused_as_well() {
+fn what_was_pipelined_behind_a_full_disk_is_refused_as_well() {
     let mut f = holding(5);
     f.syncs_at_once = false;
     let body = |n: u64| ReplicateBody::records(n, payloads(&["x"]));
@@ -405,7 +405,7 @@ fn n13_what_was_pipelined_behind_a_full_disk_is_refused_as_well() {
 }
 
 #[test]
-fn n13_a_part_of_a_batch_that_stayed_is_compared_and_completed() {
+fn a_part_of_a_batch_that_stayed_is_compared_and_completed() {
     let mut f = holding(5);
     f.syncs_at_once = false;
     let body = || ReplicateBody::records(5, payloads(&["x", "y", "z"]));
@@ -419,7 +419,7 @@ fn n13_a_part_of_a_batch_that_stayed_is_compared_and_completed() {
 }
 
 #[test]
-fn n16_a_failed_sync_is_final() {
+fn a_failed_sync_is_final() {
     let mut f = holding(5);
     f.syncs_at_once = false;
     let body = |n: u64| ReplicateBody::records(n, payloads(&["x"]));
@@ -452,7 +452,7 @@ fn a_lost_answer_at_a_new_generation_is_repeated() {
 }
 
 #[test]
-fn n23_a_discard_keeps_the_accepted_generation() {
+fn a_discard_keeps_the_accepted_generation() {
     for syncs in 0..3 {
         let mut f = holding(5);
         f.set_view(view(4, "d"));
@@ -475,7 +475,7 @@ fn n23_a_discard_keeps_the_accepted_generation() {
 }
 
 #[test]
-fn n34_lost_history() {
+fn a_replica_without_its_history_is_rebuilt_and_never_truncated() {
     let mut f = holding(10);
     take_over(&mut f, 2, "dead", 10, &names("dead", 10..11));
     f.synced.history.clear();

@@ -3,7 +3,7 @@
 //! A leader's log is a prefix of an earlier leader's and its own records behind it; no two records have
 //! equal bytes. After every event: a positive answer claims no more than is equal to the log of the leader
 //! it went to and synced (I16), and a repeated delivery changes nothing (I18). At the end the newest leader
-//! brings the copy level with its log, by a rebuild at most.
+//! makes the replica match its log, by a rebuild at most.
 //!
 //! `FELIX_FOLLOWER_DEPTH` (2) is the length of the exhaustive sequences, `FELIX_FOLLOWER_SEEDS` (300) the
 //! number of random ones of 60 events.
@@ -163,7 +163,7 @@ impl Run {
         self.checked = self.follower.answers.len();
     }
 
-    /// The newest leader brings the copy level.
+    /// The newest leader catches the replica up.
     fn converge(mut self, world: &World) {
         self.follower.syncs_at_once = true;
         self.follower.sync_all();

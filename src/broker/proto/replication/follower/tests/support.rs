@@ -268,7 +268,7 @@ impl Replica {
         answer
     }
 
-    /// The oldest work that is not durable becomes it.
+    /// Makes the oldest pending disk work durable.
     pub fn sync_one(&mut self) -> bool {
         let Some((ticket, stored)) = self.queue.pop_front() else {
             return false;
@@ -294,7 +294,7 @@ impl Replica {
 
     /// The disk fills up inside the newest batch: `kept` of its records are there all the same.
     pub fn fill_up_keeping(&mut self, kept: usize) {
-        let (ticket, whole) = self.queue.pop_back().expect("a batch on its way");
+        let (ticket, whole) = self.queue.pop_back().expect("a batch in flight");
         self.sync_all();
         let tail = self.synced.records.len() + kept;
         self.synced = whole;

@@ -58,17 +58,17 @@ fn records_into_no_log_and_an_empty_one() {
     assert_eq!(f.bootstrap(2, 7), ok(7));
     assert_eq!(f.records(2, 5, &["x", "y", "z"]), ok(8));
     assert_eq!(f.synced.bytes(), ["z"]);
-    // Of its own generation everything was compared before it was given up.
-    let mut given_up = Stored::of(7, &[], &[(2, 3, "lead")]);
-    given_up.accepted = 2;
-    let mut f = Replica::new(given_up.clone(), view(2, "lead"));
+    // Of its own generation everything was compared before it was trimmed.
+    let mut trimmed = Stored::of(7, &[], &[(2, 3, "lead")]);
+    trimmed.accepted = 2;
+    let mut f = Replica::new(trimmed.clone(), view(2, "lead"));
     assert_eq!(f.records(2, 5, &["x", "y"]), ok(7));
     // Of an older one there is nothing left to compare.
-    let placed_anew = |f: &mut Replica| {
+    let bootstrapped = |f: &mut Replica| {
         assert_eq!(f.synced.accepted, 3);
         assert_eq!((f.synced.base, f.synced.tail()), (2, 2));
     };
-    let mut f = Replica::new(given_up.clone(), view(3, "next"));
+    let mut f = Replica::new(trimmed.clone(), view(3, "next"));
     assert_eq!(refusal(f.records(3, 6, &["w"])), gap(7));
     assert_eq!(
         refusal(f.records(3, 7, &[])),
@@ -76,12 +76,12 @@ fn records_into_no_log_and_an_empty_one() {
         "a leader may open on that"
     );
     assert_eq!(f.bootstrap(3, 2), ok(2));
-    placed_anew(&mut f);
-    let mut f = Replica::new(given_up, view(3, "next"));
+    bootstrapped(&mut f);
+    let mut f = Replica::new(trimmed, view(3, "next"));
     let answer = f.records(3, 7, &["x"]);
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
     assert_eq!(f.rebuild(3, 2), ok(2));
-    placed_anew(&mut f);
+    bootstrapped(&mut f);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The worked examples of truncation, by their numbers.
+//! Worked examples of truncation.
 
 use super::support::*;
 use crate::proto::outcome::PeerCode;

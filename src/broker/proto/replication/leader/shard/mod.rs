@@ -1,20 +1,21 @@
-//! One shard this broker leads, at one generation: its opening, its followers, its mark.
+//! The leader of one shard at one generation: opens the shard, ships its logs to the followers and advances
+//! the commit offset.
 
+mod commit_offset;
 mod in_sync;
-mod marking;
+mod next_request;
 mod starts;
 mod types;
 mod verifying;
 mod views;
-mod wants;
 
 use std::collections::VecDeque;
 
-use super::answers::{Answered, News, RebuildNews, Setting};
+use super::answers::{Answered, Context, Effects, RebuildStep};
+use super::commit_offset::QuorumMark;
 use super::cursor::{AskId, Asked, Cursor, Fetched, Want};
-use super::gate::{FollowerPosition, ReportGate, ReportId};
+use super::gate::{FollowerPosition, MajorityAlone, ReportGate, ReportId};
 use super::halt::HaltReason;
-use super::mark::QuorumMark;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
 use crate::proto::replication::types::{is_a_state, ReplicateBody};
@@ -28,43 +29,45 @@ struct ShippedLog {
     log: ReplicaLog,
     base: u64,
     synced: u64,
-    /// Where the log ended when its base rose to where it is: what was given up for it is below.
+    /// The log's tail when its base last rose. Compaction rewrote the live records from below the base at
+    /// offsets below this one.
     restated: u64,
-    /// Where this generation begins in it.
+    /// The offset at which this generation begins in the log.
     began: u64,
     own: OwnLog,
-    /// In the order of the followers.
+    /// One cursor for each follower, in the order of `ShardSpec::followers`.
     cursors: Vec<Cursor>,
 }
 
-/// One shard this broker leads, at one generation. The first log is the shard's own; the others
-/// accompany it and gate nothing.
-pub struct ShardLeader<G> {
+/// The state of one shard that this broker leads, at one generation. The first log is the main log. The
+/// others are its companion logs, which never hold back the main log's commit offset.
+pub struct ShardLeader<G = MajorityAlone> {
     spec: ShardSpec,
     logs: Vec<ShippedLog>,
     opening: Opening,
     mark: QuorumMark,
-    /// Where this generation begins in the main log.
+    /// The offset at which this generation begins in the main log.
     floor: u64,
     committed: u64,
-    /// Whether followers are asked what they hold, and told the commit offset.
+    /// Whether followers are sent status requests and the commit offset.
     asks_status: bool,
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
     gate: G,
-    /// With a catalog on etcd, this takes the place of the gate.
+    /// The in-sync replicas, with a catalog on etcd. They decide the commit offset instead of `gate`.
     in_sync: Option<Box<in_sync::InSync>>,
-    /// The report being stored, and the mark it is to publish, if it is to publish one.
+    /// The report that is being stored, and the commit offset to publish afterwards, if any.
     pending_report: Option<(ReportId, Option<u64>)>,
-    /// Space for a report; one entry a follower.
+    /// Reused buffer for reports, with one entry for each follower.
     positions: Vec<FollowerPosition>,
     random: u64,
     events: VecDeque<ShardEvent>,
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Begins to lead. `logs` are the shard's logs as they are on disk, its own first, then its
-    /// companions in the order in which they are to be shipped.
+    /// Starts leading. `logs` is the on-disk state of the shard's logs: the main log first, then the
+    /// companion logs in shipping order. Fails if a log has accepted a newer generation, or had another
+    /// leader at this one.
     pub fn begin(spec: ShardSpec, gate: G, logs: &[LogStart]) -> Result<Self, LeadRefusal> {
         let mut shipped = Vec::with_capacity(logs.len());
         let mut events = VecDeque::new();
@@ -75,8 +78,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if at == 0 {
                 (floor, run_start) = (own.generation_start, own.run_start);
             }
-            // A companion is compared from its beginning: followers of other makes keep no history
-            // for it.
+            // A companion log is compared from its base, because other implementations keep no generation
+            // history for it.
             let from = match at {
                 0 => own.generation_start.saturating_sub(1).max(start.state.base),
                 _ => start.state.base,
@@ -104,8 +107,9 @@ impl<G: ReportGate> ShardLeader<G> {
             opening: Opening::new(followers, events.len()),
             mark: QuorumMark::new(followers + 1, G::COMPARES_LOGS.then_some(run_start)),
             floor,
-            // What lies below the base was committed when it was trimmed. Without that, followers that
-            // have to compare from below it and a mark that waits for them would wait for each other.
+            // Records below the base were committed before they were trimmed. Starting lower could deadlock:
+            // a follower's bootstrap would wait for the commit offset to reach the base, and the commit
+            // offset for that follower.
             committed: logs
                 .first()
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
@@ -125,12 +129,12 @@ impl<G: ReportGate> ShardLeader<G> {
         Ok(leader)
     }
 
-    /// The next thing that happened. Call until `None` after every input.
+    /// The next event for the driver. Call until `None` after every input.
     pub fn poll_event(&mut self) -> Option<ShardEvent> {
         self.events.pop_front()
     }
 
-    /// One log's own generation is durable, or will never be.
+    /// Completes one [`ShardEvent::Record`]: the generation is durable in that log, or the write failed.
     pub fn on_recorded(&mut self, is_durable: bool) {
         let before = self.opening.phase();
         self.opening.on_recorded(is_durable);
@@ -155,14 +159,14 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether [`Self::next_ask`] has something for that follower.
+    /// Whether [`Self::next_ask`] may have a request for that follower.
     pub fn wants(&self, follower: FollowerIdx, now: MonoTime) -> bool {
         self.find_want(follower, now).is_some()
     }
 
-    /// What to send that follower next. What is asked must be carried out and answered with
-    /// [`Self::on_fetched`] and [`Self::on_answer`]; all requests to one follower travel on one
-    /// ordered stream, in the order in which they are asked and fetched.
+    /// The next request for that follower. The driver must carry it out and report back with
+    /// [`Self::on_fetched`] and [`Self::on_answer`]. All requests to one follower must travel on one ordered
+    /// stream, in the order in which they were returned and fetched.
     pub fn next_ask(
         &mut self,
         follower: FollowerIdx,
@@ -173,7 +177,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let may_rebuild = want == Want::Rebuild
             && self.may_be_filled(at, follower)
             && self.may_discard(at, usize::from(follower.0));
-        // I29: whoever might be promoted on a report may not lose its copy.
+        // I29: a follower that a stored report allows to be promoted must not discard its replica.
         let is_unnamed = want != Want::Rebuild || self.gate.is_unnamed(usize::from(follower.0));
         if !is_unnamed {
             self.unname_the_halted();
@@ -183,8 +187,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
-            // Only what was there when the dead letters were found level: until the records are
-            // read, more may come of both.
+            // Read only the group positions that were synced when the follower was found to hold all dead
+            // letters. Positions written before the read ends may depend on newer dead letters.
             let known = shipped.synced.saturating_sub(from).max(1);
             limits.batch_records = limits
                 .batch_records
@@ -202,19 +206,20 @@ impl<G: ReportGate> ShardLeader<G> {
             cursor.holds_slot = true;
         }
         if want == Want::Bootstrap && self.in_sync.is_some() {
-            // A copy that retention has emptied may be placed below what it has answered.
+            // A replica that retention has emptied may restart below the offset it has acknowledged.
             cursor.position = None;
         }
         if want == Want::Bootstrap && self.in_sync.is_some() {
-            // Compaction left no record to compare. A trimmed follower would be named with an old
-            // leader's suffix, which may hold values that were deleted since. It is rebuilt instead.
+            // Compaction left no record to compare. After a trim the follower could become in sync with an
+            // old leader's suffix, which may hold values that were deleted since. So it is sent a bootstrap,
+            // whose refusal leads to a rebuild.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
         let asked = cursor.ask(want, &view, &limits)?;
         Some((log, asked))
     }
 
-    /// Adds the commit offset to a batch that is about to be sent, if that follower takes one.
+    /// Adds the commit offset to a batch that is about to be sent, if the follower supports that.
     pub(crate) fn with_commit(
         &mut self,
         follower: FollowerIdx,
@@ -232,20 +237,21 @@ impl<G: ReportGate> ShardLeader<G> {
         body.with_commit(commit)
     }
 
-    /// Whether the batch that is sent next goes with its marks and times.
+    /// Whether the next batch is sent with its record metadata and timestamps.
     pub(crate) fn takes_marks(&mut self, follower: FollowerIdx, log: ReplicaLog) -> bool {
         let main = self.logs.first_mut().filter(|main| main.log == log);
         let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
         cursor.is_some_and(|cursor| cursor.exchange.take_marks())
     }
 
-    /// Whether a follower is known to be of a version that cannot store marks.
+    /// Whether a follower is known to run a version that cannot store record metadata.
     pub(crate) fn has_old_follower(&self) -> bool {
         let mut cursors = self.logs.first().into_iter().flat_map(|main| &main.cursors);
         cursors.any(|cursor| cursor.exchange.lacks_marks())
     }
 
-    /// What a fetch came to. True: send the records now, under that id.
+    /// Reports the result of an [`Ask::Fetch`](super::Ask::Fetch). Returns true if the records are to be
+    /// sent now, as request `id`.
     pub fn on_fetched(
         &mut self,
         follower: FollowerIdx,
@@ -270,7 +276,7 @@ impl<G: ReportGate> ShardLeader<G> {
         is_wanted && !is_superseded
     }
 
-    /// What a request to a follower came to.
+    /// Reports a follower's answer to request `id`, or that none will come.
     pub fn on_answer(
         &mut self,
         follower: FollowerIdx,
@@ -290,7 +296,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let Some(cursor) = cursors.get_mut(place) else {
             return;
         };
-        let mut setting = Setting {
+        let mut context = Context {
             log: &view,
             generation: self.spec.generation,
             limits: &limits,
@@ -298,36 +304,36 @@ impl<G: ReportGate> ShardLeader<G> {
             random: &mut self.random,
         };
         let had_answered = cursor.position.is_some();
-        let mut news = cursor.on_answer(id, answer, &mut setting);
-        if let (Answered::Status(status), None, true) = (answer, cursor.position, news.moved) {
-            if own.is_given_up(&status) {
-                news.ahead = None;
-                cursor.halt_for(HaltReason::Diverged, &mut setting, &mut news);
+        let mut effects = cursor.on_answer(id, answer, &mut context);
+        if let (Answered::Status(status), None, true) = (answer, cursor.position, effects.moved) {
+            if own.is_accepted_loss(&status) {
+                effects.ahead = None;
+                cursor.halt_for(HaltReason::Diverged, &mut context, &mut effects);
             }
             if had_answered {
                 self.on_shrunk(place);
             }
         }
-        self.take_news(at, follower, news, slots);
+        self.apply_effects(at, follower, effects, slots);
         if at > 0 && matches!(answer, Answered::Status(_)) {
             self.on_follower_status(place);
         }
         self.verify(now);
     }
 
-    fn take_news(
+    fn apply_effects(
         &mut self,
         at: usize,
         follower: FollowerIdx,
-        news: News,
+        effects: Effects,
         slots: &dyn RebuildSlots,
     ) {
         let place = usize::from(follower.0);
         let log = self.logs[at].log;
-        if news.duplicate || (news.ahead.is_some() && !self.is_verifying()) {
-            return self.close((place, at), news.ahead, slots);
+        if effects.duplicate || (effects.ahead.is_some() && !self.is_verifying()) {
+            return self.close((place, at), effects.ahead, slots);
         }
-        if let Some(reason) = news.halted {
+        if let Some(reason) = effects.halted {
             self.events.push_back(ShardEvent::Halted {
                 follower,
                 log,
@@ -335,36 +341,36 @@ impl<G: ReportGate> ShardLeader<G> {
             });
             self.free_slot_of_waiting(log, place, slots);
         }
-        if let Some(cause) = news.paused {
+        if let Some(cause) = effects.paused {
             self.events.push_back(ShardEvent::Paused {
                 follower,
                 log,
                 cause,
             });
         }
-        if let Some(rebuild) = news.rebuild {
-            self.take_rebuild_news(at, follower, rebuild, slots);
-            if (rebuild, log) == (RebuildNews::Started, ReplicaLog::GroupDeadLetters) {
+        if let Some(rebuild) = effects.rebuild {
+            self.on_rebuild_step(at, follower, rebuild, slots);
+            if (rebuild, log) == (RebuildStep::Started, ReplicaLog::GroupDeadLetters) {
                 self.on_letters_discarded(place);
             }
         }
-        if news.superseded {
+        if effects.superseded {
             return self.on_superseded(slots);
         }
         if at == 0 {
-            if news.is_fencing && self.in_sync.is_none() {
+            if effects.is_fencing && self.in_sync.is_none() {
                 let before = self.opening.phase();
                 self.opening.on_fenced_follower(place);
                 self.after_opening_step(before);
             }
-            if news.moved {
+            if effects.moved {
                 self.advance_mark();
             }
         }
     }
 
-    /// A new copy of cursors is filled only behind its dead letters. While those are halted it must not keep
-    /// the slot that they may need for a new copy of their own.
+    /// A rebuilt group-position log is refilled only after the follower's dead-letter log. While that log is
+    /// halted, the position log gives up its rebuild slot, which the dead-letter log may need.
     fn free_slot_of_waiting(&mut self, halted: ReplicaLog, place: usize, slots: &dyn RebuildSlots) {
         if halted != ReplicaLog::GroupDeadLetters {
             return;
@@ -379,40 +385,40 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    fn take_rebuild_news(
+    fn on_rebuild_step(
         &mut self,
         at: usize,
         follower: FollowerIdx,
-        rebuild: RebuildNews,
+        rebuild: RebuildStep,
         slots: &dyn RebuildSlots,
     ) {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         let cursor = &mut shipped.cursors[usize::from(follower.0)];
         let is_over = match rebuild {
-            RebuildNews::Started => {
+            RebuildStep::Started => {
                 self.events
                     .push_back(ShardEvent::RebuildStarted { follower, log });
-                // An empty log is level at once.
+                // If the leader's log is empty, the rebuilt replica is caught up at once.
                 cursor.position.is_some_and(|at| at >= shipped.synced)
             }
-            RebuildNews::Refused => {
+            RebuildStep::Refused => {
                 self.events
                     .push_back(ShardEvent::RebuildRefused { follower, log });
                 true
             }
-            RebuildNews::Completed | RebuildNews::Interrupted => true,
+            RebuildStep::Completed | RebuildStep::Interrupted => true,
         };
         if is_over && std::mem::replace(&mut cursor.holds_slot, false) {
             slots.give_back();
-            if matches!(rebuild, RebuildNews::Completed | RebuildNews::Started) {
+            if matches!(rebuild, RebuildStep::Completed | RebuildStep::Started) {
                 self.events
                     .push_back(ShardEvent::RebuildCompleted { follower, log });
             }
         }
     }
 
-    /// A newer generation exists: nothing more is sent, marked or acknowledged at this one (I28).
+    /// A newer generation exists: nothing more is sent, committed or acknowledged at this one (I28).
     pub fn on_superseded(&mut self, slots: &dyn RebuildSlots) {
         if self.opening.phase() == OpeningPhase::Fenced {
             return;
@@ -422,7 +428,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.events.push_back(ShardEvent::Superseded);
     }
 
-    /// The shard is not led at this generation any more; rebuild slots go back.
+    /// Stops leading at this generation and returns the rebuild slots in use.
     pub fn retire(mut self, slots: &dyn RebuildSlots) {
         self.give_slots_back(slots);
     }
@@ -435,19 +441,20 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// The connection to that broker has come up anew.
+    /// The connection to that follower has been established again.
     pub fn on_peer_up(&mut self, follower: FollowerIdx) {
         self.each_cursor(follower, Cursor::on_peer_up);
         self.ask_again(usize::from(follower.0));
-        // Who counts again may be the one that was missing.
+        // The follower may no longer be halted, and may complete a majority.
         self.advance_mark();
     }
 
-    /// The catalog was read again, and this shard's assignment is as before.
+    /// The catalog was reloaded, and this shard's assignment is unchanged.
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
-            // On etcd a new catalog is no sign that an operator has seen to anything.
+            // Reloading a catalog file suggests that an operator has repaired the replica. A change on etcd
+            // does not.
             if self.asks_status && self.in_sync.is_none() {
                 cursor.look_again();
             }
@@ -463,14 +470,13 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// When [`Self::on_time`] has something to do; `None` for a shard that has nothing to wait
-    /// for, which is what an idle one is.
+    /// When [`Self::on_time`] is next due; `None` if no timer is running, as on an idle shard.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if !self.may_ship() {
             return None;
         }
         let cursors = self.logs.iter().flat_map(|log| &log.cursors);
-        // A rebuild that is due and cannot be asked for yet must not hide later deadlines.
+        // No rebuild starts before the shard is open, so an overdue one must not hide later deadlines.
         let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());
         let stragglers = self
             .verifying
@@ -482,7 +488,7 @@ impl<G: ReportGate> ShardLeader<G> {
             .min()
     }
 
-    /// Time passed: waits that are over end.
+    /// Ends the pauses and waits that have expired by `now`.
     pub fn on_time(&mut self, now: MonoTime) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_time(now);

@@ -1,15 +1,16 @@
-//! Where the followers' logs of a stream begin: telling them how far they may trim, and rebuilding one that has
-//! trimmed too far or has positions without their dead letters.
+//! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a
+//! follower that has trimmed too far, or that holds group positions without the dead letters they passed.
 
 use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader, ShippedLog};
-use crate::proto::replication::leader::answers::{News, Setting};
+use crate::proto::replication::leader::answers::{Context, Effects};
 use crate::proto::replication::leader::cursor::{Cursor, Want};
 use crate::proto::replication::leader::halt::HaltReason;
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 impl ShippedLog {
-    /// The leader's base, once the follower has all that was written to stand for the records below it.
+    /// The request that lets a follower trim to the leader's base. It is due once the follower holds the records
+    /// that were written to preserve the state below that base.
     pub(super) fn want_release(&self, cursor: &Cursor, committed: Option<u64>) -> Option<Want> {
         let exchange = &cursor.exchange;
         let known = cursor.told_base.max(exchange.status()?.base);
@@ -23,7 +24,7 @@ impl ShippedLog {
         (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
     }
 
-    /// Where the follower begins, if that is later than the leader and has not been allowed.
+    /// The follower's base, if it is above the leader's and has not been approved yet.
     fn late_start(&self, cursor: &Cursor) -> Option<u64> {
         let exchange = &cursor.exchange;
         let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
@@ -33,7 +34,8 @@ impl ShippedLog {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// An offset at which a follower begins, of which [`Self::on_start_judged`] should hear.
+    /// The lowest follower base that must be checked against the retention limits. The driver passes the result
+    /// to [`Self::on_start_judged`].
     pub(crate) fn start_to_judge(&self) -> Option<u64> {
         let main = self.logs.first().filter(|_| self.is_open())?;
         let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));
@@ -42,7 +44,8 @@ impl<G: ReportGate> ShardLeader<G> {
             .min()
     }
 
-    /// Whether the limits allow a replica to lack the records below `start`.
+    /// Reports whether the retention limits allow a replica to lack the records below `start`. If not, followers
+    /// that start there are rebuilt.
     pub(crate) fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
         for place in 0..self.spec.followers.len() {
             let main = &self.logs[0];
@@ -57,8 +60,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A follower has said what it holds of a log. Dead letters that only it holds are truncated when this leader
-    /// writes one, and positions that only it holds may stay beside them until this leader writes a position.
+    /// Rebuilds a follower's group-position log if its status shows positions that may have lost their dead
+    /// letters. Dead letters that only the follower holds are truncated when this leader writes one, but
+    /// positions that only it holds stay until this leader writes a position.
     pub(super) fn on_follower_status(&mut self, place: usize) {
         let reported = |log| {
             let shipped = self.logs.iter().find(|it| it.log == log)?;
@@ -73,7 +77,7 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let has_own_positions = positions.generation < Some(self.spec.generation)
             && positions.tail > own_positions.began;
-        // Letters that are newer than the positions may have replaced others already.
+        // Dead letters of a newer generation than the positions may already have replaced older ones.
         let keeps_letters =
             own_letters.own.contains(&letters) && letters.generation <= positions.generation;
         if has_own_positions && !keeps_letters {
@@ -81,7 +85,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A follower has discarded its dead letters. Positions that only it holds may have passed some of them.
+    /// A follower has discarded its dead-letter log. Group positions that only it holds may have passed some of
+    /// those dead letters, so they are discarded too.
     pub(super) fn on_letters_discarded(&mut self, place: usize) {
         let has_own_positions = |it: &ShippedLog| {
             let tail = it.cursors[place].exchange.status().map(|it| it.tail);
@@ -103,7 +108,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     fn halt_for_rebuild(&mut self, at: usize, place: usize, now: MonoTime) {
-        let mut setting = Setting {
+        let mut context = Context {
             log: &self.view(at),
             generation: self.spec.generation,
             limits: &self.spec.limits,
@@ -111,7 +116,7 @@ impl<G: ReportGate> ShardLeader<G> {
             random: &mut self.random,
         };
         let (reason, shipped) = (HaltReason::NeedsBootstrap, &mut self.logs[at]);
-        shipped.cursors[place].halt_for(reason, &mut setting, &mut News::default());
+        shipped.cursors[place].halt_for(reason, &mut context, &mut Effects::default());
         self.events.push_back(ShardEvent::Halted {
             follower: FollowerIdx(place as u16),
             log: shipped.log,
@@ -119,7 +124,8 @@ impl<G: ReportGate> ShardLeader<G> {
         });
     }
 
-    /// A follower that makes the majority for its records is better than none, wherever it begins.
+    /// Whether the follower can be rebuilt without taking committed records off a majority. If not, it is kept
+    /// even though its log starts too late.
     fn can_spare(&self, place: usize) -> bool {
         let cursors = &self.logs[0].cursors;
         let position = cursors[place].position;

@@ -1,4 +1,4 @@
-//! What a shard's leader is made from, and what it tells.
+//! The inputs and events of a [`ShardLeader`](super::ShardLeader).
 
 use crate::ids::{Generation, NodeId};
 use crate::proto::replication::leader::cursor::{Ask, PauseCause};
@@ -6,18 +6,18 @@ use crate::proto::replication::leader::halt::HaltReason;
 use crate::proto::replication::leader::limits::ShipLimits;
 use crate::wire::internal::ReplicaLog;
 
-/// A follower's place in the replica set, its leader not counted.
+/// A follower's index in [`ShardSpec::followers`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FollowerIdx(pub u16);
 
-/// How many followers of the whole broker may be given a new copy at once.
+/// Limits how many replica rebuilds this broker runs at once, over all its shards.
 pub trait RebuildSlots {
     /// Takes a slot if one is free.
     fn try_take(&self) -> bool;
     fn give_back(&self);
 }
 
-/// What a shard is led with.
+/// The parameters of a shard's leader.
 #[derive(Debug, Clone)]
 pub struct ShardSpec {
     pub me: NodeId,
@@ -27,21 +27,21 @@ pub struct ShardSpec {
     /// Whether writes wait for a majority.
     pub is_quorum: bool,
     pub limits: ShipLimits,
-    /// Spreads waits; equal seeds give equal schedules.
+    /// Seeds the jitter of retry delays; equal seeds give equal schedules.
     pub seed: u64,
 }
 
-/// Something that happened to the shard.
+/// What a shard's leader asks of its driver, or reports to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShardEvent {
-    /// Make the generation durable in this log, with where it begins; report `on_recorded`.
+    /// Persist the generation and its start offset in this log, then call `on_recorded`.
     Record { log: ReplicaLog },
-    /// Writes may be taken.
+    /// The shard accepts writes from now on.
     Opened,
-    /// The mark rose: writes that end at or below it are on a majority.
+    /// The commit offset rose to `mark`: writes that end at or below it are on a majority.
     Marked { mark: u64 },
-    /// A newer generation exists, or a follower has shown that this broker must not lead:
-    /// take no write, acknowledge none, read the catalog again.
+    /// A newer generation exists, or a follower has shown that this broker must not lead. The
+    /// driver must stop accepting and acknowledging writes, and reload the catalog.
     Superseded,
     Halted {
         follower: FollowerIdx,
@@ -67,19 +67,19 @@ pub enum ShardEvent {
     },
 }
 
-/// A replica nothing is shipped to, for the operator.
+/// A replica that the leader has stopped shipping to, as listed for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HaltedReplica {
     pub follower: NodeId,
     pub log: ReplicaLog,
     pub generation: Generation,
-    /// What it had answered at this generation.
+    /// The highest offset that the follower acknowledged at this generation.
     pub position: Option<u64>,
     pub reason: HaltReason,
 }
 
 impl Ask {
-    /// Whether it is a bootstrap or a rebuild: another family of requests on the wire.
+    /// Whether this is a bootstrap or a rebuild, which form their own request family on the wire.
     pub const fn is_control(self) -> bool {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => true,

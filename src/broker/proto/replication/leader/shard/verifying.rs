@@ -1,5 +1,5 @@
-//! A leader proves its logs against its followers: before it opens, at every answer later, and
-//! before it has a replica discarded.
+//! Checks a leader's logs against its followers': before the shard opens, at every later answer, and
+//! before a replica is discarded.
 
 use std::time::Duration;
 
@@ -11,25 +11,26 @@ use crate::proto::replication::leader::status::Heard;
 use crate::proto::replication::leader::verify::{is_elected, Dispute, Standing};
 use crate::proto::MonoTime;
 
-/// How long a leader that has its majority waits for the other followers. Its own vote is void if
-/// its disk was restored, and only a follower that holds more can show that.
+/// How long a leader that has a majority of votes waits for the remaining followers. Its own vote is
+/// worthless if its disk was restored, and only a follower that holds more can reveal that.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
-/// A leader that has not written or shipped anything yet.
+/// The state of a leader that is still checking its logs, and has written and shipped nothing.
 #[derive(Debug)]
 pub(super) struct Verifying {
-    /// Held back: the generation in its history would make a refused log outrank the good ones.
+    /// `Record` events, held back until the check passes. With the new generation in its history, a
+    /// rejected log would outrank the complete ones.
     records: Vec<ShardEvent>,
     pub until: Option<MonoTime>,
-    /// How many followers it waits for.
+    /// How many followers' statuses the check waits for.
     expected: usize,
-    /// It has led at this generation before, so a clone of it may be running.
+    /// This broker has led at this generation before, so a clone of it may be running.
     must_claim: bool,
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// As [`Self::begin`], for a leader that nobody has vouched for: it first asks its followers
-    /// what they hold, and stays closed while they show that it lacks committed records.
+    /// As [`Self::begin`], for a leader whose logs may be incomplete. It first requests its
+    /// followers' statuses, and stays closed while they show that it lacks committed records.
     pub(crate) fn begin_unverified(
         spec: ShardSpec,
         gate: G,
@@ -39,7 +40,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let followers = leader.spec.followers.len();
         if followers > 0 {
             let records: Vec<ShardEvent> = leader.events.drain(..).collect();
-            // The verdict is one more thing that the opening waits for.
+            // The opening waits for the check's verdict as if it were one more log to record.
             leader.opening = Opening::new(followers, records.len() + 1);
             leader.verifying = Some(Verifying {
                 must_claim: records.is_empty(),
@@ -57,7 +58,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.verifying.is_some()
     }
 
-    /// Why this leader is closed, if a follower is the reason.
+    /// The follower's evidence that keeps this shard closed, if any.
     pub(crate) fn dispute(&self) -> Option<&Dispute> {
         self.dispute.as_ref()
     }
@@ -71,7 +72,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// How a follower stands, and the log that decides it; `None` when it has no say yet.
+    /// How a follower's logs compare with the leader's, and the index of the deciding log; `None` if
+    /// the follower has no vote yet.
     fn standing(&self, place: usize) -> Option<(Standing, usize)> {
         let is_vouched_for = self.in_sync.is_some();
         let is_blank = !is_vouched_for && self.logs.iter().all(|shipped| shipped.own.is_blank());
@@ -80,7 +82,8 @@ impl<G: ReportGate> ShardLeader<G> {
             let standing = match shipped.cursors[place].exchange.heard? {
                 Heard::Status(status) if is_blank && status.tail > 0 => Standing::Proof,
                 Heard::Status(status) => shipped.own.judge(&status, self.spec.generation),
-                // Its answer to the probe is all there is to go by.
+                // The follower does not support status requests, so only its answer to the probe can
+                // tell.
                 Heard::Unsupported => Standing::NotAhead,
                 Heard::Damaged if is_vouched_for => Standing::Blank,
                 Heard::Damaged => continue,
@@ -88,10 +91,11 @@ impl<G: ReportGate> ShardLeader<G> {
             if standing == Standing::Proof {
                 return Some((standing, at));
             }
-            // Companions do not vote: each log may be longest on another replica.
+            // Companion logs do not vote, because each log may be longest on a different replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
-        // An in-sync replica may rightly be shorter or older than another follower.
+        // On etcd the leader was an in-sync replica, whose log may rightly be shorter or older than
+        // a follower's.
         of_main.map(|found| {
             if is_vouched_for {
                 (Standing::NotAhead, 0)
@@ -101,7 +105,7 @@ impl<G: ReportGate> ShardLeader<G> {
         })
     }
 
-    /// Goes on to the opening if what the followers have said allows it.
+    /// Ends the check and continues the opening, if the followers' statuses allow it.
     pub(super) fn verify(&mut self, now: MonoTime) {
         if !self.is_verifying() || self.opening.phase() == OpeningPhase::Fenced {
             return;
@@ -139,8 +143,9 @@ impl<G: ReportGate> ShardLeader<G> {
             return self.note_dispute(place, at, theirs);
         }
         if std::mem::take(&mut verifying.must_claim) {
-            // Only now, so that an outdated clone cannot stop the broker it was copied from. The
-            // second answers tell whether that one wrote anything in between.
+            // Fence other processes with this node id only now, so that an outdated clone cannot
+            // stop the broker it was copied from. The second round of statuses shows whether that
+            // broker wrote anything in between.
             (verifying.expected, self.dispute) = (standings.len(), None);
             for Cursor { exchange, .. } in &mut self.logs[0].cursors {
                 if exchange.status().is_some() {
@@ -154,8 +159,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.on_recorded(true);
     }
 
-    /// A follower has shown that this leader is wrong: it holds records up to `theirs`, or with
-    /// `None` follows another process. Final, like a newer generation.
+    /// Closes the shard for the rest of this generation. A follower holds records up to `theirs`
+    /// that this leader lacks or, with `None`, follows another process with this node id.
     pub(super) fn close(
         &mut self,
         (place, at): (usize, usize),
@@ -189,9 +194,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether a halted replica may be discarded. Where it contradicts the leader, the leader may be
-    /// the one that is wrong: a majority without it must hold the leader's version of the record,
-    /// and everything the replica was counted for.
+    /// Whether a halted replica may be discarded. If it has diverged, the leader may be the one that
+    /// is wrong. So a majority without it must hold the leader's version of the differing record,
+    /// and every record that it acknowledged.
     pub(super) fn may_discard(&self, at: usize, place: usize) -> bool {
         let shipped = &self.logs[at];
         let cursor = &shipped.cursors[place];
@@ -203,7 +208,8 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let is_anothers = |status| !shipped.own.wrote(&status, self.spec.generation);
         if self.in_sync.is_some() && cursor.exchange.status().is_some_and(is_anothers) {
-            // The shard state vouches for this leader against all earlier ones.
+            // The shard state on etcd guarantees that this leader's log overrides those of earlier
+            // leaders.
             return true;
         }
         let holds_nothing = match cursor.exchange.heard {
@@ -220,8 +226,8 @@ impl<G: ReportGate> ShardLeader<G> {
         holds_nothing || 1 + agreeing.count() >= self.mark.majority()
     }
 
-    /// Whether no later leader can lack what this one inherited: a majority holds it under this
-    /// generation, or every replica holds it.
+    /// Whether every later leader will hold the records that this one inherited: a majority holds
+    /// them under this generation, or every replica holds them.
     pub(super) fn is_inheritance_safe(&self) -> bool {
         let Some(main) = self.logs.first().filter(|_| self.asks_status) else {
             return false;

@@ -1,4 +1,4 @@
-//! How a shard stands: for drivers, listings and tests.
+//! Read-only accessors of a shard's leader, for drivers, status reports and tests.
 
 use super::{FollowerIdx, HaltedReplica, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::{Generation, NodeId};
@@ -27,21 +27,23 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether writes may be taken.
+    /// Whether the shard has opened for writes and has not been fenced.
     pub fn is_open(&self) -> bool {
         self.opening.is_open()
     }
 
-    /// How far a majority holds the main log; `None` before the first mark of this generation.
+    /// The commit offset of the main log; `None` until this generation has published one.
     pub fn mark(&self) -> Option<u64> {
         self.mark.get()
     }
 
-    /// How far whoever may lead next is known to hold a log, so that its head may be given up for
-    /// what was written anew: the mark of the main log, by which the next leader is chosen; of a
-    /// companion, which has no part in that choice, as far as every follower that is not halted has
-    /// answered. One whose disk fails for a while goes on from where it is, and may lead.
-    pub fn held_by_heirs(&self, log: ReplicaLog) -> u64 {
+    /// The offset below which every possible next leader holds `log`. Compaction may trim old records
+    /// once their rewritten copies lie below it.
+    ///
+    /// For the main log, which decides who leads next, this is the commit offset. For a companion log
+    /// it is the lowest position of the followers that are not halted. That includes a follower with a
+    /// temporary disk failure, which may resume and be promoted.
+    pub fn replicated_offset(&self, log: ReplicaLog) -> u64 {
         let Some(at) = self.logs.iter().position(|shipped| shipped.log == log) else {
             return 0;
         };
@@ -54,11 +56,17 @@ impl<G: ReportGate> ShardLeader<G> {
         answered.fold(shipped.synced, u64::min)
     }
 
-    /// Retention may give up records of that log below this offset; `u64::MAX` is no bound.
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `replicated_offset`")]
+    pub fn held_by_heirs(&self, log: ReplicaLog) -> u64 {
+        self.replicated_offset(log)
+    }
+
+    /// Retention may trim records of `log` below this offset; `u64::MAX` means no bound.
     ///
-    /// Of the main log of a `Quorum` shard only what a majority holds: nothing before the first mark of
-    /// a generation. Otherwise records that were never committed would be gone, and followers that lack
-    /// them could not be given a copy without a hole.
+    /// The main log of a `Quorum` shard is trimmed only below what is known to be committed. Otherwise
+    /// uncommitted records would be gone, and the followers that lack them could not be filled without
+    /// a hole.
     pub fn may_forget_below(&self, log: ReplicaLog) -> u64 {
         let is_main = self.logs.first().is_some_and(|main| main.log == log);
         match is_main && self.spec.is_quorum {
@@ -67,19 +75,19 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Where this generation begins in the main log.
+    /// The offset at which this generation begins in the main log.
     pub fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// A cursor, for listings and tests.
+    /// The leader's cursor for that follower and log, for status reports and tests.
     pub fn cursor(&self, follower: FollowerIdx, log: ReplicaLog) -> Option<&Cursor> {
         let shipped = self.logs.iter().find(|shipped| shipped.log == log)?;
         shipped.cursors.get(usize::from(follower.0))
     }
 
-    /// Records of one of the shard's logs, its companions among them, that the slowest follower lacks;
-    /// halted ones are not counted.
+    /// How many records the slowest follower lacks, in whichever of the shard's logs that is most.
+    /// Halted followers are not counted.
     pub fn lag(&self) -> u64 {
         let of_log = |shipped: &ShippedLog| {
             let cursors = shipped.cursors.iter();
@@ -91,7 +99,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.logs.iter().map(of_log).max().unwrap_or(0)
     }
 
-    /// Replicas nothing is shipped to.
+    /// The replicas that the leader has stopped shipping to.
     pub fn halted(&self) -> impl Iterator<Item = HaltedReplica> + '_ {
         let disputed = self.dispute().map(|dispute| HaltedReplica {
             follower: dispute.follower.clone(),
@@ -115,7 +123,7 @@ impl<G: ReportGate> ShardLeader<G> {
         disputed.into_iter().chain(halted)
     }
 
-    /// Copies being made anew.
+    /// How many follower logs are being rebuilt.
     pub fn rebuilding(&self) -> usize {
         let cursors = self.logs.iter().flat_map(|shipped| &shipped.cursors);
         cursors

@@ -1,10 +1,10 @@
-//! The table of answers, a test a row.
+//! One test for each kind of follower answer.
 
 use super::*;
 
 #[test]
-fn ok_moves_the_position_and_the_mark() {
-    let mut lead = Lead::level(10);
+fn ok_moves_the_position_and_the_commit_offset() {
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     assert_eq!(lead.leader.mark(), Some(10));
@@ -16,12 +16,12 @@ fn ok_moves_the_position_and_the_mark() {
         "b and the leader are two of three"
     );
     assert_eq!(lead.events, [ShardEvent::Marked { mark: 20 }]);
-    assert_eq!(lead.ask(B), None, "level: nothing to ask");
+    assert_eq!(lead.ask(B), None, "caught up: nothing to ask");
 }
 
 #[test]
 fn ok_above_what_was_shipped_is_no_vote_and_closes_the_shard() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 12);
     lead.answer(B, id, ok(15));
@@ -32,7 +32,7 @@ fn ok_above_what_was_shipped_is_no_vote_and_closes_the_shard() {
 
 #[test]
 fn ok_below_the_batch_is_asked_again_after_a_wait() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     for wait in [10, 10, 10] {
         let id = lead.send(B, 20);
@@ -52,7 +52,7 @@ fn ok_below_the_batch_is_asked_again_after_a_wait() {
 
 #[test]
 fn gap_inside_the_log_is_the_next_place_and_no_position() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, gap(12));
@@ -63,7 +63,7 @@ fn gap_inside_the_log_is_the_next_place_and_no_position() {
 
 #[test]
 fn gap_below_what_was_answered_takes_the_position_back() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, gap(4));
@@ -88,7 +88,7 @@ fn gap_below_the_base_and_past_the_tail_lead_to_a_bootstrap() {
             "gap {expected}"
         );
         assert!(asked.ask.is_control());
-        assert_eq!(lead.ask(B), None, "alone on its way");
+        assert_eq!(lead.ask(B), None, "alone in flight");
         lead.answer(B, asked.id, ok(50));
         assert_eq!(fetch_from(lead.ask_main(B)), 50);
     }
@@ -96,7 +96,7 @@ fn gap_below_the_base_and_past_the_tail_lead_to_a_bootstrap() {
 
 #[test]
 fn a_gap_that_repeats_without_progress_waits() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     for round in 1..=3 {
         let id = lead.send(B, 20);
@@ -120,7 +120,7 @@ fn a_gap_that_repeats_without_progress_waits() {
 
 #[test]
 fn gaps_that_go_down_are_progress() {
-    let mut lead = Lead::level(100);
+    let mut lead = Lead::caught_up(100);
     lead.append(120);
     for expected in [90, 80, 70, 60, 50] {
         let id = lead.send(B, 120);
@@ -131,7 +131,7 @@ fn gaps_that_go_down_are_progress() {
 
 #[test]
 fn conflict_halts_as_diverged_or_as_needing_a_bootstrap() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.slots.free.set(0);
     lead.append(20);
     let id = lead.send(B, 20);
@@ -151,7 +151,7 @@ fn conflict_halts_as_diverged_or_as_needing_a_bootstrap() {
 
 #[test]
 fn i28_fenced_ends_everything_at_this_generation() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let (to_b, to_c) = (lead.send(B, 20), lead.send(C, 20));
     lead.answer(B, to_b, refused(PeerCode::FencedEpoch));
@@ -171,7 +171,7 @@ fn i28_fenced_ends_everything_at_this_generation() {
 
 #[test]
 fn fenced_is_honoured_even_for_a_window_that_was_thrown_away() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(30);
     let (first, second) = (lead.send(B, 20), lead.send(B, 30));
     lead.answer(B, first, refused(PeerCode::StaleRoute));
@@ -181,7 +181,7 @@ fn fenced_is_honoured_even_for_a_window_that_was_thrown_away() {
 
 #[test]
 fn stale_route_waits_10_ms_doubling_to_a_second() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     for wait in [10, 20, 40, 80, 160, 320, 640, 1000, 1000] {
         let id = lead.send(B, 20);
@@ -211,7 +211,7 @@ fn passing_faults_wait_with_jitter_up_to_five_seconds() {
         (Answered::Unknown, PauseCause::Unreachable),
     ];
     for (answer, cause) in faults {
-        let mut lead = Lead::level(10);
+        let mut lead = Lead::caught_up(10);
         lead.append(20);
         let mut ceiling = Duration::from_millis(50);
         for _ in 0..12 {
@@ -236,7 +236,7 @@ fn passing_faults_wait_with_jitter_up_to_five_seconds() {
 
 #[test]
 fn unauthorized_stops_until_the_view_changes() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, refused(PeerCode::Unauthorized));
@@ -249,7 +249,7 @@ fn unauthorized_stops_until_the_view_changes() {
 
 #[test]
 fn damaged_batches_are_resent_three_times_and_then_halt() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     for _ in 0..3 {
         let id = lead.send(B, 20);
@@ -311,7 +311,7 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
 
 #[test]
 fn storage_failed_is_asked_again_every_2_s() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     for wait in [2; 8] {
         let id = lead.send(B, 20);
@@ -330,7 +330,7 @@ fn storage_failed_is_asked_again_every_2_s() {
     assert_eq!(lead.leader.mark(), Some(20));
 }
 
-/// No answer to no request in no state breaks a rule that can be read off the cursor.
+/// Random answers in random order never break the cursor's invariants.
 #[test]
 fn any_answers_in_any_order_keep_the_rules() {
     for seed in 0..400u64 {

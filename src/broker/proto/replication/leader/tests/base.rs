@@ -1,4 +1,4 @@
-//! Followers of logs that say the same without their head are told where the leader's begins.
+//! When the followers of a compacted log are told the leader's base.
 
 use super::*;
 
@@ -14,8 +14,8 @@ fn cache(base: u64, tail: u64) -> Lead {
     Lead::with(spec(2, true), &logs)
 }
 
-/// The same, both followers level in both.
-fn level_cache(tail: u64) -> Lead {
+/// An open cache shard with both followers caught up in both logs.
+fn caught_up_cache(tail: u64) -> Lead {
     let mut lead = cache(0, tail);
     for log in [VALUES, SUMS] {
         for follower in [B, C] {
@@ -52,12 +52,12 @@ fn told(lead: &mut Lead, follower: FollowerIdx) -> (ReplicaLog, AskId, u64) {
 }
 
 #[test]
-fn a_follower_is_told_once_it_holds_all_that_stands_for_the_head() {
+fn a_follower_is_trimmed_once_it_holds_the_compacted_records() {
     for log in [VALUES, SUMS] {
-        let mut lead = level_cache(10);
+        let mut lead = caught_up_cache(10);
         lead.leader.on_log(log, 0, 25);
         ship(&mut lead, B, 24);
-        // 20 to 24 say what the records below 20 said.
+        // Records 20 to 24 are compaction's copies of the live records below 20.
         lead.leader.on_log(log, 20, 25);
         ship(&mut lead, B, 25);
         let (of, id, base) = told(&mut lead, B);
@@ -68,7 +68,7 @@ fn a_follower_is_told_once_it_holds_all_that_stands_for_the_head() {
         assert_eq!(lead.leader.halted().count(), 0);
         let position = lead.leader.cursor(B, log).unwrap().position();
         assert_eq!(position, Some(25));
-        // The other one lacks all of it, and says so.
+        // Follower C lacks all the copies, and its answer to the probe shows that.
         let (_, asked) = lead.ask(C).unwrap();
         assert_eq!(asked.ask, probe(20));
         lead.answer_log(C, log, asked.id, gap(10));
@@ -79,7 +79,7 @@ fn a_follower_is_told_once_it_holds_all_that_stands_for_the_head() {
 
 #[test]
 fn batches_go_on_beside_it() {
-    let mut lead = level_cache(30);
+    let mut lead = caught_up_cache(30);
     lead.leader.on_log(VALUES, 20, 30);
     let (_, id, _) = told(&mut lead, B);
     lead.leader.on_log(VALUES, 20, 40);
@@ -90,14 +90,14 @@ fn batches_go_on_beside_it() {
 }
 
 #[test]
-fn one_that_may_not_have_heard_it_is_told_again() {
+fn an_unconfirmed_trim_is_sent_again() {
     for lost in [
         Answered::NotSent,
         Answered::Unknown,
         refused(PeerCode::StaleRoute),
         refused(PeerCode::Unavailable),
     ] {
-        let mut lead = level_cache(30);
+        let mut lead = caught_up_cache(30);
         lead.leader.on_log(SUMS, 20, 30);
         let (log, id, _) = told(&mut lead, B);
         lead.answer_log(B, log, id, lost);
@@ -113,7 +113,7 @@ fn one_that_may_not_have_heard_it_is_told_again() {
 #[test]
 fn one_that_does_not_know_the_message_is_let_be() {
     for code in [PeerCode::UnsupportedKind, PeerCode::Malformed] {
-        let mut lead = level_cache(30);
+        let mut lead = caught_up_cache(30);
         lead.leader.on_log(SUMS, 20, 30);
         let (log, id, _) = told(&mut lead, B);
         lead.answer_log(B, log, id, refused(code));
@@ -124,7 +124,7 @@ fn one_that_does_not_know_the_message_is_let_be() {
 }
 
 #[test]
-fn a_new_leader_tells_what_its_log_begins_with() {
+fn a_new_leader_sends_its_log_start_offset() {
     let mut lead = cache(20, 30);
     let mut told = Vec::new();
     for follower in [B, C] {
@@ -142,14 +142,14 @@ fn a_new_leader_tells_what_its_log_begins_with() {
 
 #[test]
 fn what_a_stream_keeps_is_no_matter_of_its_followers() {
-    let mut lead = Lead::level(30);
+    let mut lead = Lead::caught_up(30);
     lead.leader.on_log(MAIN, 20, 30);
     assert_eq!(lead.ask(B), None);
 }
 
 #[test]
-fn the_slowest_copy_of_any_log_is_the_lag() {
-    let mut lead = level_cache(10);
+fn the_slowest_replica_of_any_log_is_the_lag() {
+    let mut lead = caught_up_cache(10);
     assert_eq!(lead.leader.lag(), 0);
     lead.leader.on_log(SUMS, 0, 17);
     assert_eq!(lead.leader.lag(), 7);
@@ -159,11 +159,11 @@ fn the_slowest_copy_of_any_log_is_the_lag() {
     assert_eq!(lead.leader.lag(), 0);
 }
 
-/// A follower that has said less than the leader's base may hold more, and not all that stands for the head.
+/// A follower that acknowledged less than the leader's base may hold more, yet not all of compaction's copies.
 #[test]
 fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
     let asked_after = |answer: Answered| {
-        let mut lead = level_cache(10);
+        let mut lead = caught_up_cache(10);
         lead.leader.on_log(VALUES, 0, 25);
         ship(&mut lead, C, 25);
         lead.leader.on_log(VALUES, 20, 25);
@@ -183,7 +183,7 @@ fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
 }
 
 #[test]
-fn a_copy_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_there_is_none() {
+fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_there_is_none() {
     let mut lead = Lead::main(0, 40, 40);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(40));
@@ -194,10 +194,10 @@ fn a_copy_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_ther
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 }
 
-/// A copy of a companion says what the whole log said only with all that was written for its head, and the next
-/// leader, which was not chosen by that log, need not have it.
+/// A trimmed companion log is complete only with all of compaction's copies. The next leader, which is not
+/// chosen by that log, may lack them.
 #[test]
-fn a_copy_of_a_companion_that_begins_higher_than_its_leaders_is_made_anew() {
+fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     // Inherited by a leader that was away when the two others compacted at 20: up to 22, where others have 25.
     let inherited = |log, base| LogStart {
         log,
@@ -225,27 +225,31 @@ fn a_copy_of_a_companion_that_begins_higher_than_its_leaders_is_made_anew() {
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (SUMS, 0));
 
-    // One that begins where its leader's log does is shipped on.
+    // A replica with the same base as its leader is shipped to without a rebuild.
     let mut lead = asked_after(SUMS, 20, gap(20));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (SUMS, 20));
 
-    // Of the main log the leader has all that any head was given up for: by it it was chosen.
+    // The leader was chosen by its main log, so that log covers whatever a follower has trimmed.
     let mut lead = asked_after(VALUES, 0, gap(20));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (VALUES, 20));
 }
 
 #[test]
-fn heirs_hold_what_all_have_answered_that_will_go_on() {
-    let mut lead = level_cache(20);
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 20);
+fn the_replicated_offset_covers_every_follower_that_may_lead() {
+    let mut lead = caught_up_cache(20);
+    assert_eq!(lead.leader.replicated_offset(SUMS), 20);
     lead.leader.on_log(SUMS, 0, 25);
     ship(&mut lead, B, 25);
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 20, "one has not answered");
+    assert_eq!(
+        lead.leader.replicated_offset(SUMS),
+        20,
+        "one has not answered"
+    );
     ship(&mut lead, C, 22);
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 22);
-    // Its disk is full for a moment. It is asked again, and may lead as soon as there is space.
+    assert_eq!(lead.leader.replicated_offset(SUMS), 22);
+    // C's disk is briefly full. C still counts, because it may be promoted once it has space.
     let (_, asked) = lead.ask(C).expect("the rest");
     let fetched = Fetched::Records {
         end: Offset(25),
@@ -256,29 +260,37 @@ fn heirs_hold_what_all_have_answered_that_will_go_on() {
     lead.answer_log(C, SUMS, asked.id, refused(PeerCode::StorageFailed));
     let cursor = lead.leader.cursor(C, SUMS).unwrap();
     assert_eq!(cursor.halted(), Some(HaltReason::Storage));
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 22);
-    // A copy that is no copy of this log is waited for no longer.
+    assert_eq!(lead.leader.replicated_offset(SUMS), 22);
+    // A diverged replica no longer counts.
     lead.pass(Duration::from_secs(60));
     let (_, asked) = lead.ask(C).expect("the rest again");
     assert!(lead.leader.on_fetched(C, SUMS, asked.id, fetched, lead.now));
     lead.answer_log(C, SUMS, asked.id, refused(PeerCode::LogConflict));
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 25);
+    assert_eq!(lead.leader.replicated_offset(SUMS), 25);
 
-    // Of the main log a majority is enough: whoever leads next meets it.
+    // For the main log a majority is enough, because the next leader's majority overlaps it.
     lead.leader.on_log(VALUES, 0, 30);
     ship(&mut lead, B, 30);
     lead.collect();
-    assert_eq!(lead.leader.held_by_heirs(VALUES), 30);
-    assert_eq!(lead.leader.held_by_heirs(MAIN), 0, "no log of this shard");
+    assert_eq!(lead.leader.replicated_offset(VALUES), 30);
+    assert_eq!(
+        lead.leader.replicated_offset(MAIN),
+        0,
+        "no log of this shard"
+    );
 
     let mut lead = cache(0, 20);
-    assert_eq!(lead.leader.held_by_heirs(VALUES), 0, "no mark yet");
+    assert_eq!(lead.leader.replicated_offset(VALUES), 0, "no mark yet");
     lead.answer_probe_of(B, VALUES, ok(20));
     lead.answer_probe_of(B, SUMS, ok(20));
-    assert_eq!(lead.leader.held_by_heirs(SUMS), 0, "one has said nothing");
+    assert_eq!(
+        lead.leader.replicated_offset(SUMS),
+        0,
+        "one has said nothing"
+    );
 }
 
-/// The leader gave up what it was about to read for a follower.
+/// The leader trims the records that it was about to read for a follower.
 fn trimmed(lead: &mut Lead, follower: FollowerIdx, log: ReplicaLog, base: u64) -> AskId {
     let (of, asked) = lead.ask(follower).expect("records to read");
     assert_eq!(of, log);
@@ -292,15 +304,15 @@ fn trimmed(lead: &mut Lead, follower: FollowerIdx, log: ReplicaLog, base: u64) -
 }
 
 #[test]
-fn a_follower_is_asked_how_far_it_is_when_what_it_lacks_is_given_up_while_it_is_read() {
+fn a_follower_is_probed_when_its_next_records_are_trimmed_during_the_read() {
     for log in [VALUES, SUMS] {
-        let mut lead = level_cache(10);
+        let mut lead = caught_up_cache(10);
         lead.leader.on_log(log, 0, 25);
         let id = trimmed(&mut lead, B, log, 20);
         let (of, asked) = lead.ask(B).expect("a question");
         assert_eq!((of, asked.ask), (log, probe(10)), "no offer");
         lead.answer_log(B, log, asked.id, ok(20));
-        // The same read once more, late: that question is answered.
+        // A late, repeated result of the same fetch is ignored.
         let (fetched, now) = (Fetched::Trimmed, lead.now);
         assert!(!lead.leader.on_fetched(B, log, id, fetched, now));
         let (of, asked) = lead.ask(B).expect("records");
@@ -309,7 +321,7 @@ fn a_follower_is_asked_how_far_it_is_when_what_it_lacks_is_given_up_while_it_is_
 }
 
 #[test]
-fn one_that_takes_no_empty_batch_is_offered_the_base_when_what_it_lacks_is_given_up() {
+fn a_follower_that_refuses_empty_batches_is_bootstrapped_after_a_trim() {
     let mut lead = cache(0, 10);
     for follower in [B, C] {
         lead.answer_probe_of(follower, VALUES, ok(10));
@@ -324,7 +336,7 @@ fn one_that_takes_no_empty_batch_is_offered_the_base_when_what_it_lacks_is_given
 
 #[test]
 fn a_new_leader_tells_nobody_before_it_holds_all_there_is() {
-    // Whatever stands for the head is somewhere below the end the log was found with.
+    // Compaction's copies lie somewhere below the tail that the leader started with.
     let mut lead = cache(20, 30);
     lead.answer_probe_of(B, VALUES, ok(25));
     lead.answer_probe_of(C, VALUES, ok(25));
@@ -341,7 +353,7 @@ fn a_new_leader_tells_nobody_before_it_holds_all_there_is() {
 }
 
 #[test]
-fn what_consumer_groups_keep_is_given_up_by_their_followers_as_well() {
+fn followers_trim_the_logs_of_consumer_groups_too() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
     let mut lead = Lead::stream(5, 10, 10);
     for log in [MAIN, letters, cursors] {
@@ -366,7 +378,8 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
     lead.answer_probe_of(B, VALUES, ok(30));
     lead.answer_probe_of(C, VALUES, ok(10));
     assert_eq!(lead.leader.mark(), Some(10));
-    // No compaction does that: it waits for the mark. It would have the follower throw away what may be needed.
+    // Compaction never trims above the commit offset. Announcing such a base could make a follower discard
+    // needed records.
     lead.leader.on_log(VALUES, 20, 30);
     assert_eq!(lead.ask(B), None);
     let third = FollowerIdx(2);
@@ -377,7 +390,7 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
 
 #[test]
 fn one_that_begins_there_already_says_so_and_nothing_else_of_it_is_believed() {
-    let mut lead = level_cache(30);
+    let mut lead = caught_up_cache(30);
     lead.leader.on_log(SUMS, 20, 40);
     ship(&mut lead, B, 40);
     let (log, id, _) = told(&mut lead, B);

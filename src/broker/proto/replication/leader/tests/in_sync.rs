@@ -88,7 +88,7 @@ impl Rig {
         self
     }
 
-    /// Three level replicas, of which b is in sync.
+    /// Three caught-up replicas, of which b is in sync.
     fn three() -> Self {
         let rig = Self::with(&[100, 100], true, |_| ()).open();
         assert_eq!((rig.named(), rig.commit()), ("b".into(), Some(100)));
@@ -204,7 +204,7 @@ impl Rig {
 }
 
 #[test]
-fn n39_commits_wait_for_all_that_an_unconfirmed_report_may_name() {
+fn commits_wait_for_all_that_an_unconfirmed_report_may_name() {
     let mut rig = Rig::three();
     rig.learn(B, |b| b.is_inactive = true);
     rig.learn(B, |b| b.is_inactive = false);
@@ -221,7 +221,7 @@ fn n39_commits_wait_for_all_that_an_unconfirmed_report_may_name() {
 }
 
 #[test]
-fn n40_a_restarted_leader_names_nobody_below_its_tail() {
+fn a_restarted_leader_names_nobody_below_its_tail() {
     let logs = [main_log(0, 0, 100)];
     let mut rig = Rig::of(
         &logs,
@@ -243,7 +243,7 @@ fn n40_a_restarted_leader_names_nobody_below_its_tail() {
 }
 
 #[test]
-fn n42_a_stalled_in_sync_replica_is_replaced_by_one_write() {
+fn a_stalled_in_sync_replica_is_replaced_by_one_write() {
     for (are_busy, patience_ms) in [(false, 100), (true, 2000)] {
         let mut rig = Rig::three();
         rig.are_busy = are_busy;
@@ -265,7 +265,7 @@ fn n42_a_stalled_in_sync_replica_is_replaced_by_one_write() {
 }
 
 #[test]
-fn n43_a_follower_that_is_behind_is_not_named_early() {
+fn a_follower_that_is_behind_is_not_named_early() {
     let mut rig = Rig::three();
     rig.append(MAIN, 110);
     rig.serve(B);
@@ -279,7 +279,7 @@ fn n43_a_follower_that_is_behind_is_not_named_early() {
 }
 
 #[test]
-fn n50_answers_of_another_disk_do_not_count() {
+fn answers_of_another_disk_do_not_count() {
     let mut rig = Rig::three();
     rig.learn(C, |c| c.storage = Some(Id(2)));
     rig.learn(B, |b| b.storage = Some(Id(2)));
@@ -288,7 +288,7 @@ fn n50_answers_of_another_disk_do_not_count() {
 }
 
 #[test]
-fn n63_a_hand_over_that_is_given_up_stays_closed_until_a_report_is_stored() {
+fn an_abandoned_hand_over_stays_closed_until_a_report_is_stored() {
     let mut rig = Rig::three();
     rig.append(LETTERS, 1);
     rig.learn(B, |b| b.is_successor = true);
@@ -333,7 +333,7 @@ fn commits_wait_briefly_for_a_successor_that_is_always_just_behind() {
 }
 
 #[test]
-fn n65_replicas_count_only_once_they_have_joined() {
+fn replicas_count_only_once_they_have_joined() {
     for (is_joining, named) in [(true, "b"), (false, "bc")] {
         let mut rig = Rig::with(&[100, 100, 0, 0], true, |_| ());
         rig.learn(D, |d| d.is_joining = is_joining);
@@ -354,12 +354,14 @@ fn n65_replicas_count_only_once_they_have_joined() {
 }
 
 #[test]
-fn n69_only_the_in_sync_replica_renews_the_lease() {
+fn only_the_in_sync_replica_renews_the_lease() {
     let mut rig = Rig::three();
     rig.pass(5999);
     assert!(rig.has_lease());
     rig.pass(1);
     assert!(rig.lead.leader.renew_lease(rig.lead.now));
+    let cursor = rig.lead.leader.cursor(B, MAIN).unwrap();
+    assert!(!cursor.awaits_status(), "a renewal leaves it caught up");
     rig.serve(C);
     assert!(!rig.has_lease());
     rig.serve(B);

@@ -120,8 +120,8 @@ impl Lead {
         Self::with(spec(2, true), &[main_log(base, start, tail)])
     }
 
-    /// As [`Self::main`], both followers level at the tail, open.
-    pub fn level(tail: u64) -> Self {
+    /// As [`Self::main`], but open and with both followers caught up.
+    pub fn caught_up(tail: u64) -> Self {
         let mut lead = Self::main(0, 0, tail);
         lead.answer_probe(B, ok(tail));
         lead.answer_probe(C, ok(tail));

@@ -91,7 +91,7 @@ fn a_peer_that_refuses_an_empty_batch_is_fenced_by_the_first_records() {
 }
 
 #[test]
-fn a_level_follower_costs_one_small_exchange() {
+fn a_caught_up_follower_costs_one_small_exchange() {
     let mut lead = Lead::main(0, 1, 1_000_000);
     let at = lead.answer_probe(B, ok(1_000_000));
     assert_eq!(at, Offset(0));
@@ -106,7 +106,7 @@ fn a_level_follower_costs_one_small_exchange() {
 
 #[test]
 fn an_idle_shard_waits_for_nothing() {
-    let lead = Lead::level(10);
+    let lead = Lead::caught_up(10);
     assert_eq!(lead.leader.next_deadline(), None);
     let mut lead = Lead::stream(10, 0, 0);
     for follower in [B, C] {
@@ -130,7 +130,7 @@ fn a_follower_that_is_late_is_probed_after_the_opening_too() {
 }
 
 #[test]
-fn an_empty_shard_has_the_mark_zero_once_a_majority_answered() {
+fn an_empty_shard_has_the_commit_offset_zero_once_a_majority_answered() {
     let mut lead = Lead::main(0, 0, 0);
     assert_eq!(lead.leader.mark(), None);
     assert_eq!(lead.answer_probe(B, ok(0)), Offset(0));

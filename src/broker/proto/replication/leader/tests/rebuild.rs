@@ -1,4 +1,4 @@
-//! New copies, under the policy.
+//! When a leader rebuilds a follower's replica.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn diverged(base: u64, slots: usize) -> Lead {
 }
 
 #[test]
-fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_level() {
+fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_caught_up() {
     let mut lead = diverged(20, 1);
     assert_eq!(lead.leader.halted().count(), 1);
     let asked = lead.ask_main(B).unwrap();
@@ -39,8 +39,8 @@ fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_level() {
 }
 
 #[test]
-fn what_it_answered_before_it_was_rebuilt_does_not_count_any_more() {
-    let mut lead = Lead::level(100);
+fn acknowledgements_from_before_a_rebuild_do_not_count() {
+    let mut lead = Lead::caught_up(100);
     lead.append(120);
     let id = lead.send(B, 120);
     lead.answer(B, id, refused(PeerCode::LogConflict));
@@ -98,7 +98,7 @@ fn neither_fenced_nor_unsupported_is_ever_rebuilt() {
         let expected = matches!(reason, HaltReason::Diverged | HaltReason::NeedsBootstrap);
         assert_eq!(reason.is_rebuildable(), expected, "{reason:?}");
     }
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(11);
     let id = lead.send(B, 11);
     lead.answer(B, id, refused(PeerCode::UnsupportedKind));
@@ -134,7 +134,7 @@ fn slots_come_back_with_the_generation() {
 }
 
 #[test]
-fn a_copy_that_diverges_again_waits_before_the_next() {
+fn a_replica_that_diverges_again_waits_before_the_next() {
     let mut lead = diverged(0, 1);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
@@ -147,7 +147,7 @@ fn a_copy_that_diverges_again_waits_before_the_next() {
 }
 
 #[test]
-fn an_empty_log_is_level_the_moment_it_is_placed() {
+fn an_empty_log_is_caught_up_the_moment_it_is_placed() {
     let mut lead = Lead::with(spec(2, false), &[main_log(0, 0, 0)]);
     lead.answer_probe(C, ok(0));
     lead.answer_probe(B, refused(PeerCode::LogConflict));
@@ -193,7 +193,7 @@ fn i30_a_quorum_shard_offers_no_base_above_what_is_committed() {
 }
 
 #[test]
-fn after_a_failover_a_trimmed_log_is_offered_before_the_first_mark() {
+fn after_a_failover_a_trimmed_log_is_offered_before_the_first_commit_offset() {
     let mut lead = Lead::with(spec(2, true), &[main_log(50, 90, 100)]);
     lead.answer_probe(B, gap(0));
     assert_eq!(lead.leader.mark(), None);
@@ -206,7 +206,7 @@ fn after_a_failover_a_trimmed_log_is_offered_before_the_first_mark() {
 }
 
 #[test]
-fn a_copy_that_begins_behind_what_was_inherited_is_told_where_the_log_begins() {
+fn a_replica_that_begins_behind_what_was_inherited_is_told_where_the_log_begins() {
     // 40 records inherited, 20 written: what lies below 50 in that copy was never compared with this log.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
@@ -241,7 +241,7 @@ fn a_copy_that_begins_behind_what_was_inherited_is_told_where_the_log_begins() {
 }
 
 #[test]
-fn a_new_copy_of_cursors_lets_its_dead_letters_have_the_slot() {
+fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
     let mut lead = Lead::stream(0, 3, 3);
     lead.answer_probe(B, ok(0));
     lead.answer_probe(C, ok(0));
@@ -259,8 +259,8 @@ fn a_new_copy_of_cursors_lets_its_dead_letters_have_the_slot() {
     answer_next(&mut lead, cursors, refused(PeerCode::LogConflict));
     let rebuild = Ask::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
-    assert_eq!(lead.slots.free.get(), 0, "held until it is level");
-    // More letters, which that follower finds to differ: the cursors wait for them now.
+    assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
+    // New dead letters conflict on that follower, so its group positions now wait for them.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
     assert_eq!((log, asked.ask), (letters, fetch(3)));
@@ -275,7 +275,7 @@ fn a_new_copy_of_cursors_lets_its_dead_letters_have_the_slot() {
 }
 
 #[test]
-fn a_new_copy_of_cursors_waits_while_their_dead_letters_are_halted_though_there_are_none() {
+fn a_new_replica_of_cursors_waits_while_their_dead_letters_are_halted_though_there_are_none() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
     let base = Offset(0);
     for code in [PeerCode::Unauthorized, PeerCode::LogConflict] {
@@ -286,7 +286,7 @@ fn a_new_copy_of_cursors_waits_while_their_dead_letters_are_halted_though_there_
         lead.answer_probe_of(C, cursors, ok(3));
         lead.answer_probe_of(B, letters, refused(code));
         if code == PeerCode::LogConflict {
-            // The letters look for a slot while it is another's, and wait.
+            // The dead-letter log waits for a rebuild slot, which is in use elsewhere.
             lead.slots.free.set(0);
             assert_eq!(lead.ask(B), None);
         }
@@ -296,7 +296,7 @@ fn a_new_copy_of_cursors_waits_while_their_dead_letters_are_halted_though_there_
         lead.answer_probe_of(B, cursors, refused(PeerCode::LogConflict));
         assert_eq!(lead.ask(B), None, "{code:?}: letters may come any time");
         assert_eq!(lead.slots.free.get(), 1);
-        // Once the letters are as they must be the cursors follow.
+        // Once the dead letters have caught up, the group positions follow.
         match code {
             PeerCode::Unauthorized => {
                 lead.leader.on_view();
@@ -326,7 +326,7 @@ fn fetch(from: u64) -> Ask {
 
 /// A read takes its time, and a cursor that comes meanwhile may pass a dead letter that came meanwhile.
 #[test]
-fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_level() {
+fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
     let mut lead = Lead::stream(0, 3, 5);
     lead.answer_probe(B, ok(0));
@@ -344,7 +344,7 @@ fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_level
 
 #[test]
 fn a_diverged_follower_is_rebuilt_only_once_a_majority_agrees_without_it() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(12);
     let id = lead.send(B, 12);
     let (code, expected) = (PeerCode::LogConflict, 11);

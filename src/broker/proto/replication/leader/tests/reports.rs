@@ -94,7 +94,7 @@ impl Reported {
 }
 
 #[test]
-fn i27_who_halts_while_its_report_is_stored_carries_no_mark() {
+fn i27_a_follower_that_halts_during_a_report_does_not_count() {
     let mut shard = Reported::with(&[main_log(0, 0, 10)]);
     shard.answer(B, 10, ok(10));
     assert_eq!(shard.gate.newest(), [0], "leader and b are two of three");
@@ -112,7 +112,7 @@ fn i27_who_halts_while_its_report_is_stored_carries_no_mark() {
 }
 
 #[test]
-fn i29_a_copy_to_be_made_anew_is_left_out_of_a_report_before() {
+fn i29_a_replica_to_be_rebuilt_is_left_out_of_a_report_before() {
     let letters = LogStart {
         log: ReplicaLog::GroupDeadLetters,
         state: LogState {
@@ -143,7 +143,7 @@ fn i29_a_copy_to_be_made_anew_is_left_out_of_a_report_before() {
     );
     let id = shard.gate.store();
     shard.leader.on_report(id, true);
-    assert_eq!(shard.leader.mark(), Some(10), "nothing is news");
+    assert_eq!(shard.leader.mark(), Some(10), "unchanged");
     shard.now = shard.now + Duration::from_secs(10);
     shard.answer(C, 10, ok(10));
     shard.answer(C, 5, ok(5));
@@ -164,11 +164,11 @@ fn i29_a_copy_to_be_made_anew_is_left_out_of_a_report_before() {
     shard.answer(B, 5, ok(5));
     shard.leader.on_log(MAIN, 0, 12);
     shard.answer(B, 12, ok(12));
-    assert_eq!(shard.gate.newest(), [0], "level again");
+    assert_eq!(shard.gate.newest(), [0], "caught up again");
 }
 
 #[test]
-fn who_counts_again_may_be_the_one_that_was_missing() {
+fn a_resumed_follower_can_complete_the_majority() {
     let mut shard = Lead::with(spec(3, true), &[main_log(0, 0, 10)]);
     shard.answer_probe(B, ok(10));
     shard.answer_probe(C, ok(10));
@@ -186,4 +186,11 @@ fn who_counts_again_may_be_the_one_that_was_missing() {
     assert_eq!(shard.leader.mark(), Some(10), "c, halted, is not counted");
     shard.leader.on_view();
     assert_eq!(shard.leader.mark(), Some(11));
+}
+
+#[test]
+fn a_restarted_leader_reports_no_follower_that_lacks_its_earlier_records() {
+    let mut shard = Reported::with(&[main_log(0, 0, 10)]);
+    shard.answer(B, 6, ok(6));
+    assert_eq!((shard.gate.reports(), shard.gate.newest()), (1, vec![]));
 }

@@ -1,9 +1,9 @@
-//! Scenarios of the replication design (section 12) as the leader sees them.
+//! Replication failure scenarios as the leader sees them.
 
 use super::*;
 
 #[test]
-fn n1_an_inherited_record_is_not_counted_until_one_of_our_own_is_on_a_majority() {
+fn an_inherited_record_is_not_counted_until_one_of_our_own_is_on_a_majority() {
     // c leads 3 with x, which generation 1 wrote at 10.
     let mut lead = Lead::main(0, 11, 11);
     lead.answer_probe(B, ok(11));
@@ -21,8 +21,8 @@ fn n1_an_inherited_record_is_not_counted_until_one_of_our_own_is_on_a_majority()
 }
 
 #[test]
-fn n2_n3_a_lost_answer_is_resent_with_more_and_counts_once() {
-    let mut lead = Lead::level(10);
+fn a_lost_answer_is_resent_with_more_and_counts_once() {
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.append(25);
@@ -35,8 +35,8 @@ fn n2_n3_a_lost_answer_is_resent_with_more_and_counts_once() {
 }
 
 #[test]
-fn n5_a_deposed_leader_stops_and_the_new_one_waits_for_the_view() {
-    let mut deposed = Lead::level(10);
+fn a_deposed_leader_stops_and_the_new_one_waits_for_the_view() {
+    let mut deposed = Lead::caught_up(10);
     deposed.append(20);
     let id = deposed.send(C, 20);
     deposed.answer(C, id, refused(PeerCode::FencedEpoch));
@@ -50,8 +50,8 @@ fn n5_a_deposed_leader_stops_and_the_new_one_waits_for_the_view() {
 }
 
 #[test]
-fn n6_a_superseded_leader_halts_fenced_and_never_rebuilds() {
-    let mut lead = Lead::level(10);
+fn a_superseded_leader_halts_fenced_and_never_rebuilds() {
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(C, 20);
     lead.answer(C, id, refused(PeerCode::LogConflict));
@@ -65,7 +65,7 @@ fn n6_a_superseded_leader_halts_fenced_and_never_rebuilds() {
 }
 
 #[test]
-fn n7_a_follower_below_the_base_that_holds_records_is_halted_and_rebuilt() {
+fn a_follower_below_the_base_that_holds_records_is_halted_and_rebuilt() {
     let mut lead = Lead::with(spec(2, false), &[main_log(100, 100, 120)]);
     lead.answer_probe(C, ok(120));
     lead.answer_probe(B, gap(49));
@@ -80,7 +80,7 @@ fn n7_a_follower_below_the_base_that_holds_records_is_halted_and_rebuilt() {
 }
 
 #[test]
-fn n8_a_bootstrap_whose_answer_was_lost_is_offered_again() {
+fn a_bootstrap_whose_answer_was_lost_is_offered_again() {
     let mut lead = Lead::with(spec(2, false), &[main_log(100, 100, 120)]);
     lead.answer_probe(C, ok(120));
     lead.answer_probe(B, gap(0));
@@ -96,7 +96,7 @@ fn n8_a_bootstrap_whose_answer_was_lost_is_offered_again() {
 }
 
 #[test]
-fn n11_gap_repair_goes_where_the_follower_says_not_to_its_tail() {
+fn gap_repair_goes_where_the_follower_says_not_to_its_tail() {
     // Own records begin at 100; the follower holds a dead leader's 85..89.
     let mut lead = Lead::main(0, 100, 110);
     assert_eq!(lead.answer_probe(B, gap(84)), Offset(99));
@@ -119,8 +119,8 @@ fn a_follower_with_more_of_the_leaders_own_generation_keeps_it_closed() {
 }
 
 #[test]
-fn n13_n16_a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
-    let mut lead = Lead::level(10);
+fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, refused(PeerCode::StorageFailed));
@@ -135,8 +135,8 @@ fn n13_n16_a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
 }
 
 #[test]
-fn n15_what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
-    let mut lead = Lead::level(10);
+fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
+    let mut lead = Lead::caught_up(10);
     // Its own flush failed: the synced tail stays, whatever a follower claims.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
@@ -145,15 +145,15 @@ fn n15_what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
 }
 
 #[test]
-fn n22_a_halted_follower_counts_for_nothing_until_it_is_level_again() {
-    let mut lead = Lead::level(10);
+fn a_halted_follower_counts_for_nothing_until_it_is_caught_up_again() {
+    let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, refused(PeerCode::LogConflict));
     assert_eq!(lead.cursor(B).counted(), None);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
-    // Its copy begins anew: it stands at 0 and raises nothing.
+    // Its replica is rebuilt from 0, which does not advance the commit offset.
     lead.append(30);
     let id = lead.send(B, 15);
     lead.answer(B, id, ok(15));
@@ -164,7 +164,7 @@ fn n22_a_halted_follower_counts_for_nothing_until_it_is_level_again() {
 }
 
 #[test]
-fn n25_a_fresh_shard_at_generation_0_opens_and_ships() {
+fn a_fresh_shard_at_generation_0_opens_and_ships() {
     let mut fresh = spec(2, true);
     fresh.generation = Generation(0);
     let start = LogStart {
@@ -196,8 +196,8 @@ fn a_generation_bump_under_the_same_leader_carries_its_records() {
 }
 
 #[test]
-fn n14_what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_again() {
-    let mut lead = Lead::level(10);
+fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_again() {
+    let mut lead = Lead::caught_up(10);
     // Five records were taken and did not fit: storage tells of no new tail.
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
     assert_eq!(lead.leader.mark(), Some(10));
@@ -265,7 +265,7 @@ impl StoredReports {
 }
 
 #[test]
-fn n17_a_promotion_on_a_report_that_was_replaced_is_refused_and_planned_anew() {
+fn a_promotion_on_a_replaced_report_is_refused_and_planned_again() {
     let gate = ToCatalog::default();
     let handle = ToCatalog {
         catalog: gate.catalog.clone(),
@@ -305,9 +305,9 @@ fn n17_a_promotion_on_a_report_that_was_replaced_is_refused_and_planned_anew() {
 }
 
 #[test]
-fn n19_a_leader_that_slept_through_its_successor_acknowledges_nothing() {
+fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     // Asleep between the append and its commit; another leads at 4 meanwhile.
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     let mut waits = QuorumWaits::default();
     lead.pass(Duration::from_secs(60));
     // Its record becomes durable here, and waits for a majority.
@@ -325,7 +325,7 @@ fn n19_a_leader_that_slept_through_its_successor_acknowledges_nothing() {
 }
 
 #[test]
-fn n21_retention_keeps_what_no_majority_holds() {
+fn retention_keeps_what_no_majority_holds() {
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 0, 10)]);
     assert_eq!(lead.leader.may_forget_below(MAIN), 0, "no mark yet");
     lead.answer_probe(B, ok(10));
@@ -344,16 +344,16 @@ fn n21_retention_keeps_what_no_majority_holds() {
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(400) });
     assert!(lead.leader.mark() >= Some(400), "never above the mark");
 
-    // A new leader deletes nothing before its first mark.
+    // A new leader trims nothing before its first commit offset.
     let fresh = Lead::with(spec(2, true), &[main_log(50, 100, 120)]);
     assert_eq!(fresh.leader.may_forget_below(MAIN), 50);
-    // Where a write is acknowledged by its leader alone, retention outranks the copies.
+    // With `leader` consistency, retention does not wait for the followers.
     let alone = Lead::with(spec(2, false), &[main_log(0, 0, 10)]);
     assert_eq!(alone.leader.may_forget_below(MAIN), u64::MAX);
 }
 
 #[test]
-fn n28_a_new_generation_begins_without_a_report() {
+fn a_new_generation_begins_without_a_report() {
     // Generation 3 had everything reported; its leader leads on at 4, with the same followers.
     let mut next = spec(2, true);
     next.generation = Generation(4);

@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn several_batches_are_on_their_way_at_once_within_both_bounds() {
-    let mut lead = Lead::level(0);
+fn several_batches_are_in_flight_at_once_within_both_bounds() {
+    let mut lead = Lead::caught_up(0);
     lead.append(100_000);
     let limits = ShipLimits::default();
     let mut sent = 0;
@@ -20,7 +20,7 @@ fn several_batches_are_on_their_way_at_once_within_both_bounds() {
     }
     assert_eq!(sent, limits.window_batches as u64);
 
-    let mut lead = Lead::level(0);
+    let mut lead = Lead::caught_up(0);
     lead.append(100_000);
     let mut bytes = 0;
     while let Some(asked) = lead.ask_main(C) {
@@ -38,7 +38,7 @@ fn several_batches_are_on_their_way_at_once_within_both_bounds() {
 
 #[test]
 fn one_fetch_of_a_cursor_at_a_time() {
-    let mut lead = Lead::level(0);
+    let mut lead = Lead::caught_up(0);
     lead.append(100);
     let asked = lead.ask_main(B).unwrap();
     assert_eq!(lead.ask(B), None);
@@ -59,7 +59,7 @@ fn one_fetch_of_a_cursor_at_a_time() {
 
 #[test]
 fn only_what_is_synced_here_is_shipped() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     assert_eq!(lead.ask(B), None);
     lead.append(11);
     lead.send(B, 11);
@@ -68,7 +68,7 @@ fn only_what_is_synced_here_is_shipped() {
 
 #[test]
 fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(50);
     let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     lead.answer(B, ids[0], ok(20));
@@ -80,8 +80,8 @@ fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
 }
 
 #[test]
-fn a_lost_connection_resends_all_that_was_on_its_way() {
-    let mut lead = Lead::level(10);
+fn a_lost_connection_resends_all_that_was_in_flight() {
+    let mut lead = Lead::caught_up(10);
     lead.append(50);
     let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     for id in ids {
@@ -98,7 +98,7 @@ fn a_lost_connection_resends_all_that_was_on_its_way() {
 
 #[test]
 fn a_fetch_that_comes_after_its_window_was_thrown_away_is_not_sent() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(50);
     let first = lead.send(B, 20);
     let asked = lead.ask_main(B).unwrap();
@@ -114,7 +114,7 @@ fn a_fetch_that_comes_after_its_window_was_thrown_away_is_not_sent() {
 
 #[test]
 fn a_read_that_fails_here_waits_and_is_repeated() {
-    let mut lead = Lead::level(10);
+    let mut lead = Lead::caught_up(10);
     lead.append(50);
     let asked = lead.ask_main(B).unwrap();
     assert!(!lead
@@ -143,7 +143,7 @@ fn records_trimmed_under_a_cursor_lead_to_a_bootstrap() {
 }
 
 #[test]
-fn companions_are_shipped_and_never_gate_the_mark() {
+fn companions_are_shipped_and_never_gate_the_commit_offset() {
     let mut lead = Lead::stream(10, 4, 6);
     lead.answer_probe(B, ok(10));
     assert_eq!(lead.leader.mark(), Some(10), "no companion has been asked");
@@ -157,7 +157,7 @@ fn companions_are_shipped_and_never_gate_the_mark() {
 }
 
 #[test]
-fn group_cursors_wait_until_the_dead_letters_are_level() {
+fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
     let mut lead = Lead::stream(0, 4, 6);
     lead.answer_probe(B, ok(0));
     let (_, letters) = lead.ask(B).unwrap();
@@ -183,8 +183,8 @@ fn group_cursors_wait_until_the_dead_letters_are_level() {
 }
 
 #[test]
-fn a_slow_follower_delays_neither_the_mark_nor_the_other() {
-    let mut lead = Lead::level(10);
+fn a_slow_follower_delays_neither_the_commit_offset_nor_the_other() {
+    let mut lead = Lead::caught_up(10);
     for tail in 11..200 {
         lead.append(tail);
         if tail < 15 {
@@ -217,14 +217,14 @@ impl ReportGate for SlowGate {
 }
 
 #[test]
-fn i25_a_mark_is_published_only_once_its_report_is_stored() {
+fn i25_a_commit_offset_is_published_only_once_its_report_is_stored() {
     let logs = [main_log(0, 0, 10)];
     let mut leader = ShardLeader::begin(spec(2, true), SlowGate::default(), &logs).unwrap();
     let slots = Slots { free: Cell::new(1) };
     let now = MonoTime::ZERO;
     let (_, asked) = leader.next_ask(B, now, &slots).unwrap();
     leader.on_answer(B, MAIN, asked.id, ok(6), now, &slots);
-    assert_eq!(leader.mark(), None, "the report is on its way");
+    assert_eq!(leader.mark(), None, "the report is in flight");
     let (_, asked) = leader.next_ask(B, now, &slots).unwrap();
     let fetched = Fetched::Records {
         end: Offset(10),
@@ -285,7 +285,7 @@ fn reported(held: u64) -> ShardLeader<SlowGate> {
 }
 
 #[test]
-fn n18_the_report_that_covers_a_record_is_stored_before_its_mark() {
+fn the_report_that_covers_a_record_is_stored_before_its_commit_offset() {
     let mut leader = reported(19);
     assert_eq!(leader.mark(), None);
     leader.on_report(ReportId(1), true);
@@ -293,7 +293,7 @@ fn n18_the_report_that_covers_a_record_is_stored_before_its_mark() {
 }
 
 #[test]
-fn n33_without_a_catalog_records_ship_and_marks_stay() {
+fn without_a_catalog_records_ship_and_commit_offsets_stay() {
     let mut leader = reported(10);
     leader.on_report(ReportId(1), true);
     let slots = Slots { free: Cell::new(1) };

@@ -1,17 +1,20 @@
-//! Which followers are the in-sync replicas.
+//! Chooses which followers are in the in-sync set.
 
 use std::time::Duration;
 
 use super::{Follower, InSync};
 use crate::proto::MonoTime;
 
-/// For this long a follower that was slow does not get its place back for its zone alone.
+/// For this long, a follower that was slow does not return to the in-sync set merely because its
+/// zone is better.
 const PROBATION: Duration = Duration::from_secs(60);
-/// The longest that commits wait for a follower to become complete, and how often they may.
+/// The longest pause of commits for a follower to catch up, and the least time between the starts
+/// of two pauses.
 const HOLD: Duration = Duration::from_millis(500);
 const HOLD_PERIOD: Duration = Duration::from_secs(3);
 
-/// Lower is better, and an earlier field outweighs all later ones.
+/// A follower's rank for the in-sync set. Lower is better, and an earlier field outweighs all later
+/// ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     is_down: bool,
@@ -40,14 +43,15 @@ impl Rank {
 }
 
 impl Follower {
-    /// `None` if it may not be listed, even when that leaves too few.
+    /// `None` if the follower must not be in the in-sync set, even when that leaves too few.
     fn rank(&self, place: usize, is_quorum: bool) -> Option<Rank> {
         let Self {
             facts, progress, ..
         } = self;
         let is_new = self.listed.is_none();
         let is_down = facts.is_unreachable || progress.is_failing;
-        // A `leader` shard goes on without followers, and its commit offset may be far behind.
+        // A shard with `leader` consistency keeps accepting writes without followers, so its commit
+        // offset may be far behind its tail.
         let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
         let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
         let is_barred = facts.is_joining || self.is_lost || is_dropped;
@@ -69,8 +73,9 @@ impl Follower {
 }
 
 impl InSync {
-    /// Lists the best followers. True if commits have to wait for a better one, which under load
-    /// might otherwise stay just behind the commit offset for ever.
+    /// Puts the best followers into the in-sync set. Returns true if commits must pause for a
+    /// better follower, which under load might otherwise stay just behind the commit offset for
+    /// ever.
     pub(super) fn choose(&mut self, is_quorum: bool, now: MonoTime) -> bool {
         self.ranking.clear();
         for place in 0..self.followers.len() {

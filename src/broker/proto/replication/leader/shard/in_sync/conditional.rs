@@ -1,9 +1,9 @@
-//! What conditional writes and commits wait for. On a `leader` shard too they must survive a failover, or a
-//! lock could be granted twice.
+//! What conditional writes and atomic commits wait for. They must survive a failover even with `leader`
+//! consistency, or a lock could be granted twice.
 //!
-//! With three replicas or more they wait for the commit offset. Two replicas have no majority without either,
-//! so there a `leader` shard goes on alone once its follower is out of sync. That follower cannot be promoted,
-//! and is named again only when it holds what was promised meanwhile.
+//! With three or more replicas they wait for the commit offset. Of two replicas both are the majority, so there
+//! a `leader` shard continues alone once its follower is out of sync. That follower cannot be promoted, and
+//! rejoins the in-sync set only when it holds everything that was promised meanwhile.
 
 use super::super::{ReportGate, ShardLeader};
 use super::{Follower, InSync};
@@ -15,7 +15,8 @@ impl InSync {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// How far every replica that may be promoted holds the main log, now and from now on.
+    /// Advances and returns the promised offset: every replica that may be promoted, now or later, holds the
+    /// main log below it.
     pub(crate) fn promise(&mut self) -> u64 {
         let (synced, is_open) = (self.logs[0].synced, self.is_open());
         let Some(set) = self.in_sync.as_mut().filter(|_| is_open) else {
@@ -37,8 +38,9 @@ impl<G: ReportGate> ShardLeader<G> {
         !self.spec.is_quorum && set.is_some_and(|set| set.counted().count() == 1)
     }
 
-    /// Whether so many followers are out of space that a `quorum` publish could not be committed. It would only
-    /// lengthen the tail that every later leader has to replicate before the shard can be read.
+    /// Whether so many followers are out of disk space that a `quorum` publish could not be committed.
+    /// Accepting it would only lengthen the uncommitted tail, which a later leader must replicate before the
+    /// shard can be read.
     pub(crate) fn lacks_room(&self) -> bool {
         let Some(set) = self.in_sync.as_ref().filter(|_| self.spec.is_quorum) else {
             return false;

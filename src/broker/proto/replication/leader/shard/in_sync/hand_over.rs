@@ -1,4 +1,4 @@
-//! Handing a shard over to the successor that its state names.
+//! Hands a shard's leadership over to the successor that the shard state names.
 //!
 //! Invariant I63: once the hand-over is proposed it may land at any time, so the shard serves
 //! nothing until a later report is stored.
@@ -10,14 +10,14 @@ use super::InSync;
 use crate::catalog::engine::notice::Proposed;
 use crate::proto::MonoTime;
 
-/// How long an attempt may take, and the pause before the next.
+/// How long a hand-over attempt may take, and the pause before the next attempt.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Step {
     #[default]
     Idle,
-    /// New requests wait while those in progress end.
+    /// New requests wait while those in progress finish.
     Draining,
     Proposed,
     Withdrawing,
@@ -26,12 +26,12 @@ enum Step {
 #[derive(Debug, Default)]
 pub(super) struct HandOver {
     step: Step,
-    /// The end of the attempt, or of the pause.
+    /// When the current attempt times out, or the pause between attempts ends.
     until: MonoTime,
 }
 
 impl InSync {
-    /// The successor, once the stored state lists it and it is nearly caught up.
+    /// The successor's index, once it is in the stored in-sync set and nearly caught up.
     fn ready_successor(&self) -> Option<usize> {
         let place = self.followers.iter().position(|it| it.facts.is_successor)?;
         let successor = &self.followers[place];
@@ -48,7 +48,8 @@ impl InSync {
         let is_asked = self.followers.iter().any(|it| it.facts.is_successor);
         let step = match step {
             Step::Idle if is_open && self.ready_successor().is_some() => {
-                // The successor will not wait for earlier leaders' leases.
+                // The successor will serve at once, so earlier leaders' leases must have expired
+                // first.
                 if !self.is_due(until.max(self.spec.serves_from), now) {
                     return;
                 }
@@ -85,12 +86,13 @@ impl<G: ReportGate> ShardLeader<G> {
         self.is_open() && matches!(self.hand_over_step(), Step::Idle | Step::Draining)
     }
 
-    /// Whether it waits for [`Self::on_drained`].
+    /// Whether a hand-over is waiting for [`Self::on_drained`].
     pub(crate) fn is_draining(&self) -> bool {
         self.is_open() && self.hand_over_step() == Step::Draining
     }
 
-    /// No write to the shard is in progress. It is handed over if all its logs are committed.
+    /// Reports that no write to the shard is in progress. Proposes the hand-over if all its logs
+    /// are fully committed.
     pub(crate) fn on_drained(&mut self) {
         let (synced, is_draining) = (self.offsets(|log| log.synced), self.is_draining());
         let Some(set) = self.in_sync.as_mut().filter(|_| is_draining) else {

@@ -1,8 +1,8 @@
-//! The leader's lease: the right to answer without asking the in-sync replicas.
+//! The leader's lease, during which it may answer clients without contacting the in-sync replicas.
 //!
-//! Invariant I56: an answer of a follower grants a lease from when the request was sent, and a
-//! promoted follower waits a third longer from when it arrived. So two leases never overlap
-//! while clock rates differ by less than 25 %.
+//! Invariant I56: a follower's answer grants a lease that runs from when the request was sent. A promoted
+//! follower waits 4/3 of the lease from when that request arrived. So two leases never overlap while clock
+//! rates differ by less than 25 %.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::proto::replication::leader::status::Heard;
 use crate::proto::MonoTime;
 
-/// The leases of older releases last so many times as long.
+/// Leases of older releases last this many times as long as the current one.
 const OLDER_LEASES: u32 = 4;
 
 /// How long a promoted follower waits for the leases of earlier leaders, which may have run an older release.
@@ -19,7 +19,7 @@ pub(crate) fn takeover_wait(lease: Duration, may_be_older: bool) -> Duration {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// A follower has accepted a request about the main log that was sent at that time.
+    /// A follower has accepted a main-log request that was sent at `sent_at`, which extends its lease grant.
     pub(crate) fn on_granted(&mut self, follower: FollowerIdx, sent_at: MonoTime) {
         if let Some(set) = &mut self.in_sync {
             let until = &mut set.followers[usize::from(follower.0)].lease_until;
@@ -27,10 +27,10 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether that follower could take over and has granted nothing beyond `at`.
+    /// Whether that follower could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // A release that does not know the question cannot read etcd either.
+        // A release without status requests cannot read etcd either, so it is never promoted.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)
     }
@@ -41,7 +41,8 @@ impl<G: ReportGate> ShardLeader<G> {
             && !(0..self.spec.followers.len()).any(|place| self.lacks_grant(place, now))
     }
 
-    /// The lease is in use, so it is renewed once half has passed. True if there is something to send for it.
+    /// Called when the lease is used: requests a status from each follower whose grant is half over. Returns
+    /// true if there is a new request to send.
     pub(crate) fn renew_lease(&mut self, now: MonoTime) -> bool {
         let soon = self
             .in_sync

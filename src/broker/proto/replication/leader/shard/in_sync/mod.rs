@@ -1,14 +1,14 @@
-//! Standing in-sync replicas: how a shard is led when its state is stored on etcd.
+//! The in-sync replicas of a shard whose state is stored on etcd.
 //!
-//! The shard state names the followers that may be promoted. A follower is *named* from the moment
-//! a proposal lists it until a later one without it is known to be stored.
+//! The shard state lists the followers that may be promoted. The leader treats a follower as in sync from the
+//! moment a proposal lists it until a later proposal without it is known to be stored.
 //!
 //! Invariants:
-//! * I50: no log's commit offset passes what a named follower has answered, or rises while the
-//!   shard state may name fewer followers than a majority needs.
-//! * I52: no record is shipped, and no write taken, before the first proposal is stored.
-//! * I53: a follower is named only once it holds all that is committed, promised or inherited.
-//! * I29: no log of a named follower is discarded or placed anew.
+//! * I50: no log's commit offset passes what an in-sync follower has acknowledged, or rises while the shard state
+//!   may list fewer followers than a majority needs.
+//! * I52: no record is shipped, and no write accepted, before the first proposal is stored.
+//! * I53: a follower becomes in sync only once it holds all committed, promised and inherited records.
+//! * I29: no log of an in-sync follower is rebuilt or bootstrapped.
 
 mod choice;
 mod conditional;
@@ -32,7 +32,7 @@ use progress::{Offsets, Progress};
 
 pub(crate) use lease::takeover_wait;
 
-/// What the catalog and the links say of a follower.
+/// What the catalog and the peer links report about a follower.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FollowerFacts {
     pub storage: Option<Id>,
@@ -41,20 +41,20 @@ pub(crate) struct FollowerFacts {
     pub is_unreachable: bool,
     /// Draining, stopping or not registered.
     pub is_inactive: bool,
-    /// Its disk refuses publishes.
+    /// Its disk is too full to accept publishes.
     pub is_full: bool,
     /// It has found damage in a log of the shard.
     pub is_damaged: bool,
-    /// A move takes its replica away.
+    /// A move is removing it from the replica set.
     pub is_leaving: bool,
     pub is_successor: bool,
-    /// Its stream keeps every follower in sync.
+    /// The stream is configured to keep every follower in sync.
     pub is_always_wanted: bool,
-    /// Whether it shares the leader's zone, and rack.
+    /// Whether it is in the leader's zone, and in the leader's rack; lower is better.
     pub crowding: (usize, usize),
 }
 
-/// What is fixed for the life of a machine.
+/// The parameters of in-sync tracking for one leader and generation.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct InSyncSpec {
     /// How long commits wait for a stalled in-sync replica before another takes its place.
@@ -65,7 +65,7 @@ pub(crate) struct InSyncSpec {
     /// This process had the shard open at the previous generation.
     pub continues: bool,
     pub accepted_loss: Option<Generation>,
-    /// Until then an earlier leader may hold a lease.
+    /// The time until which an earlier leader may still hold a lease.
     pub serves_from: MonoTime,
 }
 
@@ -73,12 +73,12 @@ pub(crate) struct InSyncSpec {
 struct Follower {
     facts: FollowerFacts,
     progress: Progress,
-    /// Listed by the latest report, with this storage id.
+    /// `Some` if the latest report lists the follower; the inner value is its storage id.
     listed: Option<Option<Id>>,
     is_named: bool,
-    /// Named, but it may no longer hold what it answered.
+    /// The follower is in sync, but may no longer hold what it acknowledged.
     is_lost: bool,
-    /// Joining, and reported as caught up.
+    /// The follower is joining, and has been reported as caught up.
     is_caught_up: bool,
     lease_until: MonoTime,
 }
@@ -87,22 +87,22 @@ struct Follower {
 pub(super) struct InSync {
     spec: InSyncSpec,
     followers: Vec<Follower>,
-    /// In-sync replicas that a majority needs.
+    /// How many in-sync followers make a majority with the leader.
     minimum: usize,
     /// The number of the latest report, until it is stored.
     pending: Option<u64>,
-    /// A report that is or may be stored lists fewer than `minimum`.
+    /// A report that is or may be stored lists fewer than `minimum` followers.
     is_short: bool,
-    /// The shard state has to be written even if the in-sync replicas stay.
+    /// A report is due, even if the in-sync set is unchanged.
     must_report: bool,
     committed: Option<Offsets>,
-    /// Below this the main log has been promised to survive a failover, perhaps without a majority.
+    /// Main-log records below this offset were promised to survive a failover, perhaps without a majority.
     promised: u64,
-    /// Commits wait for a follower that is about to be named.
+    /// Commits are paused so that a follower can catch up and join the in-sync set.
     is_held: bool,
-    /// When the first report is made at the latest.
+    /// The deadline for the first report.
     open_by: Option<MonoTime>,
-    /// When commits last began to wait for a follower that is about to be named.
+    /// When commits were last paused for a follower to catch up.
     held_at: Option<MonoTime>,
     hand_over: HandOver,
     /// Why the broker's storage is unfit to lead.
@@ -110,7 +110,7 @@ pub(super) struct InSync {
     has_refused: bool,
     proposal: Option<Proposed>,
     deadline: Option<MonoTime>,
-    /// Space for [`choice`].
+    /// Reused buffer for [`choice`].
     ranking: Vec<choice::Rank>,
 }
 
@@ -151,7 +151,8 @@ impl InSync {
         (self.pending, self.must_report) = (Some(self.spec.last_number), false);
     }
 
-    /// The leader and `minimum` followers are a majority, so no other follower matters.
+    /// Advances each log's commit offset to what the leader and all in-sync followers hold, and returns that offset
+    /// of the main log. They are a majority, so no other follower matters.
     fn commit(&mut self, synced: Offsets) -> Option<u64> {
         if self.is_short {
             return None;
@@ -168,8 +169,8 @@ impl InSync {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Decides what follows from the inputs so far; call it after each, before polling.
-    /// `heard_at` is when a broker last answered for any shard.
+    /// Updates the in-sync set, the commit offsets and the hand-over. Call it after each input, before polling.
+    /// `heard_at` returns when a broker last answered for any shard.
     pub(crate) fn review(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
         if self.in_sync.is_some() {
             self.verify(now);
@@ -197,7 +198,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
             }
         }
-        // A refusal would replace a report that is still on its way.
+        // A refusal to lead would replace a report that is still in flight.
         if !set.has_refused && (set.pending.is_none() || !is_leading) {
             let dispute = self
                 .dispute()
@@ -216,13 +217,13 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync.as_ref()?.deadline
     }
 
-    /// The next change to the shard state, and its number.
+    /// The next change to write to the shard state, and its proposal number.
     pub(crate) fn poll_proposal(&mut self) -> Option<(u64, Proposed)> {
         let set = self.in_sync.as_mut()?;
         Some((set.spec.last_number, set.proposal.take()?))
     }
 
-    /// That proposal is stored, so no earlier one can land any more.
+    /// Proposal `number` is stored on etcd, so no earlier proposal can take effect any more.
     pub(crate) fn on_stored(&mut self, number: u64) {
         let Some(set) = self
             .in_sync
@@ -242,7 +243,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// What is known of each follower now.
+    /// Refreshes what the catalog and the peer links report about each follower.
     pub(crate) fn on_facts(&mut self, facts_of: impl Fn(&NodeId) -> FollowerFacts) {
         let Some(mut set) = self.in_sync.take() else {
             return;
@@ -250,14 +251,14 @@ impl<G: ReportGate> ShardLeader<G> {
         for (place, follower) in set.followers.iter_mut().enumerate() {
             let old = std::mem::replace(&mut follower.facts, facts_of(&self.spec.followers[place]));
             if old.storage != follower.facts.storage {
-                // Its answers so far may have come from another disk.
+                // The follower's storage id changed, so its earlier answers may have come from another disk.
                 follower.is_lost |= follower.is_named && old.storage.is_some();
                 for log in &mut self.logs {
                     log.cursors[place].forget_answers();
                 }
                 self.ask_again(place);
             } else if follower.facts.is_damaged && !old.is_damaged {
-                // Its answer starts the rebuild, also of a shard that nobody writes to.
+                // The answer to a status request starts the rebuild, even if nobody writes to the shard.
                 self.ask_again(place);
             }
         }
@@ -266,8 +267,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync = Some(set);
     }
 
-    /// Asks the followers that report damage what they hold, unless they are being rebuilt. A replica that was busy
-    /// at the first question refuses its log at a later one.
+    /// Requests a status from the followers that report damage, unless they are being rebuilt. A replica that was
+    /// busy at the first request reports its damaged log at a later one.
     pub(crate) fn ask_damaged(&mut self) {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         for (place, _) in followers.enumerate().filter(|(_, it)| it.facts.is_damaged) {
@@ -277,7 +278,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// The broker's storage has become unfit to lead, or fit again.
+    /// The broker's storage has become unfit to lead (`Some`, with the reason), or fit again.
     pub(crate) fn on_fault(&mut self, fault: Option<String>) {
         if let Some(set) = &mut self.in_sync {
             set.must_report |= set.has_refused && fault.is_none();
@@ -285,7 +286,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A follower holds less than it has answered.
+    /// A follower's log has become shorter than what it acknowledged.
     pub(super) fn on_shrunk(&mut self, place: usize) {
         if let Some(set) = &mut self.in_sync {
             set.followers[place].is_lost |= set.followers[place].is_named;
@@ -308,7 +309,7 @@ impl<G: ReportGate> ShardLeader<G> {
         Some(all.filter(|(it, _)| it.is_named).map(|(_, node)| node))
     }
 
-    /// The commit offset of the shard's log at that index. With a catalog file only the first has one.
+    /// The commit offset of the shard's log at index `at`. With a catalog file only the main log has one.
     pub(crate) fn commit_offset(&self, at: usize) -> Option<u64> {
         match at {
             0 => self.mark.get(),
@@ -316,8 +317,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether a joining follower is still sent what the shard held when it joined. Only that is
-    /// paced, or it could never catch up with a busy shard.
+    /// Whether a joining follower is still receiving the records that the shard held when it joined. Only those are
+    /// rate-limited, or the follower could never catch up with a busy shard.
     pub(crate) fn is_filling(&self, follower: FollowerIdx) -> bool {
         let (place, set) = (usize::from(follower.0), self.in_sync.as_ref());
         set.is_some_and(|set| set.followers[place].facts.is_joining)

@@ -1,7 +1,7 @@
 //! How well each follower keeps up.
 //!
-//! Under load no follower is ever level, so lag is measured in rounds: the time a follower takes to
-//! reach what the leader had synced when the round began.
+//! Under load no follower is ever fully caught up, so lag is measured in rounds. A round lasts
+//! until the follower holds what the leader had synced when the round began.
 
 use std::time::Duration;
 
@@ -11,9 +11,10 @@ use crate::ids::NodeId;
 use crate::proto::replication::types::is_a_state;
 use crate::proto::MonoTime;
 
-/// A follower whose rounds are shorter is nearly caught up.
+/// A follower whose rounds are shorter than this is nearly caught up.
 const NEAR: Duration = Duration::from_millis(500);
-/// A broker that answers is busy, not stalled, and is given this many times the patience.
+/// A follower whose broker still answers for other shards is busy, not stalled, and gets this many
+/// times the patience.
 const BUSY_FACTOR: u32 = 20;
 
 /// One offset for each log of a shard.
@@ -29,17 +30,19 @@ fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// `None` unless it has answered for every log and none is halted.
+    /// The follower's acknowledged offsets; `None` unless it has answered for every log and none is
+    /// halted or needs refilling.
     pub held: Option<Offsets>,
-    /// It holds all that an in-sync replica must.
+    /// The follower holds all committed, promised and inherited records, so it may join the in-sync
+    /// set.
     pub is_complete: bool,
     pub is_near: bool,
-    /// Halted, or its disk is full.
+    /// Shipping to the follower is halted, or its disk is full.
     pub is_failing: bool,
-    /// Another follower has been ahead of it for longer than the patience.
+    /// Another follower has been ahead of this one for longer than the patience.
     pub is_slow: bool,
     round: Option<(MonoTime, Offsets)>,
-    /// Since when another follower has held this round's target.
+    /// When another follower was first seen to hold this round's target.
     outrun_at: Option<MonoTime>,
     pub slow_at: Option<MonoTime>,
 }
@@ -88,7 +91,8 @@ impl<G: ReportGate> ShardLeader<G> {
         heard_at: impl Fn(&NodeId) -> MonoTime,
     ) {
         let synced = self.offsets(|log| log.synced);
-        // After a restart within a generation, any record the leader began with may be committed.
+        // After a restart within a generation, any record that the leader started with may be
+        // committed.
         let inherited = self.offsets(|log| match is_a_state(log.log) {
             true => log.restated,
             false => log.own.tail,

@@ -1,7 +1,8 @@
-//! From being named leader to the first report.
+//! A leader's start on etcd, from its assignment to its first report.
 //!
-//! The shard state vouches for the leader's logs, so followers do not vote on them. They are asked
-//! only because one of them might prove that the leader's disk was restored.
+//! The shard state guarantees that the leader's logs are complete, so followers do not vote on
+//! them. Their statuses are requested only because one might prove that the leader's disk was
+//! restored.
 
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
@@ -11,7 +12,7 @@ use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Begins to lead a shard that has followers and whose state is on etcd. The gate is not used.
+    /// Starts leading a shard that has followers and whose state is on etcd. The gate is not used.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
         gate: G,
@@ -19,7 +20,8 @@ impl<G: ReportGate> ShardLeader<G> {
         in_sync: InSyncSpec,
         facts_of: impl Fn(&NodeId) -> FollowerFacts,
     ) -> Result<Self, LeadRefusal> {
-        // Followers learn of a generation within moments of its leader.
+        // On etcd, followers learn of a new generation moments after its leader, so probes are
+        // retried sooner.
         spec.limits.probe_base /= 8;
         let followers = spec.followers.iter().map(|_| Follower::default()).collect();
         let mut leader = Self::begin_unverified(spec, gate, logs)?;
@@ -36,7 +38,8 @@ impl<G: ReportGate> ShardLeader<G> {
         Ok(leader)
     }
 
-    /// Whether enough followers were heard to open, and whether another is worth waiting for.
+    /// Whether enough followers have sent a status to open the shard, and whether another is worth
+    /// waiting for. `None` with a catalog file.
     pub(in super::super) fn witnesses(
         &self,
         is_heard: impl Fn(usize) -> bool,
@@ -45,23 +48,23 @@ impl<G: ReportGate> ShardLeader<G> {
         if set.spec.continues || set.spec.accepted_loss == Some(self.spec.generation) {
             return Some((true, false));
         }
-        let (mut heard, mut are_rest_given_up, mut awaits) = (0, true, false);
+        let (mut heard, mut are_others_gone, mut awaits) = (0, true, false);
         for (place, Follower { facts, .. }) in set.followers.iter().enumerate() {
             match (facts.is_joining, is_heard(place)) {
                 (true, _) => {}
                 (false, true) => heard += 1,
                 (false, false) => {
                     let is_gone = facts.is_absent && facts.is_unreachable;
-                    are_rest_given_up &= is_gone && (facts.is_leaving || !self.spec.is_quorum);
+                    are_others_gone &= is_gone && (facts.is_leaving || !self.spec.is_quorum);
                     awaits |= !facts.is_absent && !facts.is_unreachable;
                 }
             }
         }
-        Some((heard >= set.minimum || are_rest_given_up, awaits))
+        Some((heard >= set.minimum || are_others_gone, awaits))
     }
 
-    /// The first report ends the earlier in-sync replicas' right to lead. So it waits briefly for
-    /// probes that may let it name new ones.
+    /// Whether the first report may be sent. It revokes the previous in-sync replicas' right to be
+    /// promoted, so it waits briefly for probes whose answers may let it list new ones.
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
         if set.pending.is_some() || set.fault.is_some() {
             return false;

@@ -1,0 +1,74 @@
+//! A link that several tenants are using, between two pumps on loopback. Time advances only by turns.
+
+use std::time::{Duration, Instant};
+
+use super::probe::{client_tls, ProbeIdentity};
+use super::*;
+
+fn pump(server: Option<ServerSetup>) -> (Pump, EndpointId) {
+    let mut pump = Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).unwrap();
+    let endpoint = pump.add_endpoint(EndpointSpec {
+        role: 0,
+        io: Box::new(UdpIo::bind(([127, 0, 0, 1], 0).into()).unwrap()),
+        server,
+        shared_port: false,
+        max_connections: 100,
+        max_handshakes: 100,
+    });
+    (pump, endpoint.unwrap())
+}
+
+fn turn_until(
+    mut pumps: [&mut Pump; 2],
+    now: &mut Instant,
+    mut is_done: impl FnMut(PumpEvent) -> bool,
+) {
+    for _ in 0..100_000 {
+        *now += Duration::from_micros(10);
+        for pump in &mut pumps {
+            pump.poll_io(*now);
+            pump.flush(*now);
+        }
+        if std::iter::from_fn(|| pumps[0].next_event()).any(&mut is_done) {
+            return;
+        }
+    }
+    panic!("the event did not come");
+}
+
+#[test]
+fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
+    let identity = ProbeIdentity::generate().unwrap();
+    let transport = TransportSettings::peer_link().build().unwrap();
+    let config = client_config(
+        client_tls(identity.certificate()).unwrap(),
+        transport.clone(),
+    );
+    let tls = ServerTls::Strict(identity.server_tls().unwrap());
+    let (mut follower, listener) = pump(Some(ServerSetup { tls, transport }));
+    let ((mut leader, endpoint), mut now) = (pump(None), Instant::now());
+    let addr = follower.local_addr(listener).unwrap();
+    let link = leader
+        .connect(endpoint, addr, "localhost", config.unwrap(), now)
+        .unwrap();
+    turn_until([&mut leader, &mut follower], &mut now, |it| {
+        matches!(it, PumpEvent::Connected { .. })
+    });
+    // Returns the bytes that wait at the sender.
+    let send = |pump: &mut Pump, now, bytes| {
+        let stream = pump.open_bi(link).unwrap();
+        pump.send(link, stream, vec![7; bytes].into()).unwrap();
+        pump.flush(now);
+        pump.queued_bytes(link, stream)
+    };
+
+    leader.has_short_turns = true;
+    assert!(send(&mut leader, now, 2 << 20) > 1 << 20);
+    assert_eq!(send(&mut leader, now, 100), 0);
+    turn_until([&mut leader, &mut follower], &mut now, |it| {
+        matches!(it, PumpEvent::Drained { .. })
+    });
+
+    leader.has_short_turns = false;
+    assert_eq!(send(&mut leader, now, 2 << 20), 0);
+}

@@ -1,0 +1,101 @@
+//! How the commit offset advances with a catalog file: the majority's offset is computed, reported to the gate,
+//! and then published.
+
+use super::{ReportGate, ShardEvent, ShardLeader};
+use crate::proto::replication::leader::cursor::Cursor;
+use crate::proto::replication::leader::gate::{FollowerPosition, Report, ReportId, Submitted};
+use crate::proto::replication::leader::opening::OpeningPhase;
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// Completes a pending report: the catalog stored it, or refused it.
+    pub fn on_report(&mut self, id: ReportId, is_stored: bool) {
+        let Some((_, mark)) = self.pending_report.take_if(|(pending, _)| *pending == id) else {
+            return;
+        };
+        // A follower that the report counted may have halted or lost its replica since.
+        let now = self.candidate();
+        if let Some(mark) = mark.filter(|mark| is_stored && now >= Some(*mark)) {
+            self.release(mark);
+        }
+        self.advance_mark();
+    }
+
+    /// The offset that a majority holds now, if it is above the commit offset.
+    fn candidate(&mut self) -> Option<u64> {
+        let main = self.logs.first()?;
+        let answered = main.cursors.iter().filter_map(Cursor::counted);
+        self.mark.candidate(main.synced, answered)
+    }
+
+    pub(super) fn advance_mark(&mut self) {
+        let is_leading = matches!(
+            self.opening.phase(),
+            OpeningPhase::Probing | OpeningPhase::Open
+        );
+        if !is_leading || self.in_sync.is_some() {
+            return;
+        }
+        if self.mark.awaits_own_record() && self.is_inheritance_safe() {
+            self.mark.admit_inherited();
+        }
+        let Some(candidate) = self.candidate() else {
+            return;
+        };
+        if self.pending_report.is_some() {
+            // The next report will cover the answers that arrive meanwhile.
+            return;
+        }
+        match self.submit(Some(candidate)) {
+            Submitted::Stored => self.release(candidate),
+            Submitted::Pending(id) => self.pending_report = Some((id, Some(candidate))),
+        }
+    }
+
+    /// Submits a report without the followers that need a rebuild, since none is rebuilt while a stored report
+    /// allows its promotion. The commit offset does not change.
+    pub(super) fn unname_the_halted(&mut self) {
+        if self.pending_report.is_none() {
+            if let Submitted::Pending(id) = self.submit(self.mark.get()) {
+                self.pending_report = Some((id, None));
+            }
+        }
+    }
+
+    /// Submits a report of the followers' positions. A follower that needs any of its logs rebuilt is reported
+    /// as halted, so that it is not promoted without that log.
+    fn submit(&mut self, mark: Option<u64>) -> Submitted {
+        self.positions.clear();
+        for place in 0..self.spec.followers.len() {
+            let mut cursors = self.logs.iter().filter_map(|log| log.cursors.get(place));
+            let main = self.logs.first().and_then(|main| main.cursors.get(place));
+            let to_rebuild = cursors.find_map(Cursor::rebuild_reason);
+            self.positions.push(FollowerPosition {
+                answered: main.and_then(Cursor::position),
+                halted: main.and_then(Cursor::halted).or(to_rebuild),
+            });
+        }
+        let report = Report {
+            generation: self.spec.generation,
+            leader_tail: self.logs.first().map_or(0, |main| main.synced),
+            mark,
+            // After a restart within a generation, any record that the leader started with may be committed.
+            floor: self.logs.first().map_or(0, |main| main.own.tail),
+            followers: &self.positions,
+        };
+        self.gate.submit(&report)
+    }
+
+    pub(super) fn release(&mut self, mark: u64) {
+        if self.opening.phase() != OpeningPhase::Fenced && self.mark.get() < Some(mark) {
+            self.mark.release(mark);
+            self.events.push_back(ShardEvent::Marked { mark });
+        }
+    }
+
+    pub(super) fn after_opening_step(&mut self, before: OpeningPhase) {
+        if before != OpeningPhase::Open && self.opening.is_open() {
+            self.events.push_back(ShardEvent::Opened);
+            self.advance_mark();
+        }
+    }
+}

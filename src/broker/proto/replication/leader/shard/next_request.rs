@@ -1,0 +1,104 @@
+//! Chooses the next request for a follower among the logs of a shard.
+
+use super::{FollowerIdx, ReportGate, ShardLeader};
+use crate::proto::replication::leader::cursor::{Cursor, LogView, Want};
+use crate::proto::replication::leader::opening::OpeningPhase;
+use crate::proto::replication::types::is_a_state;
+use crate::proto::MonoTime;
+use crate::wire::internal::ReplicaLog;
+
+impl<G: ReportGate> ShardLeader<G> {
+    pub(super) fn may_ship(&self) -> bool {
+        matches!(self.opening(), OpeningPhase::Probing | OpeningPhase::Open)
+    }
+
+    pub(super) fn view(&self, at: usize) -> LogView {
+        let shipped = &self.logs[at];
+        let is_bounded = at == 0 && self.spec.is_quorum;
+        LogView {
+            base: shipped.base,
+            synced: shipped.synced,
+            committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
+            // The leader was chosen by its main log, which therefore covers everything that a follower may have
+            // trimmed below the start of this generation. A companion log has no such guarantee.
+            heads_end: if at == 0 { shipped.began } else { shipped.base },
+            is_probing: !self.opening.is_open(),
+            restated: is_a_state(shipped.log).then_some(shipped.restated),
+        }
+    }
+
+    /// The index of the first log that has a request for the follower, and that request.
+    pub(super) fn find_want(&self, follower: FollowerIdx, now: MonoTime) -> Option<(usize, Want)> {
+        if !self.may_ship() {
+            return None;
+        }
+        for at in 0..self.logs.len() {
+            let cursor = self.logs[at].cursors.get(usize::from(follower.0))?;
+            let mut want = cursor.want(&self.view(at), &self.spec.limits, now);
+            if at == 0 && self.is_open() {
+                if matches!(want, Want::Nothing | Want::Fetch { .. }) {
+                    let release = self.logs[0].want_release(cursor, self.view(0).committed);
+                    want = release.unwrap_or(want);
+                }
+                want = cursor.want_of_open(want, self.floor, self.mark.get().unwrap_or(0));
+            }
+            let may = match want {
+                Want::Nothing => false,
+                Want::Status { .. } => true,
+                Want::Probe { .. } if self.in_sync.is_some() => !self.is_verifying(),
+                Want::Fetch { .. } if self.in_sync.is_some() && !self.is_open() => false,
+                Want::Bootstrap | Want::Rebuild if self.is_named(follower) => false,
+                // Until a majority has accepted this generation, only the main log's probes are sent.
+                _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
+                Want::Probe { .. } => true,
+                Want::Fetch { .. } => {
+                    (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
+                        && self.is_in_turn(at, follower)
+                }
+                Want::Bootstrap | Want::Base | Want::Release { .. } | Want::Rebuild => {
+                    self.opening.is_open()
+                }
+            };
+            if may {
+                return Some((at, want));
+            }
+        }
+        None
+    }
+
+    /// Whether log `at` may be shipped now. Group positions wait until the follower holds every synced dead
+    /// letter: a replica with a position but without the dead letter that it passed would lose that record for
+    /// good. A dead letter is synced here before the position that depends on it. Holding positions back costs
+    /// only redeliveries.
+    pub(super) fn is_in_turn(&self, at: usize, follower: FollowerIdx) -> bool {
+        if self.logs[at].log != ReplicaLog::GroupCursors {
+            return true;
+        }
+        let Some((synced, letters)) = self.letters_of(follower) else {
+            return true;
+        };
+        letters
+            .position()
+            .map_or(synced == 0, |held| held >= synced)
+    }
+
+    /// Whether log `at` could be refilled right after a rebuild. A group-position log that has to wait for the
+    /// dead-letter log must not take the rebuild slot that log needs. A halted dead-letter log counts even if
+    /// it is caught up, because its next record will need a rebuild.
+    pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
+        if self.logs[at].log != ReplicaLog::GroupCursors {
+            return true;
+        }
+        let letters = self.letters_of(follower);
+        let is_halted = letters.is_some_and(|(_, letters)| letters.halted().is_some());
+        self.is_in_turn(at, follower) && !is_halted
+    }
+
+    /// The synced tail of the leader's dead-letter log, and the follower's cursor in that log.
+    fn letters_of(&self, follower: FollowerIdx) -> Option<(u64, &Cursor)> {
+        let mut logs = self.logs.iter();
+        let letters = logs.find(|shipped| shipped.log == ReplicaLog::GroupDeadLetters)?;
+        let cursor = letters.cursors.get(usize::from(follower.0))?;
+        Some((letters.synced, cursor))
+    }
+}

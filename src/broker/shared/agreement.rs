@@ -1,0 +1,40 @@
+//! What core 0 learns from other brokers and passes to all cores: the agreed time and limits, and whether this broker is
+//! isolated.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::proto::agreement::Agreement;
+use crate::proto::client_session::Isolation;
+
+/// One for the cores of a broker.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct SharedAgreement {
+    /// The setting `retention-grace-s`.
+    pub grace: OnceLock<Duration>,
+    /// The setting of that name.
+    pub streams_outlive_tokens: OnceLock<bool>,
+    /// When the first core started, and its wall clock then.
+    pub(crate) start: OnceLock<(Instant, u64)>,
+    pub(crate) version: AtomicU64,
+    latest: Mutex<Agreement>,
+    /// Written by core 0, and read by each core when it does its housekeeping.
+    pub(crate) isolation: Mutex<Option<Isolation>>,
+    /// The clients that the isolation has disconnected. One that dials again may reach another core.
+    pub(crate) disconnected: Mutex<BTreeSet<SocketAddr>>,
+}
+
+impl SharedAgreement {
+    /// For the simulator's checkers.
+    pub fn is_confirmed(&self) -> bool {
+        self.lock().time.is_confirmed
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Agreement> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,24 @@
+//! The state that a broker's threads share: readiness, status snapshots, tenants' usage, the agreed time and notices for
+//! etcd. The admin port reads it. No record passes through it.
+
+mod agreement;
+mod inquiries;
+pub mod lag;
+#[cfg(feature = "runtime")]
+mod notices;
+mod process;
+mod snapshot;
+mod state;
+pub(crate) mod usage;
+
+pub(crate) use agreement::SharedAgreement;
+pub use process::ProcessUsage;
+pub use snapshot::MemberSnapshot;
+pub use snapshot::{
+    AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
+    HaltedSnapshot, HeldSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot, ShardFailure,
+    ShardSnapshot, StorageSnapshot,
+};
+#[cfg(feature = "runtime")]
+pub use state::DiskLayout;
+pub use state::{NodeInfo, Readiness, SharedState, LIVE_SILENCE};

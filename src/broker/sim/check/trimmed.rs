@@ -1,0 +1,128 @@
+//! Remembers the records that replicas have trimmed, to check that no replica confirms a record it never held.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Judge;
+use crate::sim::disk::{Journal, LogImage, LogKey};
+
+/// Trimmed records, by broker, log and offset.
+#[derive(Debug, Default)]
+pub struct Trimmed {
+    records: BTreeMap<(usize, LogKey), BTreeMap<u64, Bytes>>,
+    /// The trimmed records and the log start offset before the last bootstrap or rebuild, which may have failed.
+    before_placing: BTreeMap<(usize, LogKey), (u64, BTreeMap<u64, Bytes>)>,
+    /// The highest offset to which each broker has trimmed each log.
+    pub(super) bases: BTreeMap<(usize, LogKey), u64>,
+}
+
+impl Judge {
+    /// Remembers the records below `base`, which a broker is about to trim.
+    pub fn on_base_raised(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
+        let seen = journal.seen(key);
+        let records = self.trimmed.records.entry((node, key)).or_default();
+        let offsets = seen.base()..base.min(seen.tail());
+        records.extend(offsets.filter_map(|at| Some((at, seen.record(at)?.clone()))));
+        let known = self.trimmed.bases.entry((node, key)).or_default();
+        *known = base.max(*known);
+    }
+
+    /// A leader tells a follower to trim its main log. Trimmed records that differ from the leader's are forgotten: the
+    /// follower then counts as one that was bootstrapped at the new base and never held them.
+    pub(super) fn on_trimmed_by_leader(&mut self, node: usize, key: LogKey, generation: u64) {
+        let leader = self.replication.leaders.get(&(key, generation));
+        let records = self.trimmed.records.get_mut(&(node, key));
+        if let (Some(leader), Some(records), true) = (leader, records, key.log.is_main()) {
+            records.retain(|offset, record| leader.get(*offset).is_none_or(|it| it == record));
+        }
+    }
+
+    /// A bootstrap or rebuild restarts the replica's log, so the records that it trimmed earlier no longer count.
+    pub(super) fn forget_trimmed(&mut self, node: usize, key: LogKey, base: u64) {
+        if let Some(records) = self.trimmed.records.remove(&(node, key)) {
+            let before = &mut self.trimmed.before_placing;
+            before.insert((node, key), (base, records));
+        }
+        self.trimmed.bases.remove(&(node, key));
+    }
+
+    /// I44: checks a leader's change of a follower's companion log from offset `at` on. A compacted log is complete
+    /// only with the live values that compaction appended again. A leader that has not compacted as far may never have
+    /// had those records, so it must not overwrite them.
+    pub(super) fn keeps_what_stands_for_its_head(
+        &mut self,
+        node: usize,
+        key: LogKey,
+        (generation, at): (u64, u64),
+        journal: &Journal,
+    ) {
+        let base = journal.seen(key).base();
+        let held = self.readings.stands_for_the_head(key, base);
+        let Some(held) = held.filter(|_| !key.log.is_main()) else {
+            return;
+        };
+        let Some(leader) = self.replication.leaders.get(&(key, generation)) else {
+            return;
+        };
+        let by_leader = self.trimmed.bases.get(&(leader.node, key)).copied();
+        let begins = leader.base.max(by_leader.unwrap_or(0));
+        if at < held && begins < base {
+            let seen = format!(
+                "n{node} {key:?} begins at {base}, is n{}'s from {at} on, which begins at {begins}, and needs all below {held}",
+                leader.node
+            );
+            self.fail(44, seen);
+        }
+    }
+
+    /// Counts the records below `upto` as committed although no leader has said so: a majority of a small replica set
+    /// holds them, and one replica also holds a later record that its leader wrote.
+    pub fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
+        let mut leaders = self.replication.leaders.range((key, 0)..=(key, generation));
+        let Some((_, leader)) = leaders.next_back() else {
+            return;
+        };
+        let committed = self.replication.committed.entry(key).or_default();
+        if committed.tail() < leader.base {
+            return;
+        }
+        let newly_committed = committed.tail()..upto.min(leader.tail());
+        let records: Vec<Bytes> = newly_committed
+            .filter_map(|at| leader.get(at).cloned())
+            .collect();
+        committed.extend(records);
+    }
+
+    /// I16: a follower whose log starts above its leader's also confirms the records in between, so it must have held
+    /// them before it trimmed. Records that the leader inherited are exempt: the follower may never have got those.
+    pub(super) fn held_what_it_gave_up(
+        &mut self,
+        node: usize,
+        key: LogKey,
+        (generation, upto): (u64, u64),
+        image: &LogImage,
+    ) {
+        let Some(leader) = self.replication.leaders.get(&(key, generation)) else {
+            return;
+        };
+        let by_leader = self.trimmed.bases.get(&(leader.node, key));
+        let from = leader.base.max(by_leader.copied().unwrap_or(0));
+        let before = self.trimmed.before_placing.get(&(node, key));
+        let before = before.filter(|it| it.0 == image.base).map(|it| &it.1);
+        let held = self.trimmed.records.get(&(node, key)).or(before);
+        let lacks = (from..image.base.min(upto)).find(|offset| {
+            match held.and_then(|held| held.get(offset)) {
+                Some(record) => leader.get(*offset) != Some(record),
+                None => *offset >= leader.began,
+            }
+        });
+        if let Some(offset) = lacks {
+            let seen = format!(
+                "n{node} {key:?} begins at {}, answers {upto} at {generation} and never held {offset} of its leader",
+                image.base
+            );
+            self.fail(16, seen);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The search for a sequential order of a history's operations that respects real time. The caller supplies the rules
+//! of the object: the simulator those of a lock, the process tests those of caches and counters.
+//!
+//! It is the search of Wing and Gong with the memory of Lowe: try each operation that no unordered one must precede, and
+//! never visit the same set of operations in the same state twice.
+
+use std::collections::HashSet;
+use std::hash::Hash;
+use std::ops::Range;
+
+/// The end of an operation that was never answered. It may take effect at any time after its start, or never.
+pub const NEVER: u64 = u64::MAX;
+
+/// The operations that are not ordered yet, by their index.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Unordered {
+    /// Those that may come next.
+    pub ready: Vec<usize>,
+    /// Those that started after a ready one had ended.
+    pub later: Range<usize>,
+}
+
+impl Unordered {
+    fn first_end(&self, spans: &[Range<u64>]) -> u64 {
+        let ends = self.ready.iter().map(|at| spans[*at].end);
+        ends.min().unwrap_or(NEVER)
+    }
+
+    fn admit(&mut self, spans: &[Range<u64>]) {
+        while !self.later.is_empty() && spans[self.later.start].start < self.first_end(spans) {
+            self.ready.extend(self.later.next());
+        }
+    }
+}
+
+/// The result of a [`search`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// Some order explains every answer.
+    Linearizable,
+    /// No order explains the answers of the first so many operations.
+    FailsWithin(usize),
+    /// The steps ran out.
+    Undecided,
+}
+
+/// Searches from the default state. `spans` holds the time of each operation, sorted by start.
+///
+/// `successors` lists the ready operations whose answers fit a state, each with the state that it leads to. The last is
+/// tried first.
+pub fn search<S: Clone + Default + Eq + Hash>(
+    spans: &[Range<u64>],
+    max_steps: usize,
+    successors: impl Fn(&S, &Unordered) -> Vec<(usize, S)>,
+) -> Verdict {
+    let mut all = Unordered {
+        ready: Vec::new(),
+        later: 0..spans.len(),
+    };
+    all.admit(spans);
+    let mut stack = vec![(all, S::default())];
+    let (mut visited, mut furthest) = (HashSet::new(), 0);
+    for _ in 0..max_steps {
+        let Some((unordered, state)) = stack.pop() else {
+            return Verdict::FailsWithin(furthest);
+        };
+        if unordered.first_end(spans) == NEVER {
+            return Verdict::Linearizable;
+        }
+        furthest = furthest.max(unordered.later.start);
+        for (chosen, state) in successors(&state, &unordered) {
+            let mut rest = unordered.clone();
+            rest.ready.retain(|at| *at != chosen);
+            rest.admit(spans);
+            if visited.insert((rest.clone(), state.clone())) {
+                stack.push((rest, state));
+            }
+        }
+    }
+    Verdict::Undecided
+}

@@ -1,0 +1,51 @@
+//! What commands need to verify an admin port, and the tokens that open one.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use ring::digest::{digest, SHA256};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, RootCertStore};
+
+use super::{crypto_provider, files};
+
+/// A shorter token could be guessed.
+const MIN_TOKEN_CHARS: usize = 16;
+
+/// The error names the file.
+pub fn client_config(ca_file: &Path) -> Result<Arc<ClientConfig>, String> {
+    let read = || files::certificates(ca_file, &files::read(ca_file)?);
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(read().map_err(|fault| fault.to_string())?);
+    if roots.is_empty() {
+        return Err(format!("{} holds no usable authority", ca_file.display()));
+    }
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(|error| error.to_string())?;
+    Ok(Arc::new(
+        builder.with_root_certificates(roots).with_no_client_auth(),
+    ))
+}
+
+/// One token a line; never empty. The error names the file and nothing in it.
+pub fn read_tokens(path: &Path) -> Result<Vec<String>, String> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let tokens: Vec<String> = lines.filter(|it| !it.is_empty()).map(Into::into).collect();
+    let is_fit =
+        |it: &String| it.len() >= MIN_TOKEN_CHARS && it.bytes().all(|b| b.is_ascii_graphic());
+    match !tokens.is_empty() && tokens.iter().all(is_fit) {
+        true => Ok(tokens),
+        false => Err(format!(
+            "{} must hold one token a line, each of at least {MIN_TOKEN_CHARS} ASCII characters without spaces",
+            path.display()
+        )),
+    }
+}
+
+/// Compares digests, so that the time it takes says nothing about the token.
+pub fn is_same_token(known: &str, shown: &str) -> bool {
+    digest(&SHA256, known.as_bytes()).as_ref() == digest(&SHA256, shown.as_bytes()).as_ref()
+}

@@ -1,0 +1,329 @@
+//! The JSON form of the kinds above 24.
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, Bytes};
+use serde_json::{json, Value};
+
+use super::{
+    decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, LineError,
+    Object,
+};
+use crate::ids::{CorrelationId, Generation};
+use crate::wire::client::messages::CacheCondition;
+use crate::wire::internal::extension::MAX_GENERATIONS;
+use crate::wire::internal::hex::{from_hex, to_hex};
+use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
+use crate::wire::internal::{
+    Bootstrap, ConditionalOk, Credential, DecodeError, Extension, ExtensionKind, Mark,
+    MarkedRecords, Marks, Message, MultiPublish, RecordRole, ReplicaLog, ReplicaStatus,
+};
+
+pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {
+    match Extension::decode(kind, body) {
+        Ok(message) => {
+            let mut object = to_json(kind, &message);
+            object["correlation_id"] = json!(correlation.to_string());
+            let records = match &message {
+                Extension::Records(m) => Some(&m.records),
+                _ => None,
+            };
+            decoded(kind.code(), object, records)
+        }
+        Err(error) => {
+            let detail = format!("{kind:?} {correlation} does not decode: {error}");
+            let error = DecodeError::Body {
+                kind: kind.base(),
+                correlation,
+                error,
+            };
+            refused(error, detail)
+        }
+    }
+}
+
+fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
+    match message {
+        Extension::Records(m) => records_to_json(kind, m),
+        Extension::ConditionalOp(op, condition) => {
+            let mut object = message_to_json(&Message::CacheOp(op.clone()));
+            object["credential"] = json!(op.credential.as_ref().map_or("", Credential::as_str));
+            object["condition"] = match condition {
+                None => json!({"type": "unconditional"}),
+                Some(CacheCondition::Absent) => json!({"type": "absent"}),
+                Some(CacheCondition::Version(it)) => {
+                    json!({"type": "version", "version": it.to_string()})
+                }
+            };
+            object
+        }
+        Extension::ConditionalOk(m) => json!({
+            "applied": m.applied,
+            "version": m.version.map(|it| it.to_string()),
+            "value": m.value.as_deref().map(to_hex),
+        }),
+        Extension::Status {
+            shard,
+            log,
+            confirm,
+            ..
+        } => json!({"shard": shard_to_json(shard), "log": log.code(), "confirm": confirm}),
+        Extension::StatusOk { status, .. } => json!({
+            "base_offset": status.base.to_string(),
+            "log_end": status.tail.to_string(),
+            "commit_offset": status.commit.to_string(),
+            "generation_start": status.generation_start.to_string(),
+            "generation": status.generation.map(|it| it.to_string()),
+        }),
+        Extension::Trim(m) => json!({
+            "shard": shard_to_json(&m.shard),
+            "log": m.log.code(),
+            "base_offset": m.base_offset.to_string(),
+        }),
+        Extension::Survey { known, .. } => json!({"known": known.to_string()}),
+        Extension::SurveyOk { report, .. } => json!({"report": to_hex(report)}),
+        Extension::Fence { shard, log, .. } => {
+            json!({"shard": shard_to_json(shard), "log": log.code()})
+        }
+        Extension::MultiPublishProbe(_) => json!({"publishes": []}),
+        Extension::MultiPublish(m) => json!({
+            "tenant_id": m.names[0].as_str(),
+            "namespace": m.names[1].as_str(),
+            "stream": m.names[2].as_str(),
+            "credential": m.credential.as_str(),
+            "publishes": Value::from_iter(m.publishes.iter().map(|it| json!({
+                "correlation_id": it.correlation.to_string(),
+                "shard": it.shard,
+                "generation": it.generation.to_string(),
+                "payloads": payloads_to_json(&it.payloads),
+            }))),
+        }),
+    }
+}
+
+fn records_to_json(kind: ExtensionKind, m: &MarkedRecords) -> Value {
+    let mut object = message_to_json(&Message::Records(m.records.clone()));
+    let (marks, times): (Vec<Mark<'_>>, Vec<Option<u64>>) = match m.records.payloads.marks() {
+        Some(marks) => marks.iter().unzip(),
+        None => (vec![Mark::default(); m.records.payloads.len()], Vec::new()),
+    };
+    object["marks"] = marks.iter().map(|it| role_to_json(it.role)).collect();
+    object["publishers"] = marks.iter().map(|it| it.publisher.map(to_hex)).collect();
+    if kind != ExtensionKind::MarkedRecords {
+        object["log"] = json!(m.records.log.code());
+        object["commit_offset"] = json!(m.commit.map(|it| it.to_string()));
+    }
+    if let Some(generations) = &m.generations {
+        let entry = |(generation, start): &(u64, u64)| {
+            json!({
+                "generation": generation.to_string(),
+                "start_offset": start.to_string(),
+            })
+        };
+        object["generations"] = generations.iter().map(entry).collect();
+    }
+    if kind == ExtensionKind::TimedRecords {
+        object["times"] = times.iter().flatten().map(u64::to_string).collect();
+    }
+    object
+}
+
+fn role_to_json(role: RecordRole) -> Value {
+    match role {
+        RecordRole::Plain => json!({"type": "none"}),
+        RecordRole::Opens {
+            producer,
+            sequence,
+            len,
+        } => json!({
+            "type": "opens",
+            "producer_id": producer.to_string(),
+            "sequence": sequence.to_string(),
+            "len": len,
+        }),
+        RecordRole::Continues => json!({"type": "continues"}),
+        RecordRole::GenerationStart => json!({"type": "generation-start"}),
+        RecordRole::Commit => json!({"type": "commit"}),
+    }
+}
+
+pub(super) fn from_json(kind: ExtensionKind, m: &Object<'_>) -> Result<Extension, LineError> {
+    let correlation = CorrelationId(m.number("correlation_id")?);
+    Ok(match kind {
+        ExtensionKind::MarkedRecords
+        | ExtensionKind::CommittedRecords
+        | ExtensionKind::LabelledRecords
+        | ExtensionKind::TimedRecords => Extension::Records(m.marked_records(kind)?),
+        ExtensionKind::ConditionalOp => {
+            let mut op = m.cache_op()?;
+            let credential = Some(m.str("credential")?).filter(|it| !it.is_empty());
+            op.credential = credential.map(Credential::new).transpose()?;
+            Extension::ConditionalOp(op, m.object("condition")?.condition()?)
+        }
+        ExtensionKind::ConditionalOk => Extension::ConditionalOk(ConditionalOk {
+            correlation,
+            applied: m.flag("applied")?,
+            version: m.nullable("version", Object::number)?,
+            value: m.nullable("value", Object::bytes)?,
+        }),
+        ExtensionKind::Status => Extension::Status {
+            correlation,
+            shard: m.shard()?,
+            log: m.log()?,
+            confirm: m.flag("confirm")?,
+        },
+        ExtensionKind::StatusOk => Extension::StatusOk {
+            correlation,
+            status: ReplicaStatus {
+                base: m.number("base_offset")?,
+                tail: m.number("log_end")?,
+                commit: m.number("commit_offset")?,
+                generation: m.nullable("generation", Object::number)?.map(Generation),
+                generation_start: m.number("generation_start")?,
+            },
+        },
+        ExtensionKind::Trim => Extension::Trim(Bootstrap {
+            correlation,
+            shard: m.shard()?,
+            log: m.log()?,
+            base_offset: m.offset("base_offset")?,
+        }),
+        ExtensionKind::Survey => Extension::Survey {
+            correlation,
+            known: m.number("known")?,
+        },
+        ExtensionKind::SurveyOk => Extension::SurveyOk {
+            correlation,
+            report: m.bytes("report")?,
+        },
+        ExtensionKind::Fence => Extension::Fence {
+            correlation,
+            shard: m.shard()?,
+            log: m.log()?,
+        },
+        ExtensionKind::MultiPublish => m.multi_publish(correlation)?,
+    })
+}
+
+fn wrong(field: &'static str, expected: &'static str) -> LineError {
+    LineError::WrongType { field, expected }
+}
+
+impl Object<'_> {
+    fn flag(&self, field: &'static str) -> Result<bool, LineError> {
+        let flag = self.field(field)?.as_bool();
+        flag.ok_or(wrong(field, "true or false"))
+    }
+
+    fn log(&self) -> Result<ReplicaLog, LineError> {
+        self.code("log", ReplicaLog::from_code)
+    }
+
+    fn list(&self, field: &'static str, len: RangeInclusive<usize>) -> Result<&[Value], LineError> {
+        match self.field(field)? {
+            Value::Array(list) if len.contains(&list.len()) => Ok(list),
+            _ => Err(wrong(field, "a list of a length that the frame allows")),
+        }
+    }
+
+    fn condition(&self) -> Result<Option<CacheCondition>, LineError> {
+        match self.str("type")? {
+            "unconditional" => Ok(None),
+            "absent" => Ok(Some(CacheCondition::Absent)),
+            "version" => Ok(Some(CacheCondition::Version(self.number("version")?))),
+            _ => Err(wrong("type", "unconditional, absent or version")),
+        }
+    }
+
+    fn role(&self) -> Result<RecordRole, LineError> {
+        Ok(match self.str("type")? {
+            "none" => RecordRole::Plain,
+            "opens" => RecordRole::Opens {
+                producer: self.number("producer_id")?,
+                sequence: self.number("sequence")?,
+                len: self.number("len")?,
+            },
+            "continues" => RecordRole::Continues,
+            "generation-start" => RecordRole::GenerationStart,
+            "commit" => RecordRole::Commit,
+            _ => return Err(wrong("type", "a type of mark")),
+        })
+    }
+
+    /// The metadata of `count` records.
+    fn marks(&self, kind: ExtensionKind, count: usize) -> Result<Option<Marks>, LineError> {
+        let each = |field| self.list(field, count..=count);
+        let mut section = Vec::new();
+        for (mark, publisher) in each("marks")?.iter().zip(each("publishers")?) {
+            let role = Object::of(mark, "marks")?.role()?;
+            let publisher = match publisher {
+                Value::Null => None,
+                Value::String(hex) if hex.len() / 2 <= u8::MAX.into() => Some(from_hex(hex)?),
+                _ => return Err(wrong("publishers", "null or up to 255 bytes in hex")),
+            };
+            let publisher = publisher.as_deref();
+            Mark { role, publisher }.put(&mut section);
+        }
+        let mut times = (kind == ExtensionKind::TimedRecords).then(Vec::new);
+        if let Some(times) = &mut times {
+            for time in each("times")? {
+                times.put_u64(number_of(time).ok_or(wrong("times", "a list of numbers"))?);
+            }
+        }
+        Ok(Marks::of_frame(kind, section.into(), times.map(Into::into)))
+    }
+
+    fn generations(&self) -> Result<Vec<(u64, u64)>, LineError> {
+        let entry = |it| {
+            let it = Object::of(it, "generations")?;
+            Ok((it.number("generation")?, it.number("start_offset")?))
+        };
+        let list = self.list("generations", 0..=MAX_GENERATIONS as usize)?;
+        list.iter().map(entry).collect()
+    }
+
+    fn marked_records(&self, kind: ExtensionKind) -> Result<MarkedRecords, LineError> {
+        let (log, commit) = match kind {
+            ExtensionKind::MarkedRecords => (ReplicaLog::Stream, None),
+            ExtensionKind::CommittedRecords => (self.log()?, Some(self.number("commit_offset")?)),
+            _ => (self.log()?, self.nullable("commit_offset", Self::number)?),
+        };
+        let mut records = self.records(log)?;
+        let marks = self.marks(kind, records.payloads.len())?;
+        records.payloads = records.payloads.with_marks(marks);
+        let generations = (kind >= ExtensionKind::LabelledRecords).then(|| self.generations());
+        Ok(MarkedRecords {
+            records,
+            commit,
+            generations: generations.transpose()?,
+        })
+    }
+
+    fn multi_publish(&self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        let mut publishes = Vec::new();
+        for publish in self.list("publishes", 0..=MAX_PUBLISHES)? {
+            let it = Object::of(publish, "publishes")?;
+            publishes.push(ShardPublish {
+                correlation: CorrelationId(it.number("correlation_id")?),
+                shard: it.number("shard")?,
+                generation: Generation(it.number("generation")?),
+                payloads: it.payloads()?,
+            });
+        }
+        match publishes.first() {
+            None => Ok(Extension::MultiPublishProbe(correlation)),
+            Some(first) if first.correlation != correlation => {
+                Err(wrong("correlation_id", "that of the first publish"))
+            }
+            Some(_) => Ok(Extension::MultiPublish(MultiPublish {
+                names: [
+                    self.text("tenant_id")?,
+                    self.text("namespace")?,
+                    self.text("stream")?,
+                ],
+                credential: Credential::new(self.str("credential")?)?,
+                publishes: publishes.into(),
+            })),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The settings that protect the admin port, for the broker and for commands.
+
+use std::path::PathBuf;
+
+use super::error::{from_tls, ConfigError};
+use super::gather::about;
+use super::read::ValueReader;
+use super::Config;
+use crate::tls::{admin, ClientCertSource, ClientTls, PeerTls, TlsFault};
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AdminSettings {
+    pub cert_and_key: Option<[PathBuf; 2]>,
+    pub token_file: Option<PathBuf>,
+    /// Only commands use it.
+    pub ca: Option<PathBuf>,
+}
+
+pub(super) fn read_admin(reader: &ValueReader) -> AdminSettings {
+    AdminSettings {
+        cert_and_key: reader.together(["admin-cert", "admin-key"]),
+        token_file: reader.path("admin-token-file"),
+        ca: reader.path("admin-ca"),
+    }
+}
+
+impl AdminSettings {
+    pub fn load_tls(
+        &self,
+        peers: Option<&PeerTls>,
+        now_s: u64,
+    ) -> Result<Option<ClientTls>, Vec<TlsFault>> {
+        let load = |[cert, key]: [PathBuf; 2]| {
+            ClientTls::load_beside(&ClientCertSource::Files { cert, key }, peers, now_s)
+        };
+        self.cert_and_key.clone().map(load).transpose()
+    }
+}
+
+/// Reads the files as the broker will.
+pub(super) fn check(
+    config: &Config,
+    now_s: u64,
+    errors: &mut Vec<ConfigError>,
+    warnings: &mut Vec<String>,
+) {
+    let settings = &config.admin;
+    for fault in settings.load_tls(None, now_s).err().unwrap_or_default() {
+        let key = match &settings.cert_and_key {
+            Some([cert, key]) if fault.file == *key && cert != key => "admin-key",
+            _ => "admin-cert",
+        };
+        errors.push(from_tls(key, fault));
+    }
+    if let Some(Err(why)) = settings.token_file.as_deref().map(admin::read_tokens) {
+        let remedy = "make one with `openssl rand -hex 32`";
+        errors.push(about(&config.values, "admin-token-file", &why, remedy));
+    }
+    if let Some(Err(why)) = settings.ca.as_deref().map(admin::client_config) {
+        let remedy = "name the authority of admin-cert";
+        errors.push(about(&config.values, "admin-ca", &why, remedy));
+    }
+    let is_plain = settings.token_file.is_some() && settings.cert_and_key.is_none();
+    if is_plain && !config.admin_listen.ip().is_loopback() {
+        warnings.push(
+            "the admin token crosses the network unencrypted; set admin-cert and admin-key"
+                .to_owned(),
+        );
+    }
+}
+
+/// How a command reaches protected admin ports.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct AdminArgs {
+    /// Authorities that issue the certificates of admin ports; with it they are asked over TLS
+    #[arg(long, value_name = "PATH", env = "FELIX_ADMIN_CA")]
+    pub admin_ca: Option<PathBuf>,
+    /// File whose first line is the token of the admin ports
+    #[arg(long, value_name = "PATH", env = "FELIX_ADMIN_TOKEN_FILE")]
+    pub admin_token_file: Option<PathBuf>,
+}

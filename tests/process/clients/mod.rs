@@ -1,0 +1,10 @@
+//! What clients see: the protocol, subscriptions, caches, groups and quotas.
+
+mod cache;
+mod conditional;
+mod groups;
+mod input;
+mod keys;
+mod protocol;
+mod quotas;
+mod subscriptions;

@@ -1,0 +1,276 @@
+//! A tenant's quotas hold over all brokers and cores, and what it uses can be seen.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::{ShardedSpec, TENANT};
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::{Answer, PublishOutcome, RetryClass};
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::support::brokers::{Brokers, FIRST, SECOND};
+use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::client::{refusal, Client};
+use crate::support::SOON;
+
+const RATE: u64 = 1_000_000;
+const RECORD: [u8; 8000] = [7; 8000];
+
+/// Three brokers of two cores.
+fn cluster() -> Brokers {
+    Brokers::start_with(3, |spec| {
+        spec.cores_per_node = 2;
+        spec.caches = vec![ShardedSpec::new(CACHE, 1).led_by(&[0])];
+    })
+}
+
+/// 0 is no limit.
+fn set_quota(brokers: &Brokers, key: &str, value: u64) {
+    let reloads = [0, 1, 2].map(|node| brokers.metric(node, "felix_catalog_reloads_total"));
+    brokers.edit_catalog(|catalog| {
+        let tenant = catalog["tenant"][0].as_table_mut().unwrap();
+        tenant.insert(key.into(), (value as i64).into());
+    });
+    for (node, before) in reloads.into_iter().enumerate() {
+        brokers.wait_reloads(node, before + 1.0);
+    }
+}
+
+/// Clients that move data as fast as they may. One that meets an error ends, which fails the test.
+#[derive(Default)]
+struct Load {
+    tasks: JoinSet<()>,
+    bytes: Arc<AtomicU64>,
+}
+
+impl Load {
+    async fn publish(&mut self, brokers: &Brokers, node: usize, stream: &'static str) {
+        let (client, bytes) = (Client::connect(brokers, node).await, self.bytes.clone());
+        let mut publisher = client.stream(&brokers.token()).await;
+        self.tasks.spawn(async move {
+            let _connection = client;
+            for _ in 0..16 {
+                publisher.start_publish(stream, &[RECORD]).await;
+            }
+            loop {
+                let outcome = publisher.answers.ack().await.outcome;
+                assert!(
+                    matches!(outcome, PublishOutcome::Accepted { .. }),
+                    "{outcome:?}"
+                );
+                bytes.fetch_add(RECORD.len() as u64, Ordering::Relaxed);
+                publisher.start_publish(stream, &[RECORD]).await;
+            }
+        });
+    }
+
+    async fn get(&mut self, brokers: &Brokers, node: usize) {
+        let (mut cache, bytes) = (
+            CacheClient::connect(brokers, node).await,
+            self.bytes.clone(),
+        );
+        self.tasks.spawn(async move {
+            loop {
+                let value = cache.get("key").await.expect("the value");
+                // The value travels in base64.
+                bytes.fetch_add(value.len() as u64 * 4 / 3, Ordering::Relaxed);
+            }
+        });
+    }
+
+    async fn replay(&mut self, brokers: &Brokers, node: usize, stream: &str) {
+        let (client, bytes) = (Client::connect(brokers, node).await, self.bytes.clone());
+        let token = brokers.token();
+        let mut events = client.subscribe(&token, stream, StartAt::Earliest).await;
+        self.tasks.spawn(async move {
+            let (_connection, mut next) = (client, 0);
+            loop {
+                for (offset, record) in events.take(1).await {
+                    assert_eq!(offset, next);
+                    next += 1;
+                    bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
+                }
+            }
+        });
+    }
+
+    async fn bytes_per_s(&mut self, seconds: u64) -> f64 {
+        let (before, began) = (self.bytes.load(Ordering::Relaxed), Instant::now());
+        sleep(Duration::from_secs(seconds)).await;
+        assert!(self.tasks.try_join_next().is_none(), "a client has failed");
+        (self.bytes.load(Ordering::Relaxed) - before) as f64 / began.elapsed().as_secs_f64()
+    }
+
+    async fn assert_held_to_the_rate(&mut self, what: &str) {
+        sleep(Duration::from_secs(6)).await;
+        let ratio = self.bytes_per_s(12).await / RATE as f64;
+        println!("{what}: {ratio:.3} of the quota");
+        assert!((0.9..=1.1).contains(&ratio), "{what}: {ratio}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishers_are_slowed_to_the_rate_wherever_they_connect() {
+    let brokers = cluster();
+    set_quota(&brokers, "in_bytes_per_s", RATE);
+    let mut load = Load::default();
+    load.publish(&brokers, 2, FIRST).await;
+    load.assert_held_to_the_rate("one forwarded publisher")
+        .await;
+    for count in 0..11 {
+        load.publish(&brokers, count % 3, [FIRST, SECOND][count % 2])
+            .await;
+    }
+    load.assert_held_to_the_rate("twelve publishers").await;
+    assert!(brokers.metric(0, "felix_tenant_throttled_total") > 0.0);
+    set_quota(&brokers, "in_bytes_per_s", 0);
+    assert!(load.bytes_per_s(2).await > 2.0 * RATE as f64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_are_slowed_to_the_rate_and_do_not_slow_publishers() {
+    let brokers = cluster();
+    let client = Client::connect(&brokers, 0).await;
+    let mut publisher = client.stream(&brokers.token()).await;
+    for _ in 0..30 {
+        publisher.start_publish(SECOND, &[RECORD; 100]).await;
+        publisher.answers.ack().await;
+    }
+    CacheClient::connect(&brokers, 0)
+        .await
+        .put("key", &RECORD)
+        .await;
+    set_quota(&brokers, "out_bytes_per_s", RATE);
+    let mut load = Load::default();
+    for node in 0..3 {
+        load.replay(&brokers, 1, SECOND).await;
+        load.get(&brokers, node).await;
+    }
+    load.assert_held_to_the_rate("subscribers and gets").await;
+    let mut publishers = Load::default();
+    publishers.publish(&brokers, 1, FIRST).await;
+    assert!(publishers.bytes_per_s(2).await > RATE as f64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn at_its_stored_bytes_a_tenant_can_only_read_and_delete() {
+    let brokers = cluster();
+    set_quota(&brokers, "stored_bytes", 1_000_000);
+    let mut cache = CacheClient::connect(&brokers, 2).await;
+    cache.put("key", b"value").await;
+    let mut clients = Vec::new();
+    // Neither leader holds the quota alone, and the third broker holds nothing.
+    for (node, stream) in [(0, FIRST), (2, SECOND)] {
+        let client = Client::connect(&brokers, node).await;
+        let mut publisher = client.stream(&brokers.token()).await;
+        publisher.must_publish(stream, vec![7; 600_000]).await;
+        clients.push((client, publisher));
+    }
+    let (overloaded, began) = (
+        ("overloaded".to_owned(), RetryClass::RetryAfter),
+        Instant::now(),
+    );
+    for (_, publisher) in &mut clients {
+        let outcome = loop {
+            match publisher.publish(FIRST, b"more").await {
+                PublishOutcome::Accepted { .. } => assert!(began.elapsed() < SOON),
+                refused => break refused,
+            }
+            sleep(Duration::from_millis(50)).await;
+        };
+        assert!(format!("{outcome:?}").contains("quota of 1000000 stored bytes"));
+        assert_eq!(refusal(outcome), overloaded);
+    }
+    brokers.wait_fresh_status(2).await;
+    assert_eq!(cache.put_for("key", b"other", None).await, Err(overloaded));
+    assert_eq!(cache.get("key").await.unwrap(), b"value");
+    assert_eq!(cache.delete("key").await.unwrap(), b"value");
+    set_quota(&brokers, "stored_bytes", 2_000_000);
+    clients[1].1.publish_until_taken(FIRST, SOON).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_count_over_all_brokers_and_streams_do_not() {
+    let brokers = cluster();
+    set_quota(&brokers, "connections", 3);
+    let (token, mut clients) = (brokers.token(), Vec::new());
+    let is_refused = async |node| {
+        let client = Client::connect(&brokers, node).await;
+        let answer = client.stream_of(TENANT, &token).await.err();
+        client.conn.close(0u32.into(), b"");
+        answer.inspect(|it: &Answer| assert!(format!("{it:?}").contains("quota of 3 connections")))
+    };
+    for _ in 0..3 {
+        let client = Client::connect(&brokers, 0).await;
+        for _ in 0..5 {
+            client.stream(&token).await;
+        }
+        clients.push(client);
+    }
+    assert!(is_refused(0).await.is_some(), "at once on the same broker");
+    let began = Instant::now();
+    while is_refused(1).await.is_none() {
+        assert!(began.elapsed() < SOON, "another broker still admits");
+        sleep(Duration::from_millis(200)).await;
+    }
+    clients[0].conn.close(0u32.into(), b"");
+    while is_refused(1).await.is_some() {
+        assert!(
+            began.elapsed() < 2 * SOON,
+            "a closed connection still counts"
+        );
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn usage(brokers: &Brokers, node: usize) -> Value {
+    let (addr, began) = (brokers.cluster.node(node).admin_addr(), Instant::now());
+    loop {
+        let answer = felix_uring::admin::get(addr, "/usage", SOON).unwrap();
+        if answer.status == 200 {
+            return serde_json::from_str(&answer.body).unwrap();
+        }
+        assert!(
+            answer.status == 202 && began.elapsed() < SOON,
+            "{}",
+            answer.body
+        );
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn use_is_shown_by_tenant_and_by_stream() {
+    let brokers = cluster();
+    // Otherwise a fast machine's acknowledgements would count as much as a slow one's records.
+    set_quota(&brokers, "in_bytes_per_s", RATE);
+    let mut load = Load::default();
+    load.publish(&brokers, 2, FIRST).await;
+    load.replay(&brokers, 0, FIRST).await;
+    let of_tenant = |name: &str| format!("felix_tenant_{name}{{tenant=\"{TENANT}\"}}");
+    for (node, name) in [
+        (2, "received_bytes_total"),
+        (0, "sent_bytes_total"),
+        (0, "stored_bytes"),
+    ] {
+        brokers.wait_metric(node, &of_tenant(name), 100_000.0);
+    }
+    let connections = [0, 1, 2].map(|node| brokers.metric(node, "felix_tenant_connections"));
+    assert_eq!(connections, [1.0, 0.0, 1.0]);
+    for (node, expected) in [(2, [true, false, false]), (0, [false, true, true])] {
+        let usage = usage(&brokers, node).await;
+        let row = &usage["streams"][0];
+        assert_eq!(row["name"], format!("stream/{TENANT}/default/{FIRST}"));
+        let keys = ["in_bytes_per_s", "out_bytes_per_s", "stored_bytes"];
+        let is_large = keys.map(|key| row[key].as_u64().unwrap() > 100_000);
+        assert_eq!(
+            (is_large, &row["connections"]),
+            (expected, &1.into()),
+            "{usage}"
+        );
+        assert_eq!(usage["tenants"][0]["tenant"], TENANT);
+    }
+}

@@ -1,0 +1,7 @@
+//! How a broker starts, recovers and stops.
+
+mod host;
+pub mod identity;
+mod kill;
+mod recovery;
+mod stop;

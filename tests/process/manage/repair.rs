@@ -1,0 +1,342 @@
+//! What a cluster repairs without an operator: moved replicas, full disks, damage, forgotten names and placement.
+
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use felix_uring::wire::client::PublishOutcome;
+use tokio::runtime::Runtime;
+
+use super::{node, Operator, S0};
+use crate::etcd::harness::{eventually, prepare, start};
+use crate::etcd::load::Load;
+use crate::support::brokers::Brokers;
+use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::client::code_and_class;
+use crate::support::command::{felix, run};
+use crate::support::faults::small_disk;
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{client, read_all, replicated, LATER};
+
+async fn publish_all(brokers: &Brokers, node: usize, records: impl Iterator<Item = Vec<u8>>) {
+    let (_client, mut stream) = client(brokers, node).await;
+    for record in records {
+        let outcome = stream.publish("s0", record).await;
+        assert!(
+            matches!(outcome, PublishOutcome::Accepted { .. }),
+            "{outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_has_moved_is_deleted_and_can_come_back() {
+    let Some(mut brokers) = start(4, |_| {}) else {
+        return;
+    };
+    let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
+    let replicas = brokers.shard("s0").replicas;
+    let (old, new) = (
+        replicas[2],
+        (0..4).find(|it| !replicas.contains(it)).unwrap(),
+    );
+    eventually("records on the follower", || {
+        brokers.durable_offset(old, "s0") > 0
+    });
+    operator.change(&format!(
+        "move {S0}/0 --from {} --to {}",
+        node(old),
+        node(new)
+    ));
+    eventually("the deletion", || brokers.durable_offset(old, "s0") == 0);
+    operator.change(&format!(
+        "move {S0}/0 --from {} --to {}",
+        node(new),
+        node(old)
+    ));
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn with_a_file_a_moved_replica_is_deleted_only_by_a_setting() {
+    let mut brokers =
+        Brokers::prepare_with(3, |spec| spec.streams = vec![replicated("s0", 3, "quorum")]);
+    let grace = "--delete-unassigned-after-s=2";
+    brokers
+        .cluster
+        .node_mut(2)
+        .command_mut()
+        .args
+        .push(grace.into());
+    (0..3).for_each(|node| brokers.start_node(node));
+    let runtime = Runtime::new().unwrap();
+    let log = crate::support::replica_set::Log::of(storage_uring::LogKind::Stream, "s0");
+    runtime.block_on(crate::support::replica_set::wait_open(&brokers, 0, log));
+    runtime.block_on(publish_all(&brokers, 0, [b"x".to_vec()].into_iter()));
+    eventually("both copies", || {
+        (1..3).all(|it| brokers.durable_offset(it, "s0") == 1)
+    });
+    crate::support::replica_set::assign(&brokers, "stream", "s0", 9, &[0]);
+    let began = Instant::now();
+    eventually("the deletion", || brokers.durable_offset(2, "s0") == 0);
+    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert_eq!([0, 1].map(|it| brokers.durable_offset(it, "s0")), [1, 1]);
+}
+
+#[test]
+fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams.push(replicated("alone", 1, "leader"))
+    }) else {
+        return;
+    };
+    let load = Load::start(&brokers);
+    brokers.kill(0);
+    let delete = ["log", "delete", "--stream", "t1/default/s0", "--yes"];
+    let ran = run(
+        felix(&delete).arg(brokers.cluster.node(0).data_dir()),
+        LATER,
+    );
+    assert_eq!(ran.code(), 0, "{}", ran.text());
+    brokers.start_all();
+    // Its only replica is on that disk.
+    Operator::of(&brokers).wait_healthy();
+    assert_eq!(brokers.shard("alone").leader, 0);
+    assert!(!brokers
+        .cluster
+        .node(0)
+        .data_dir()
+        .join("disowned-shards")
+        .exists());
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
+    let Some(disks) = (0..3)
+        .map(|_| small_disk(100 << 20))
+        .collect::<Option<Vec<_>>>()
+    else {
+        return;
+    };
+    let Some(mut brokers) = prepare(3, |spec| {
+        spec.caches = vec![replicated(CACHE, 3, "quorum")];
+        spec.extra_args
+            .retain(|it| !it.starts_with("--reserve-bytes"));
+        spec.extra_args
+            .extend(["--reserve-bytes=24MiB", "--retention-grace-s=0"].map(String::from));
+    }) else {
+        return;
+    };
+    for (node, disk) in brokers.cluster.nodes_mut().iter_mut().zip(&disks) {
+        std::fs::remove_dir_all(node.data_dir()).unwrap();
+        std::os::unix::fs::symlink(&disk.at, node.data_dir()).unwrap();
+    }
+    brokers.start_all();
+    let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
+    let publish = |brokers: &Brokers, name: &str, bytes: usize| {
+        runtime.block_on(async {
+            client(brokers, 2)
+                .await
+                .1
+                .publish(name, vec![0; bytes])
+                .await
+        })
+    };
+    // More commits than the room that publishes leave in the last segment.
+    const JOBS: u64 = 700;
+    runtime.block_on(async {
+        publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
+        CacheClient::connect(&brokers, 0)
+            .await
+            .put("key", b"value")
+            .await;
+    });
+    let mut refusal = None;
+    for bytes in [1 << 20, 16 << 10] {
+        eventually("full disks", || {
+            for _ in 0..16 {
+                if let PublishOutcome::Failed(it) = publish(&brokers, "s1", bytes) {
+                    refusal = Some(code_and_class(&it).0);
+                }
+            }
+            refusal.take().as_deref() == Some("overloaded")
+        });
+    }
+    operator.wait_attention("disk_full");
+    let dead = brokers.shard("s0").leader;
+    brokers.kill(dead);
+    eventually("another leader", || {
+        let shard = brokers.shard("s0");
+        shard.leader != dead && shard.in_sync.iter().any(|it| *it != dead)
+    });
+    brokers.start_all();
+    runtime.block_on(async {
+        let leader = brokers.shard("s0").leader;
+        assert_eq!(
+            read_all(&brokers, leader, "s0", JOBS as usize).await.len() as u64,
+            JOBS
+        );
+        let mut group = GroupClient::connect(&brokers, leader, "s0").await;
+        for offset in 0..JOBS {
+            assert_eq!(group.poll(1, 2000).await[0].0, offset);
+            group.ack(offset).await.unwrap();
+        }
+        let mut cache = CacheClient::connect(&brokers, leader).await;
+        assert_eq!(cache.delete("key").await.as_deref(), Some(&b"value"[..]));
+        assert_eq!(cache.get("key").await, None);
+    });
+    assert!(matches!(
+        publish(&brokers, "s1", 1 << 20),
+        PublishOutcome::Failed(_)
+    ));
+    operator.change("remove stream/t1/default/s1");
+    operator.wait_healthy();
+    assert!(matches!(
+        publish(&brokers, "s0", 1 << 20),
+        PublishOutcome::Accepted { .. }
+    ));
+}
+
+#[test]
+fn a_leader_that_meets_damage_is_replaced_and_rebuilt() {
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--recent-bytes=0".into())) else {
+        return;
+    };
+    let record = |number: usize| {
+        let mut bytes = format!("<record {number:03}>").into_bytes();
+        bytes.resize(256 << 10, b'.');
+        bytes
+    };
+    let runtime = Runtime::new().unwrap();
+    runtime.block_on(publish_all(&brokers, 0, (0..60).map(record)));
+    let (file, at) = crate::replication::damaged_replica::find(&brokers, 0, b"<record 003>");
+    let segment = std::fs::File::options().write(true).open(file).unwrap();
+    segment
+        .write_all_at(b"!", at + 100)
+        .and_then(|()| segment.sync_all())
+        .unwrap();
+    runtime.block_on(async {
+        let mut group = GroupClient::connect(&brokers, 0, "s0").await;
+        while group.try_poll(1, 100).await.is_ok() {}
+    });
+    eventually("another leader", || brokers.shard("s0").leader != 0);
+    let operator = Operator::of(&brokers);
+    operator.wait_healthy();
+    operator.change(&format!("move {S0}/0 --leader {}", node(0)));
+    let read = runtime.block_on(read_all(&brokers, 0, "s0", 60));
+    assert!(read
+        .iter()
+        .all(|(offset, bytes)| *bytes == record(*offset as usize)));
+    // The damage does not reappear after a restart.
+    brokers.kill(0);
+    brokers.start_all();
+    operator.wait_healthy();
+}
+
+#[test]
+fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
+    let Some(mut brokers) = start(4, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    brokers.kill(3);
+    operator.wait_attention("broker_gone");
+    operator.change(&format!("replace {}", node(3)));
+    eventually("three brokers", || operator.column("holds").len() == 3);
+    std::fs::remove_dir_all(brokers.cluster.node(3).data_dir()).unwrap();
+    brokers.start_all();
+    // Long enough for a peer to have reported the broker as failed.
+    crate::etcd::harness::sleep_s(3);
+    operator.wait_healthy();
+}
+
+#[test]
+fn the_planner_moves_a_majority_out_of_one_zone() {
+    let Some(mut brokers) = start(4, |_| {}) else {
+        return;
+    };
+    let (operator, before) = (Operator::of(&brokers), brokers.shard("s0"));
+    let spare = (0..4).find(|it| !before.replicas.contains(it)).unwrap();
+    for index in 0..4 {
+        let zone = if before.replicas[1..].contains(&index) {
+            9
+        } else {
+            index
+        };
+        let broker = brokers.cluster.node_mut(index);
+        broker.stop().unwrap();
+        broker
+            .command_mut()
+            .args
+            .push(format!("--zone=z{zone}").into());
+        brokers.start_all();
+    }
+    operator.wait_healthy();
+    assert!(brokers.shard("s0").replicas.contains(&spare));
+}
+
+/// From the kill of a cache's leader until a get is answered.
+fn pause_of_gets(prepare: impl FnOnce(&Brokers)) -> Option<Duration> {
+    let mut brokers = start(3, |spec| spec.caches = vec![replicated(CACHE, 3, "quorum")])?;
+    prepare(&brokers);
+    let runtime = Runtime::new().unwrap();
+    runtime.block_on(async {
+        CacheClient::connect(&brokers, 1)
+            .await
+            .put("key", b"value")
+            .await
+    });
+    let killed = Instant::now();
+    brokers.kill(0);
+    eventually("a promotion", || {
+        brokers.shard_of("cache", CACHE).leader != 0
+    });
+    let noticed = killed.elapsed();
+    runtime.block_on(async {
+        while CacheClient::connect(&brokers, 1)
+            .await
+            .try_get("key")
+            .await
+            .is_err()
+        {
+            assert!(killed.elapsed() < LATER);
+        }
+    });
+    // A busy host may be slow to notice; the leases run meanwhile.
+    Some(killed.elapsed() - noticed.saturating_sub(Duration::from_secs(2)))
+}
+
+#[test]
+fn reads_resume_soon_after_a_kill() {
+    let pause = pause_of_gets(|_| {});
+    assert!(pause < Some(Duration::from_secs(6)), "{pause:?}");
+}
+
+#[test]
+fn beside_an_older_release_reads_wait_for_its_longer_leases() {
+    let began = std::cell::Cell::new(Instant::now());
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent = socket.local_addr().unwrap();
+    let pause = pause_of_gets(|brokers| {
+        let older = format!(
+            r#"{{"v":1,"client":"{silent}","internal":"{silent}","weight":1,"intent":"active","features":[]}}"#
+        );
+        brokers.etcdctl(&format!("put /felix-uring/node/older {older}"));
+        eventually("the older broker", || {
+            (0..3).all(|it| brokers.catalog_status(it)["nodes"] == 4)
+        });
+        began.set(Instant::now());
+    });
+    assert!(pause.is_none() || began.get().elapsed() > Duration::from_secs(7));
+}
+
+#[test]
+fn long_names_do_not_stop_the_planner() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let (operator, long) = (Operator::of(&brokers), "%E6%95%B0".repeat(170));
+    let keys = &brokers.etcd().keys().unwrap()["tenant/t1"];
+    brokers.etcdctl(&format!("put /felix-uring/tenant/{long} {keys}"));
+    operator.change(&format!("create stream/{long}/{long}/{long} --shards 200"));
+}

@@ -1,0 +1,168 @@
+//! A leader's disk is full or fails: what it ships to scripted followers, and what it acknowledges afterwards.
+
+use std::time::Duration;
+
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::{PublishOutcome, RetryClass};
+use storage_uring::LogKind;
+
+use crate::support::brokers::Brokers;
+use crate::support::client::{refusal, Client, Stream};
+use crate::support::follower::{ScriptedFollower, RECORDS};
+use crate::support::replica_set::{assign, replicated, wait_tail, Log};
+use crate::support::within;
+
+const COPIED: &str = "copied";
+
+/// Starts node 0 with this disk fault. Nodes 1 and 2 are scripted followers, empty and caught up.
+async fn opened(fault: &str) -> (Brokers, ScriptedFollower, ScriptedFollower) {
+    let mut brokers = Brokers::prepare_with(3, |spec| {
+        spec.extra_args.push("--quorum-timeout-ms=5000".into());
+        spec.streams.push(replicated(COPIED, 3, "quorum"));
+        let rules = format!("rules = [{fault}]");
+        spec.env.push(("FELIX_STORAGE_FAULTS".into(), rules));
+    });
+    let mut b = ScriptedFollower::start(&brokers, 1);
+    let mut c = ScriptedFollower::start(&brokers, 2);
+    brokers.start_node(0);
+    for follower in [&mut b, &mut c] {
+        let probe = follower.next_of(RECORDS).await;
+        assert_eq!((probe.offset, probe.payloads.len()), (0, 0), "a probe");
+        probe.ok(0).await;
+    }
+    brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
+    (brokers, b, c)
+}
+
+async fn client(brokers: &Brokers) -> (Client, Stream) {
+    let client = Client::connect(brokers, 0).await;
+    let stream = client.stream(&brokers.token()).await;
+    (client, stream)
+}
+
+/// Publishes one record that a follower confirms.
+async fn confirmed(stream: &mut Stream, follower: &mut ScriptedFollower, at: u64, record: &str) {
+    stream.start_publish(COPIED, &[record]).await;
+    let shipped = follower.next_of(RECORDS).await;
+    assert_eq!(shipped.offset, at);
+    assert_eq!(shipped.payloads, [record.as_bytes()]);
+    shipped.ok(at + 1).await;
+    match stream.answers.ack().await.outcome {
+        PublishOutcome::Accepted { offset } => assert_eq!(offset, Some(at)),
+        PublishOutcome::Failed(refusal) => panic!("{refusal:?}"),
+    }
+}
+
+/// A record that did not fit on the disk reaches no follower or subscriber, and its offset is reused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
+    // The first write makes the generation durable, the second holds the first record.
+    let full = "{ op = \"write\", nth = 3, count = 1, effect = { error = 28 } }";
+    let (brokers, mut b, _c) = opened(full).await;
+    let (reader, mut stream) = client(&brokers).await;
+    confirmed(&mut stream, &mut b, 0, "kept").await;
+    let (code, class) = refusal(stream.publish(COPIED, b"undone").await);
+    assert_eq!(
+        (code.as_str(), class),
+        ("overloaded", RetryClass::RetryAfter),
+        "undone by the storage, so it may be sent again"
+    );
+    // What is shipped next, at the same offset, is the next record.
+    confirmed(&mut stream, &mut b, 1, "next").await;
+    let mut events = reader
+        .subscribe(&brokers.token(), COPIED, StartAt::Earliest)
+        .await;
+    let seen = events.take(2).await;
+    assert_eq!(seen[0].1, "kept");
+    assert_eq!(seen[1], (1, "next".into()));
+}
+
+/// After a restart no record is in memory, and each of these fills a batch.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
+    let (mut brokers, mut b, mut c) = opened("").await;
+    let (_client, mut stream) = client(&brokers).await;
+    for at in 0..9 {
+        confirmed(&mut stream, &mut b, at, &"x".repeat(530_000)).await;
+    }
+    let _ = brokers.cluster.node_mut(0).kill();
+    c.close_connections();
+    brokers.start_node(0);
+    // The other follower stays silent. What the former process shipped comes before the probe.
+    let mut shipped = c.next_of(RECORDS).await;
+    while !shipped.payloads.is_empty() {
+        shipped = c.next_of(RECORDS).await;
+    }
+    shipped.ok(0).await;
+    let first = c.next_of(RECORDS).await;
+    assert_eq!((first.offset, first.payloads.len()), (0, 1));
+    first.ok(1).await;
+    // Any further answer would start a fetch, and so does the leader's housekeeping once a second.
+    let window = async {
+        for at in 1..9 {
+            let mut shipped = c.next().await;
+            while shipped.kind != RECORDS {
+                shipped = c.next().await;
+            }
+            assert_eq!(shipped.offset, at);
+        }
+    };
+    within(Duration::from_secs(2), "a full window", window).await;
+}
+
+/// A failed flush is final: no acknowledgement follows, whatever the followers hold, and a later flush that
+/// would succeed is not trusted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
+    let failed = "{ op = \"flush\", nth = 3, count = 1, effect = { error = 5 } }";
+    let (mut brokers, mut b, mut c) = opened(failed).await;
+    let (_client, mut stream) = client(&brokers).await;
+    confirmed(&mut stream, &mut b, 0, "kept").await;
+    let shipped = c.next_of(RECORDS).await;
+    assert_eq!(shipped.payloads, [b"kept"]);
+    shipped.ok(1).await;
+    for record in ["failed", "later"] {
+        let (code, _) = refusal(stream.publish(COPIED, record).await);
+        assert_ne!(code, "quorum_timeout", "it does not even wait: {code}");
+    }
+    // Followers that claim to hold it change nothing, and are sent nothing.
+    for follower in [&mut b, &mut c] {
+        while let Some(shipped) = follower.try_next() {
+            assert!(shipped.payloads.is_empty(), "{:?}", shipped.payloads);
+        }
+    }
+    assert_eq!(brokers.metric(0, "felix_publishes_acked_total"), 1.0);
+
+    // After a restart, the leader continues from the records that are on its disk.
+    let _ = brokers.cluster.node_mut(0).kill();
+    brokers.start_node(0);
+    let probe = b.next_of(RECORDS).await;
+    assert!(probe.payloads.is_empty());
+    probe.ok(1).await;
+    brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
+}
+
+/// INV-7: writes that were in flight when leadership was lost become durable only on this broker. None may be
+/// acknowledged, however many complete at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_becomes_durable_after_leadership_was_lost_is_not_acknowledged() {
+    let slow = "{ op = \"write\", nth = 3, count = 1, effect = { delay_ms = 6000 } }";
+    let (brokers, mut b, _c) = opened(slow).await;
+    let (_client, mut stream) = client(&brokers).await;
+    confirmed(&mut stream, &mut b, 0, "kept").await;
+    // One write is in the delayed commit, and the others share the next.
+    let count = 5;
+    for nth in 0..count {
+        let record = format!("late-{nth}");
+        stream.start_publish(COPIED, &[record]).await;
+    }
+    wait_tail(&brokers, 0, Log::of(LogKind::Stream, COPIED), 1 + count).await;
+    let reloads = brokers.metric(0, "felix_catalog_reloads_total");
+    assign(&brokers, "stream", COPIED, 2, &[1, 0, 2]);
+    brokers.wait_metric(0, "felix_catalog_reloads_total", reloads + 1.0);
+    for _ in 0..count {
+        let (code, class) = refusal(stream.answers.ack().await.outcome);
+        assert_eq!(class, RetryClass::OutcomeUnknown, "{code}");
+    }
+    assert_eq!(brokers.metric(0, "felix_publishes_acked_total"), 1.0);
+}

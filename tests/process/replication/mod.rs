@@ -1,0 +1,15 @@
+//! Leaders and followers, with the catalog in a file.
+
+mod companions;
+pub mod damaged_replica;
+mod failover;
+mod fault_run;
+mod follower;
+mod follower_faults;
+mod follower_rules;
+mod leader;
+mod leader_disk;
+mod lost_disk;
+mod members;
+mod scripted_leader;
+mod three_brokers;

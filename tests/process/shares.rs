@@ -1,0 +1,476 @@
+//! What one tenant holds has a bound, and leaves room for another.
+
+use std::time::{Duration, Instant};
+
+use base64::prelude::{Engine, BASE64_STANDARD};
+use felix_uring::cluster::{ShardedSpec, CACHE, TENANT};
+use felix_uring::wire::client::messages::StartAt;
+use serde_json::{json, Value};
+
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::client::{json_request, subscribe_frame, Client, Stream};
+use crate::support::owner::ScriptedOwner;
+use crate::support::{within, SOON};
+
+const OTHER: &str = "t2";
+const MIB: usize = 1 << 20;
+/// A debug build on a busy host takes a second to encode one large value, and dozens may be queued.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Two brokers, of which the first leads `FIRST` and `CACHE`. A second tenant has the same names and leaders.
+fn prepare(flags: &[&str]) -> Brokers {
+    let brokers = Brokers::prepare_with(2, |spec| {
+        spec.caches = vec![ShardedSpec::new(CACHE, 1).led_by(&[0])];
+        spec.extra_args
+            .extend(flags.iter().map(|it| it.to_string()));
+    });
+    brokers.edit_catalog(|catalog| {
+        for (list, field) in [
+            ("tenant", "id"),
+            ("stream", "tenant"),
+            ("cache", "tenant"),
+            ("assignment", "tenant"),
+        ] {
+            let list = catalog[list].as_array_mut().unwrap();
+            for mut entry in list.clone() {
+                entry[field] = OTHER.into();
+                list.push(entry);
+            }
+        }
+    });
+    brokers
+}
+
+fn start(flags: &[&str]) -> Brokers {
+    let mut brokers = prepare(flags);
+    brokers.cluster.node_mut(1).start().unwrap();
+    brokers.start_node(0);
+    brokers.cluster.node_mut(1).wait_ready().unwrap();
+    brokers
+}
+
+/// A stream of one tenant.
+struct Session {
+    stream: Stream,
+    tenant: &'static str,
+}
+
+impl Session {
+    async fn open(brokers: &Brokers, client: &Client, tenant: &'static str) -> Self {
+        let token = brokers.token_of(|it| {
+            it.tenant = tenant.into();
+            let actions = [
+                "stream.publish",
+                "stream.subscribe",
+                "cache.read",
+                "cache.write",
+            ];
+            it.perms = actions.map(|action| format!("{action}:*")).to_vec();
+        });
+        let stream = client.stream_of(tenant, &token).await.unwrap();
+        Self { stream, tenant }
+    }
+
+    fn frame(&self, name: &str, mut request: Value) -> Vec<u8> {
+        request["request_id"] = 1.into();
+        let mut frame = json_request(name, request);
+        // Both names have the same length.
+        let field = format!(r#""tenant_id":"{TENANT}""#);
+        let at = frame
+            .windows(field.len())
+            .rposition(|it| it == field.as_bytes())
+            .unwrap();
+        frame[at..at + field.len()].copy_from_slice(field.replace(TENANT, self.tenant).as_bytes());
+        frame
+    }
+
+    async fn send(&mut self, name: &str, request: Value) {
+        self.stream.send(self.frame(name, request)).await;
+    }
+
+    async fn ask(&mut self, name: &str, request: Value) -> Value {
+        self.send(name, request).await;
+        let body = within(PATIENCE, "an answer", self.stream.answers.undecoded()).await;
+        serde_json::from_slice(&body).unwrap()
+    }
+
+    async fn must(&mut self, name: &str, request: Value) -> Value {
+        let answer = self.ask(name, request).await;
+        assert!(answer.get("message").is_none(), "{answer}");
+        answer
+    }
+}
+
+fn text_of(bytes: usize) -> String {
+    BASE64_STANDARD.encode(vec![7; bytes])
+}
+
+fn publish(payload: &str) -> Value {
+    json!({"type": "publish", "payload": payload, "ack": "per_message"})
+}
+
+fn resident_mib(brokers: &Brokers, node: usize) -> u64 {
+    let pid = brokers.cluster.node(node).pid().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|it| it.strip_prefix("VmRSS:"))
+        .unwrap();
+    line.split_whitespace()
+        .next()
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        >> 10
+}
+
+/// Waits until the brokers have done what they can for a client that does not read.
+async fn until_still(brokers: &Brokers) {
+    let sent = || [0, 1].map(|node| brokers.metric(node, "felix_client_sent_bytes_total"));
+    let mut before = [-1.0; 2];
+    while std::mem::replace(&mut before, sent()) != before {
+        tokio::time::sleep(Duration::from_millis(700)).await;
+    }
+}
+
+/// 64 requests for 2 MiB each, whose answers are not read at first.
+async fn unread_answers_are_bounded(node: usize, name: &str, request: impl Fn(usize) -> Value) {
+    let brokers = start(&["--client-queued-bytes=16MiB"]);
+    let (value, leader) = (text_of(2 * MIB), Client::connect(&brokers, 0).await);
+    for tenant in [TENANT, OTHER] {
+        let mut writer = Session::open(&brokers, &leader, tenant).await;
+        let changes = json!([{"op": "put", "key": "k", "value": value}]);
+        writer
+            .must(
+                CACHE,
+                json!({"type": "cache_put", "key": "k", "value": value}),
+            )
+            .await;
+        writer.must(FIRST, publish(&value)).await;
+        writer
+            .must(
+                FIRST,
+                json!({"type": "commit", "entity_key": "", "event": "", "changes": changes}),
+            )
+            .await;
+    }
+    let before = [0, 1].map(|node| resident_mib(&brokers, node));
+    let (client, mut sessions) = (Client::connect(&brokers, node).await, Vec::new());
+    for _ in 0..8 {
+        sessions.push(Session::open(&brokers, &client, TENANT).await);
+    }
+    for (index, session) in sessions.iter_mut().enumerate() {
+        let frames = (0..8).flat_map(|n| session.frame(name, request(8 * index + n)));
+        let frames: Vec<u8> = frames.collect();
+        session.stream.send(frames).await;
+    }
+    until_still(&brokers).await;
+    for node in [0, 1] {
+        let grown = resident_mib(&brokers, node).saturating_sub(before[node]);
+        assert!(grown < 80, "broker {node} grew by {grown} MiB");
+    }
+    let other = Client::connect(&brokers, node).await;
+    let answer = Session::open(&brokers, &other, OTHER)
+        .await
+        .must(name, request(0))
+        .await;
+    assert!([&answer["value"], &answer["records"][0]["payload"]].contains(&&json!(value)));
+    // Once the client reads, every request is answered whole.
+    let mut readers = tokio::task::JoinSet::new();
+    for mut session in sessions {
+        readers.spawn(async move {
+            for _ in 0..8 {
+                let body = session.stream.answers.undecoded().await;
+                assert!(body.len() > 2 * MIB, "{body:?}");
+            }
+        });
+    }
+    tokio::time::timeout(PATIENCE, readers.join_all())
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_values_are_bounded() {
+    unread_answers_are_bounded(0, CACHE, |_| json!({"type": "cache_get", "key": "k"})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_forwarded_values_are_bounded_at_both_brokers() {
+    unread_answers_are_bounded(1, CACHE, |_| json!({"type": "cache_get", "key": "k"})).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_pages_state_and_polls_are_bounded() {
+    let request = |n| match n % 3 {
+        0 => json!({"type": "stream_read", "shard": 0, "from": 0, "max_bytes": 1}),
+        1 => json!({"type": "state_get", "entity_key": "", "key": "k"}),
+        _ => json!({"type": "group_poll", "shard": 0, "group": format!("g{n}"), "max_records": 1}),
+    };
+    unread_answers_are_bounded(0, FIRST, request).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unread_answer_that_exceeds_a_share_leaves_room_to_another_tenant() {
+    // Answers get 8 MiB. The client's window of 16 MiB takes the first, and leaves over 8 MiB of the second.
+    let brokers = start(&["--client-queued-bytes=16MiB"]);
+    let get = json!({"type": "cache_get", "key": "k"});
+    let put = |bytes| json!({"type": "cache_put", "key": "k", "value": text_of(bytes)});
+    let client = Client::connect(&brokers, 0).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    session.must(CACHE, put(10_000_000)).await;
+    let gets = session.frame(CACHE, get.clone()).repeat(2);
+    session.stream.send(gets).await;
+    let all_written = async {
+        while brokers.metric(0, "felix_client_sent_bytes_total") < 26e6 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within(PATIENCE, "both answers", all_written).await;
+    let other = Client::connect(&brokers, 0).await;
+    let mut other = Session::open(&brokers, &other, OTHER).await;
+    other.must(CACHE, put(100_000)).await;
+    assert!(other.must(CACHE, get).await["value"] == text_of(100_000));
+}
+
+#[tokio::test]
+async fn a_delete_answers_with_a_large_value_and_is_applied_once() {
+    let (brokers, value) = (start(&[]), text_of(100_000));
+    for node in [0, 1] {
+        let client = Client::connect(&brokers, node).await;
+        let mut session = Session::open(&brokers, &client, TENANT).await;
+        session
+            .must(
+                CACHE,
+                json!({"type": "cache_put", "key": "k", "value": value}),
+            )
+            .await;
+        for expected in [json!(value), Value::Null] {
+            let answer = session
+                .must(CACHE, json!({"type": "cache_delete", "key": "k"}))
+                .await;
+            assert!(answer["value"] == expected);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_watches_of_a_large_value_are_bounded() {
+    let brokers = start(&["--client-queued-bytes=16MiB"]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    session
+        .must(
+            CACHE,
+            json!({"type": "cache_put", "key": "k", "value": text_of(2 * MIB)}),
+        )
+        .await;
+    let before = resident_mib(&brokers, 0);
+    for _ in 0..40 {
+        session
+            .must(
+                CACHE,
+                json!({"type": "cache_watch", "key": "k", "retained": true}),
+            )
+            .await;
+    }
+    until_still(&brokers).await;
+    let grown = resident_mib(&brokers, 0).saturating_sub(before);
+    assert!(grown < 64, "the broker grew by {grown} MiB");
+    let mut readers = tokio::task::JoinSet::new();
+    for _ in 0..40 {
+        let mut events =
+            crate::support::client::Answers::new(client.conn.accept_uni().await.unwrap());
+        readers.spawn(async move {
+            events.next().await.expect("the hello");
+            assert!(events.undecoded().await.len() > 2 * MIB);
+        });
+    }
+    tokio::time::timeout(PATIENCE, readers.join_all())
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
+    let brokers = start(&[]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    for first in (0..60_000).step_by(1000) {
+        let put = |n| {
+            session.frame(
+                CACHE,
+                json!({"type": "cache_put", "key": format!("key-{n:06}"), "value": "eA=="}),
+            )
+        };
+        let puts: Vec<u8> = (first..first + 1000).flat_map(put).collect();
+        session.stream.send(puts).await;
+        for _ in 0..1000 {
+            session.stream.answers.answer().await;
+        }
+    }
+    let watch = |n| {
+        session.frame(
+            CACHE,
+            json!({"type": "cache_watch", "prefix": format!("key-{n:05}"), "retained": true}),
+        )
+    };
+    let watches: Vec<u8> = (0..60).flat_map(watch).collect();
+    let other = Client::connect(&brokers, 0).await;
+    let mut other = Session::open(&brokers, &other, OTHER).await;
+    let shards = json!({"type": "stream_shards"});
+    let started = Instant::now();
+    session.stream.send(watches).await;
+    let watching = tokio::spawn(async move {
+        for _ in 0..60 {
+            assert_eq!(session.stream.answers.json().await["retained_count"], 10);
+        }
+    });
+    // A count, since times depend on the host. With the scans in one turn, hardly any request passes them.
+    let mut served = 0;
+    while !watching.is_finished() {
+        other.must(FIRST, shards.clone()).await;
+        served += 1;
+    }
+    watching.await.unwrap();
+    assert!(served > 10, "{served} requests in {:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn a_tenant_leaves_group_slots_to_another() {
+    let brokers = start(&[]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    let describe = |n| json!({"type": "group_describe", "shard": 0, "group": format!("g{n}")});
+    for n in 0..3072 {
+        session.must(FIRST, describe(n)).await;
+    }
+    let refusal = session.ask(FIRST, describe(3072)).await;
+    assert_eq!(refusal["code"], "overloaded");
+    assert!(
+        refusal.to_string().contains("4096 active consumer groups"),
+        "{refusal}"
+    );
+    let other = Client::connect(&brokers, 0).await;
+    Session::open(&brokers, &other, OTHER)
+        .await
+        .must(FIRST, describe(0))
+        .await;
+}
+
+#[tokio::test]
+async fn a_tenant_leaves_subscriptions_to_another() {
+    let brokers = start(&["--max-subscriptions=8"]);
+    let (client, token) = (Client::connect(&brokers, 0).await, brokers.token());
+    let mut held = Vec::new();
+    for _ in 0..6 {
+        held.push(client.subscribe(&token, FIRST, StartAt::Latest).await);
+    }
+    let mut stream = client.stream(&token).await;
+    stream.send(subscribe_frame(FIRST, StartAt::Latest)).await;
+    let refusal = stream.answers.json().await;
+    assert!(
+        refusal.to_string().contains("max-subscriptions"),
+        "{refusal}"
+    );
+    let other = Client::connect(&brokers, 0).await;
+    Session::open(&brokers, &other, OTHER)
+        .await
+        .must(FIRST, json!({"type": "subscribe"}))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_leaves_places_on_a_link_to_another() {
+    let mut brokers = prepare(&["--peer-in-flight=8"]);
+    brokers.start_node(1);
+    let mut owner = ScriptedOwner::start(&brokers, 0);
+    let client = Client::connect(&brokers, 1).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    let mut unanswered = Vec::new();
+    for _ in 0..6 {
+        session.send(FIRST, publish("eA==")).await;
+        unanswered.push(owner.next().await);
+    }
+    let mut seventh = Session::open(&brokers, &client, TENANT).await;
+    let refusal = seventh.ask(FIRST, publish("eA==")).await;
+    assert!(refusal.to_string().contains("peer-in-flight"), "{refusal}");
+    let other = Client::connect(&brokers, 1).await;
+    let mut other = Session::open(&brokers, &other, OTHER).await;
+    other.send(FIRST, publish("eA==")).await;
+    owner.next().await.stored_at(0).await;
+    assert_eq!(other.stream.answers.json().await["type"], "publish_ok");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
+    // One record waits a second for its commit. Two would fit the queue, but not one tenant's share of it.
+    let brokers = start(&[
+        "--max-queued-bytes=1MiB",
+        "--commit-max-bytes=512KiB",
+        "--commits-in-flight=1",
+        "--commit-max-delay-us=1000000",
+    ]);
+    let payload = text_of(400_000);
+    for node in [0, 1] {
+        let (client, other) = (
+            Client::connect(&brokers, node).await,
+            Client::connect(&brokers, node).await,
+        );
+        let mut other = Session::open(&brokers, &other, OTHER).await;
+        let mut publishers = tokio::task::JoinSet::new();
+        for _ in 0..2 {
+            let (mut session, request) = (
+                Session::open(&brokers, &client, TENANT).await,
+                publish(&payload),
+            );
+            publishers.spawn(async move {
+                let is_refused = |answer: Value| answer.to_string().contains("max-queued-bytes");
+                while !is_refused(session.ask(FIRST, request.clone()).await) {}
+            });
+        }
+        let refused = within(SOON, "a refusal", publishers.join_next()).await;
+        refused.unwrap().unwrap();
+        other.must(FIRST, publish(&payload)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
+    // Each commit waits a second. One would take all six records, but only two may wait for the disk at once.
+    let brokers = start(&[
+        "--commit-max-bytes=4MiB",
+        "--peer-request-timeout-ms=9000",
+        "--commits-in-flight=1",
+        "--commit-max-delay-us=1000000",
+    ]);
+    let other = Client::connect(&brokers, 0).await;
+    let mut other = Session::open(&brokers, &other, OTHER).await;
+    let get = json!({"type": "cache_get", "key": "k"});
+    other.must(CACHE, get.clone()).await;
+    let reader = tokio::spawn(async move {
+        loop {
+            other.must(CACHE, get.clone()).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    let request = publish(&text_of(600_000));
+    for node in [0, 1] {
+        let began = Instant::now();
+        let client = Client::connect(&brokers, node).await;
+        let mut publishers = tokio::task::JoinSet::new();
+        for _ in 0..6 {
+            let (mut session, request) = (
+                Session::open(&brokers, &client, TENANT).await,
+                request.clone(),
+            );
+            publishers.spawn(async move { session.must(FIRST, request).await });
+        }
+        publishers.join_all().await;
+        assert!(
+            began.elapsed() >= Duration::from_secs(3),
+            "fewer than three commits"
+        );
+    }
+    assert!(!reader.is_finished());
+}

@@ -1,0 +1,220 @@
+//! Commit state and idempotent producers survive retention, through copy records that no reader sees.
+
+use std::time::{Duration, Instant};
+
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::Blob;
+use serde_json::{json, Value};
+use storage_uring::LogKind;
+
+use crate::support::brokers::Brokers;
+use crate::support::client::{json_request, Client, Stream};
+use crate::support::follower::ScriptedFollower;
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log, LATER};
+
+const KEPT: &str = "kept";
+const LOG: Log = Log::of(LogKind::Stream, KEPT);
+const COPIED: &str = "felix_stream_copied_bytes_total";
+
+/// Three brokers that keep records for a second; none is started.
+fn prepare() -> Brokers {
+    Brokers::prepare_with(3, |spec| {
+        spec.extra_args.push("--retention-age-s=1".into());
+        spec.streams.push(replicated(KEPT, 3, "quorum"));
+    })
+}
+
+async fn start(brokers: &mut Brokers, nodes: usize) -> (Client, Stream) {
+    (0..nodes).for_each(|node| brokers.start_node(node));
+    wait_open(brokers, 0, LOG).await;
+    client(brokers, 0).await
+}
+
+async fn ask(stream: &mut Stream, mut request: Value) -> Value {
+    request["request_id"] = 1.into();
+    stream.send(json_request(KEPT, request)).await;
+    stream.answers.json().await
+}
+
+/// The first answer that `is_wanted`. A refusal may end a stream, so each request has its own.
+async fn ask_until(
+    brokers: &Brokers,
+    node: usize,
+    request: Value,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Value {
+    let (client, deadline) = (Client::connect(brokers, node).await, Instant::now() + LATER);
+    loop {
+        let answer = ask(&mut client.stream(&brokers.token()).await, request.clone()).await;
+        if is_wanted(&answer) {
+            return answer;
+        }
+        assert!(Instant::now() < deadline, "{request}: {answer}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn read(from: u64) -> Value {
+    json!({"type": "stream_read", "shard": 0, "from": from})
+}
+
+async fn wait_trimmed(brokers: &Brokers, node: usize, offset: u64) {
+    ask_until(brokers, node, read(offset), |it| it["reason"] == "too_old").await;
+}
+
+async fn get(brokers: &Brokers, node: usize, key: &str) -> (Value, Value) {
+    let request = json!({"type": "state_get", "entity_key": "", "key": key});
+    let found = ask_until(brokers, node, request, |it| it["type"] == "state_value").await;
+    (found["value"].clone(), found["version"].clone())
+}
+
+fn blob(text: &str) -> Value {
+    json!(Blob(text.to_owned().into()))
+}
+
+fn commit(key: &str, value: Option<&str>) -> Value {
+    let change = match value {
+        Some(value) => json!({"op": "put", "key": key, "value": blob(value)}),
+        None => json!({"op": "delete", "key": key}),
+    };
+    json!({"type": "commit", "entity_key": "", "event": blob("event"), "changes": [change]})
+}
+
+/// Node 1 takes over, and knows only what its log holds.
+async fn fail_over(brokers: &mut Brokers) {
+    wait_level(brokers, 0, LOG, 0).await;
+    brokers.kill(0);
+    assign(brokers, "stream", KEPT, 5, &[1, 0, 2]);
+    wait_open(brokers, 1, LOG).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_and_versions_outlive_their_commits_and_readers_see_only_events() {
+    let mut brokers = prepare();
+    let (reader, mut s) = start(&mut brokers, 3).await;
+    let mut events = reader
+        .subscribe(&brokers.token(), KEPT, StartAt::Earliest)
+        .await;
+    for (key, value) in [
+        ("gone", Some("1")),
+        ("balance", Some("100")),
+        ("gone", None),
+    ] {
+        assert_eq!(ask(&mut s, commit(key, value)).await["type"], "commit_ok");
+    }
+    wait_trimmed(&brokers, 0, 2).await;
+    assert_eq!(get(&brokers, 0, "balance").await, (blob("100"), json!(1)));
+    let page = ask(&mut s, read(3)).await;
+    assert_eq!(
+        (&page["records"], &page["next_offset"]),
+        (&json!([]), &json!(4))
+    );
+    let mut group = GroupClient::connect(&brokers, 0, KEPT).await;
+    assert_eq!(group.poll(10, 0).await, []);
+
+    // The writer knows nothing of the copy at offset 3.
+    let mut next = commit("other", Some("2"));
+    next["expected_offset"] = 3.into();
+    assert_eq!(ask(&mut s, next.clone()).await["offset"], 4);
+    assert_eq!(ask(&mut s, next).await["type"], "publish_refused");
+    let offsets = events.take(4).await.into_iter().map(|(offset, _)| offset);
+    assert_eq!(offsets.collect::<Vec<_>>(), [0, 1, 2, 4]);
+
+    wait_trimmed(&brokers, 0, 4).await;
+    fail_over(&mut brokers).await;
+    assert_eq!(get(&brokers, 1, "balance").await, (blob("100"), json!(1)));
+    assert_eq!(get(&brokers, 1, "other").await, (blob("2"), json!(4)));
+    assert_eq!(get(&brokers, 1, "gone").await, (Value::Null, Value::Null));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_producer_outlives_its_batches_and_their_leader() {
+    let batch = |sequence: u64| json!({"type": "publish_idempotent", "producer_id": 7, "sequence": sequence, "payloads": [blob("a")]});
+    let mut brokers = prepare();
+    let (_client, mut s) = start(&mut brokers, 3).await;
+    for sequence in 0..2 {
+        assert_eq!(ask(&mut s, batch(sequence)).await["type"], "publish_ok");
+    }
+    wait_trimmed(&brokers, 0, 1).await;
+    fail_over(&mut brokers).await;
+    let (_client, mut s) = client(&brokers, 1).await;
+    // The new batch first: with a catalog file it gives the new leader a commit offset.
+    assert_eq!(ask(&mut s, batch(2)).await["type"], "publish_ok");
+    assert_eq!(ask(&mut s, batch(0)).await["offset"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events() {
+    const MIB: usize = 1 << 20;
+    let mut brokers = Brokers::start_with(1, |spec| {
+        spec.streams.push(ShardedSpec {
+            retention_bytes: Some(2 * MIB as u64),
+            ..ShardedSpec::new(KEPT, 1)
+        });
+    });
+    let (_client, mut s) = client(&brokers, 0).await;
+    // More than a segment, so that the oldest one holds nothing but copies.
+    let value = "v".repeat(MIB);
+    // Copies may take offsets between the commits.
+    let mut versions = Vec::new();
+    for key in 0..16 {
+        if key == 15 {
+            wait_trimmed(&brokers, 0, 0).await;
+        }
+        let committed = ask(&mut s, commit(&key.to_string(), Some(&value))).await;
+        versions.push(committed["offset"].as_u64().expect("an offset"));
+    }
+    assert!(versions[15] > 15, "{versions:?}");
+    let mut first_event = versions[15];
+    for _ in 0..2 {
+        let mut offsets = Vec::new();
+        for _ in 0..28 {
+            offsets.push(s.must_publish(KEPT, vec![0; MIB]).await);
+        }
+        wait_trimmed(&brokers, 0, first_event).await;
+        let kept = ask(&mut s, read(offsets[26])).await;
+        assert_eq!(kept["records"][0]["offset"], offsets[26]);
+        first_event = offsets[27];
+    }
+    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 3.0, LATER);
+    assert!(brokers.metric(0, COPIED) < (72 * MIB) as f64);
+
+    brokers.kill(0);
+    brokers.start_node(0);
+    for key in [0, 15] {
+        let (found, version) = get(&brokers, 0, &key.to_string()).await;
+        assert_eq!(version, versions[key], "the version of key {key}");
+        assert!(found == blob(&value), "the value of key {key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_follower_holds_retention_back_until_it_is_gone() {
+    let mut brokers = prepare();
+    let (_client, mut s) = start(&mut brokers, 2).await;
+    assert_eq!(ask(&mut s, commit("key", Some("1"))).await["offset"], 0);
+    let old = ScriptedFollower::start(&brokers, 2);
+    let is_refused = |it: &Value| it.to_string().contains("upgrade every broker");
+    ask_until(&brokers, 0, commit("probe", None), is_refused).await;
+    let event = s.must_publish(KEPT, "event").await;
+    let deadline = Instant::now() + LATER;
+    let mut is_held = false;
+    while !is_held {
+        assert!(Instant::now() < deadline, "{}", brokers.log(0));
+        brokers.wait_fresh_status(0).await;
+        is_held = brokers
+            .log(0)
+            .contains("retention is held back: a follower");
+        let page = ask(&mut s, read(event)).await;
+        assert_eq!(page["records"][0]["offset"], event, "{page}");
+    }
+    brokers.wait_metric_for(0, "felix_retention_held_shards", 1.0, LATER);
+
+    old.close_connections();
+    drop(old);
+    assign(&brokers, "stream", KEPT, 5, &[0, 1]);
+    wait_trimmed(&brokers, 0, event).await;
+    assert_eq!(get(&brokers, 0, "key").await, (blob("1"), json!(0)));
+}
