@@ -27,9 +27,10 @@ use crate::replicate::{run_replicate, ReplicateArgs};
 use crate::run_args::failed;
 use crate::subscribe::{run_fanout, run_subscribe, run_subscribe_on, SubscribeArgs};
 use crate::sweep::{run_sweep, SweepArgs};
+use crate::tenants::{run_tenants, TenantsArgs};
 use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
 
-/// Load tool of felix-uring: publishes, measures, and checks every record it was told is written.
+/// Load tool of felix-uring: publishes, measures, and verifies every acknowledged record.
 ///
 /// Without a command it runs `forward`; without any argument, one short round of it at an MTU of 1500.
 #[derive(Debug, Parser)]
@@ -74,15 +75,17 @@ enum Command {
     Sweep(SweepArgs),
     /// Small forwarded publishes beside large ones on the same link
     Beside(BesideArgs),
-    /// Kill the owner under load: how long until its waiters are answered
+    /// Kill the owner under load: how long until pending forwards are answered
     Lose(LoseArgs),
     /// Kill brokers of a cluster on etcd: the pause that clients see
     Failover(FailoverArgs),
+    /// Overload a broker from one tenant, and measure the effect on another
+    Tenants(TenantsArgs),
     /// Let a follower fall behind, and measure how it catches up
     Replicate(ReplicateArgs),
-    /// Leave replicated shards alone, and measure what they cost
+    /// Measure the CPU and traffic of idle replicated shards
     Idle(IdleArgs),
-    /// Ask a cache, check every answer, report
+    /// Load a cache, check every answer, report
     #[command(
         mut_arg("stream", |arg| arg.long("cache").default_value("primary").help("Cache of the running cluster")),
         mut_arg("addr", |arg| arg.conflicts_with_all(["reopen", "compaction", "beside_publishes", "watchers"]))
@@ -131,12 +134,12 @@ enum Command {
 
 /// Runs the program with these arguments, the first being its own name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    // A broker of a cluster of our own is this very program.
+    // The brokers that this tool starts are this same program, with `broker` as first argument.
     if args.get(1).is_some_and(|arg| arg == "broker") {
         let serve = ["felix-uring", "serve"].map(OsString::from);
         return felix_uring::cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
-    // So is `felix-uring cluster`, with which `failover` moves shards.
+    // Likewise, `broker-cluster` runs `felix-uring cluster`, with which `failover` moves shards.
     if args.get(1).is_some_and(|arg| arg == "broker-cluster") {
         let cluster = ["felix-uring", "cluster"].map(OsString::from);
         return felix_uring::cli::run(cluster.into_iter().chain(args.into_iter().skip(2)));
@@ -232,6 +235,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::Generate(args) => args.run(Cli::command()),
         Command::Beside(args) => run_beside(args, out),
         Command::Failover(args) => run_failover(args, out),
+        Command::Tenants(args) => run_tenants(args, out),
         Command::Lose(args) => run_lose(args, out),
         Command::Replicate(args) => run_replicate(args, out),
         Command::Idle(args) => run_idle(args, out),

@@ -23,24 +23,24 @@ pub struct CompareArgs {
     pub a: PathBuf,
     /// The later report
     pub b: PathBuf,
-    /// Show equal fields, lists and the place of the run too
+    /// Also show equal fields, lists and the host
     #[arg(long)]
     pub all: bool,
 }
 
-/// One field of both.
+/// One field, with its value in each report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Field {
     /// Its path, with dots.
     pub path: String,
-    /// In the first; none when it is not there.
+    /// The value in the first report, if it has the field.
     pub a: Option<Value>,
-    /// In the second.
+    /// The value in the second report, if it has the field.
     pub b: Option<Value>,
 }
 
 impl Field {
-    /// The second by the first, of two numbers.
+    /// `b / a`, if both are numbers.
     pub fn ratio(&self) -> Option<f64> {
         let (a, b) = (self.a.as_ref()?.as_f64()?, self.b.as_ref()?.as_f64()?);
         (a != 0.0).then(|| b / a)
@@ -57,7 +57,7 @@ impl Field {
     }
 }
 
-/// Every leaf of both, those of the first in its order.
+/// Every leaf field of either report, in the order of the first.
 pub fn fields(a: &Value, b: &Value) -> Vec<Field> {
     let (mut left, mut right) = (Vec::new(), Vec::new());
     leaves("", a, &mut left);
@@ -115,7 +115,7 @@ fn read(path: &Path) -> Result<Value, CommandError> {
     }
 }
 
-/// Shown only when asked for.
+/// Whether a field is shown only with `--all`.
 fn is_detail(path: &str) -> bool {
     [
         "series.",
@@ -210,7 +210,7 @@ fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result
     writeln!(out)
 }
 
-/// `compare`.
+/// Runs the command.
 pub fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let (a, b) = (read(&args.a)?, read(&args.b)?);
     for (what, key) in [("forms", "schema"), ("workloads", "workload")] {

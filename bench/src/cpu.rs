@@ -14,16 +14,16 @@ pub fn thread_cpu_seconds() -> f64 {
     seconds(usage.ru_utime) + seconds(usage.ru_stime)
 }
 
-/// What a thread asks of the scheduler when it has to share its CPU.
+/// A thread's scheduling policy, for when it has to share its CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CpuShare {
-    /// Like everybody else.
+    /// The default policy.
     #[default]
     Usual,
-    /// Runs only while nothing else wants to: what is measured beside it must not wait for it.
+    /// Idle priority, so that the thread never delays the work that is being measured.
     GivesWay,
-    /// Runs in slices so short that it is let in as soon as it wakes: its answers must not wait for a tick of the
-    /// scheduler. It gets no more of the CPU than others.
+    /// Very short time slices, so that the thread runs as soon as it wakes instead of at the next scheduler tick. Its
+    /// share of the CPU stays the same.
     ComesSoon,
 }
 
@@ -38,7 +38,7 @@ impl CpuShare {
     }
 }
 
-/// The shortest slice Linux takes. Kernels before 6.12 take none and ignore it.
+/// The shortest time slice that Linux accepts. Kernels before 6.12 ignore the setting.
 const SHORTEST_SLICE_NS: u64 = 100_000;
 
 fn run_in_short_slices() -> std::io::Result<()> {
@@ -63,7 +63,7 @@ fn give_way() -> std::io::Result<()> {
     }
 }
 
-/// CPU seconds another process has used, by the scheduler's own account; `None` when it has gone.
+/// The CPU seconds of another process, from the scheduler's statistics; `None` if it has exited.
 pub fn process_cpu_seconds_of(pid: u32) -> Option<f64> {
     let tasks = process(pid)?.tasks().ok()?.flatten();
     let ns: u64 = tasks
@@ -81,14 +81,14 @@ pub fn resident_bytes_of(pid: u32) -> Option<u64> {
     Some(process(pid)?.status().ok()?.vmrss? * 1024)
 }
 
-/// Where the processes of a run go.
+/// The CPUs on which the processes of a run are placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuPlan {
     /// By broker, the CPUs of its cores. Broker 0 is the one that forwards.
     pub brokers: Vec<Vec<usize>>,
-    /// The load generator's.
+    /// The load generator's CPU.
     pub client: usize,
-    /// How many different CPUs that makes.
+    /// The number of distinct CPUs in the plan.
     pub distinct: usize,
 }
 
@@ -121,7 +121,7 @@ pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> Cpu
     let (client, first): (usize, Vec<usize>) = if needed <= count {
         (take(), (0..cores_per_broker).map(|_| take()).collect())
     } else {
-        // From the far end, so as not to meet the owners as long as possible.
+        // Take the forwarding broker's CPUs from the end of the list, to overlap the owners' as little as possible.
         let first = (0..cores_per_broker)
             .map(|i| cpus[count - 1 - i % count])
             .collect();

@@ -26,7 +26,7 @@ pub const ALIGN_BYTES: usize = 4096;
 /// Bytes written at once while a file is made.
 const FILL_BYTES: usize = 4 << 20;
 
-/// Memory the device can read from directly.
+/// A buffer that is aligned for O_DIRECT.
 pub struct AlignedBuffer {
     start: NonNull<u8>,
     len: usize,
@@ -57,7 +57,7 @@ impl AlignedBuffer {
         self.len
     }
 
-    /// Never; for the sake of form.
+    /// Whether its length is zero.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -101,7 +101,7 @@ pub fn create_written_file(path: &Path, bytes: u64) -> io::Result<File> {
 
 /// A write that finished.
 pub struct WriteDone {
-    /// What the caller named it.
+    /// The tag that the write was started with.
     pub tag: u64,
     /// The buffer, to be filled again.
     pub buffer: AlignedBuffer,
@@ -117,7 +117,7 @@ struct InKernel {
 
 /// Durable writes to one file.
 pub struct WriteRing {
-    // Dropped first, by `drop`, only once nothing is in the kernel.
+    // `drop` waits for all writes in flight before the ring and the buffers are freed.
     ring: IoUring,
     file: File,
     slots: Vec<Option<InKernel>>,
@@ -157,12 +157,12 @@ impl WriteRing {
         self.in_kernel < self.slots.len()
     }
 
-    /// Writes in the kernel.
+    /// The number of writes in flight.
     pub fn in_kernel(&self) -> usize {
         self.in_kernel
     }
 
-    /// Hands the first `len` bytes of a buffer to the kernel. Call only with room.
+    /// Submits a write of a buffer's first `len` bytes. Requires [`Self::has_room`].
     pub fn start(
         &mut self,
         tag: u64,
@@ -215,7 +215,7 @@ impl WriteRing {
         !unsafe { self.ring.completion_shared() }.is_empty()
     }
 
-    /// Everything that finished.
+    /// Calls `each` for every completed write.
     pub fn reap(&mut self, mut each: impl FnMut(WriteDone)) {
         for entry in self.ring.completion() {
             let slot = usize::try_from(entry.user_data()).unwrap_or(usize::MAX);
@@ -254,7 +254,7 @@ impl Drop for WriteRing {
     }
 }
 
-/// What a disk measurement came to.
+/// The result of a disk measurement.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct DiskRate {
     /// Durable writes a second.
@@ -265,7 +265,7 @@ pub struct DiskRate {
     pub mean_us: f64,
     /// Median time of one write, with `depth` at once.
     pub median_us: f64,
-    /// CPU seconds of the writing thread on a GB.
+    /// CPU seconds of the writing thread per GB.
     pub cpu_s_per_gb: f64,
 }
 

@@ -1,4 +1,4 @@
-//! `idle`: what brokers do when nobody asks for anything: their CPU and their bytes on the wire.
+//! `idle`: the CPU time and network traffic of brokers without clients.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -18,13 +18,13 @@ use crate::units::parse_duration;
 
 /// How long all shards may take to open.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Left alone before measuring: openings, first probes and first reports are over by then.
+/// The wait before measuring, in which leaders finish opening their shards and send their first reports.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// Leave replicated shards alone, and measure what they cost
+/// Measure the CPU and traffic of idle replicated shards
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
-    # 1,000 shards on three brokers, each with three holders\n  \
+    # 1,000 shards on three brokers, each with three replicas\n  \
     felix-bench idle\n\n  \
     # As many without followers\n  \
     felix-bench idle --replicas 1")]
@@ -35,10 +35,10 @@ pub struct IdleArgs {
     /// Brokers
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
     pub brokers: u8,
-    /// Holders of each shard
+    /// Replicas of each shard
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
     pub replicas: u16,
-    /// How long they are left alone
+    /// Length of the measurement
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
     /// Where data and report go.
@@ -46,41 +46,41 @@ pub struct IdleArgs {
     pub output: OutputArgs,
 }
 
-/// What one broker did.
+/// The resource usage of one broker.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct BrokerIdle {
     /// Its name.
     pub node: String,
-    /// CPU seconds of all its threads over the time it was left alone.
+    /// CPU seconds of all its threads during the measurement.
     pub cpu_s: f64,
-    /// The same in hundredths of one CPU.
+    /// That time in percent of one CPU.
     pub cpu_percent: f64,
-    /// Datagram bytes sent, and how many datagrams.
+    /// Datagram bytes sent.
     pub sent_bytes: u64,
     /// Datagrams sent.
     pub sent_datagrams: u64,
-    /// Shards it leads that other brokers hold as well.
+    /// Replicated shards that it leads.
     pub shards_led: u64,
     /// Resident bytes at the end.
     pub resident_bytes: u64,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct IdleReport {
-    /// Form of the report.
+    /// The name and version of the report's format.
     pub schema: String,
-    /// Shards, and holders of each.
+    /// Shards of the stream.
     pub shards: u32,
-    /// Holders of each shard.
+    /// Replicas of each shard.
     pub replicas: u16,
     /// From the start of the cluster until every replicated shard took writes.
     pub open_s: f64,
-    /// How long they were left alone.
+    /// Length of the measurement.
     pub quiet_s: f64,
-    /// By broker.
+    /// The resource usage of each broker.
     pub brokers: Vec<BrokerIdle>,
-    /// Where it was measured.
+    /// The host on which the run was measured.
     pub host: Host,
 }
 
@@ -94,7 +94,7 @@ pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandErr
     let dir = args.output.work_dir(1)?;
     let report = measure(args, &dir).map_err(failed)?;
     let mut text = format!(
-        "shards        {} with {} holders each, all open after {:.1} s, left alone for {:.1} s\n",
+        "shards        {} with {} replicas each, all open after {:.1} s, idle for {:.1} s\n",
         report.shards, report.replicas, report.open_s, report.quiet_s
     );
     for broker in &report.brokers {

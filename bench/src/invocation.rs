@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
 
-/// A flag, whether it is given, and the flags that then have no effect.
+/// Each entry is a flag, whether it is present or absent, and the flags that have no effect in that case.
 const IGNORED: [(&str, bool, &str); 10] = [
     (
         "addr",

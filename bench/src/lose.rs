@@ -1,5 +1,5 @@
-//! `lose`: the owner of a shard is killed while forwards are in flight to it: how long until the broker that
-//! forwards declares the connection lost, and how long from then until everything that waited is answered.
+//! `lose`: kills a shard's owner while forwards are in flight. Measures how long the ingress takes to detect the lost
+//! connection, and then to answer all pending requests.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const INGRESS: usize = 0;
 const OWNER: usize = 1;
 /// The load runs this long before the kill.
 const LEAD: Duration = Duration::from_secs(1);
-/// How often the broker is asked whether it has noticed.
+/// How often the ingress's metrics are polled for the loss.
 const STEP: Duration = Duration::from_millis(2);
 /// Longer than any idle timeout worth measuring.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub struct LoseArgs {
     /// Client connections
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub connections: u16,
-    /// Unanswered batches of each connection
+    /// Most batches in flight on each connection
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub in_flight: u16,
     /// Records of a batch
@@ -65,7 +65,7 @@ pub struct LoseArgs {
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// What the brokers are told beside.
+    /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
@@ -77,7 +77,7 @@ pub struct Loss {
     pub detected_ms: f64,
     /// From then until the last request that waited was answered, as the broker measured it.
     pub release_ms: f64,
-    /// Requests that waited.
+    /// Requests that were pending.
     pub released: u64,
     /// From the owner being ready again until records were acknowledged again.
     pub back_ms: f64,
@@ -86,21 +86,21 @@ pub struct Loss {
 /// The report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoseReport {
-    /// The form.
+    /// The name and version of the report's format.
     pub schema: String,
     /// Every kill.
     pub losses: Vec<Loss>,
-    /// Over the kills.
+    /// The time to answer pending requests, over all kills.
     pub release_ms: Spread,
-    /// Over the kills.
+    /// The time to detect the loss, over all kills.
     pub detected_ms: Spread,
     /// Batches of unknown outcome, as the clients were told.
     pub unknown: u64,
-    /// Records found in the log, and whether they are what was acknowledged.
+    /// Records read back.
     pub checked: u64,
-    /// See `checked`.
+    /// Whether the records read back match the acknowledgements.
     pub clean: bool,
-    /// The first faults, in words.
+    /// Descriptions of the first verification failures.
     pub findings: Vec<String>,
 }
 
@@ -131,7 +131,7 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
             in_flight: usize::from(args.in_flight),
             batch: args.batch,
             payload_bytes: args.payload_bytes as usize,
-            // Ended when the round is over.
+            // Only an upper bound: the round ends the load.
             duration: 4 * PATIENCE,
             first_writer: next_writer,
             ..destination.load_spec(run, &plan)
@@ -156,7 +156,7 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
     })
 }
 
-/// Loads, kills the owner, starts it again, and says how the broker that forwards took it.
+/// Kills and restarts the owner under load, and measures how the ingress reacts.
 fn lose_once(
     spec: LoadSpec,
     after: Duration,
@@ -206,7 +206,7 @@ fn watch(
     let ready = Instant::now();
     acked(progress.records(), "records taken again")?;
     let back = ready.elapsed();
-    // The counts of one loss need not have been in the text that first told of it.
+    // Read the metrics again: the scrape that first showed the loss may lack its other counters.
     let text = cluster.node(INGRESS).metrics()?;
     let now = [LOSSES, RELEASE, RELEASED].map(|name| metric(&text, name));
     std::thread::sleep(after);
@@ -233,7 +233,7 @@ fn print(report: &LoseReport, out: &mut dyn Write) -> std::io::Result<()> {
     for loss in &report.losses {
         writeln!(
             out,
-            "lost      after {:.0} ms   {} requests released in {:.3} ms   taken again {:.0} ms after the owner was ready",
+            "lost      after {:.0} ms   {} requests released in {:.3} ms   publishes resumed {:.0} ms after the owner was ready",
             loss.detected_ms, loss.released, loss.release_ms, loss.back_ms
         )?;
     }

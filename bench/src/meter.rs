@@ -1,12 +1,12 @@
-//! What is measured of a run: latencies, rates, and how both went over time.
+//! The measurements of a run: latencies, rates, and a time series of both.
 //!
-//! Invariants: what was due in the warm-up is in no latency, what was answered in it in no rate; the
-//! same numbers feed the text, the JSON and the plot.
+//! Invariants: latencies exclude batches that were due in the warm-up, and rates exclude batches that were answered in
+//! it. The text, the JSON and the plot use the same numbers.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Longest latency told apart, an hour; longer ones count as this.
+/// Latencies are capped at an hour.
 const LONGEST_NS: u64 = 3_600_000_000_000;
 /// Width of a point of the time series.
 pub(crate) const POINT_NS: u64 = 250_000_000;
@@ -24,29 +24,29 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// None so far.
+    /// An empty histogram.
     pub fn new() -> Self {
-        // Three digits over an hour of nanoseconds are within what the histogram can be.
+        // These bounds and this precision are valid, so this cannot fail.
         let histogram = Histogram::new_with_bounds(1, LONGEST_NS, 3)
             .unwrap_or_else(|_| unreachable!("constant bounds that the histogram takes"));
         Self(histogram)
     }
 
-    /// Several together.
+    /// Merges several histograms.
     pub(crate) fn of_all<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
         let mut all = Self::new();
         parts.for_each(|part| all.absorb(part));
         all
     }
 
-    /// Adds one.
+    /// Records one latency.
     pub fn record(&mut self, latency_ns: u64) {
         self.0.saturating_record(latency_ns.max(1));
     }
 
-    /// Adds all of another.
+    /// Merges another histogram into this one.
     pub fn absorb(&mut self, other: &Latency) {
-        // Both have the same bounds.
+        // This cannot fail, since both histograms have the same bounds.
         let _ = self.0.add(&other.0);
     }
 
@@ -63,7 +63,7 @@ impl Latency {
         ns as f64 / 1e3
     }
 
-    /// How many there are.
+    /// The number of samples.
     pub fn count(&self) -> u64 {
         self.0.len()
     }
@@ -100,19 +100,19 @@ impl Latency {
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
-    /// Half are below.
+    /// The median.
     pub p50: f64,
-    /// 90 % are below.
+    /// The 90th percentile.
     pub p90: f64,
-    /// 99 % are below.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 99.9 % are below.
+    /// The 99.9th percentile.
     pub p999: f64,
-    /// 99.99 % are below.
+    /// The 99.99th percentile.
     pub p9999: f64,
     /// The longest.
     pub max: f64,
-    /// How many were measured.
+    /// The number of samples.
     pub count: u64,
 }
 
@@ -121,13 +121,13 @@ pub struct LatencySummary {
 pub struct SeriesPoint {
     /// Its start, in seconds from the start of the measured time.
     pub t_s: f64,
-    /// Records answered as written.
+    /// Records acknowledged.
     pub records: u64,
-    /// Latency of the batches answered in it.
+    /// Median latency of the batches answered in this interval.
     pub p50_us: f64,
-    /// The same.
+    /// Their 99th percentile.
     pub p99_us: f64,
-    /// The same.
+    /// Their highest latency.
     pub max_us: f64,
 }
 
@@ -148,7 +148,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// A run measured from one moment to another.
+    /// A meter that measures from `measure_from_ns` to `end_ns`.
     pub fn new(measure_from_ns: u64, end_ns: u64) -> Self {
         Self {
             measure_from_ns,
@@ -164,7 +164,7 @@ impl Meter {
         }
     }
 
-    /// A batch that was due at `due_ns` is answered as written.
+    /// Records the acknowledgement of a batch that was due at `due_ns`.
     pub fn on_acked(&mut self, now_ns: u64, due_ns: u64, records: u64, bytes: u64) {
         let latency_ns = now_ns.saturating_sub(due_ns);
         if due_ns >= self.measure_from_ns && due_ns < self.end_ns {
@@ -230,12 +230,12 @@ impl Meter {
         &self.latency
     }
 
-    /// Records answered as written in the measured time.
+    /// Records acknowledged in the measured time.
     pub fn records(&self) -> u64 {
         self.records
     }
 
-    /// Payload bytes of those.
+    /// Payload bytes acknowledged in the measured time.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -245,7 +245,7 @@ impl Meter {
         (self.end_ns - self.measure_from_ns) as f64 / 1e9
     }
 
-    /// How the run went over time; a stretch without answers has no points.
+    /// The time series. An interval without answers has no point.
     pub fn series(&self) -> Vec<SeriesPoint> {
         let mut series = self.series.clone();
         if self.point.count() > 0 {
@@ -255,10 +255,10 @@ impl Meter {
     }
 }
 
-/// The middle of some numbers, and their smallest and largest.
+/// The median, minimum and maximum of some numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Spread {
-    /// The middle one; between the two middle ones of an even number.
+    /// The median; for an even count, the mean of the middle two.
     pub median: f64,
     /// The smallest.
     pub min: f64,
@@ -267,7 +267,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of these numbers; all zero without any.
+    /// The spread of `numbers`; all zero if there are none.
     pub fn of(numbers: impl IntoIterator<Item = f64>) -> Self {
         let mut sorted: Vec<f64> = numbers.into_iter().collect();
         sorted.sort_by(f64::total_cmp);

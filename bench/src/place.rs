@@ -23,8 +23,8 @@ pub struct WorkDir {
 }
 
 impl WorkDir {
-    /// Under `chosen`, or else under the first usual place that can hold logs. Refuses a host that cannot
-    /// run brokers, with what is missing and the remedy.
+    /// Creates the directory under `chosen`, or else in the first default location that supports direct I/O. If the
+    /// host cannot run brokers, the error says what is missing and how to fix it.
     pub fn for_logs(
         chosen: Option<&Path>,
         cores: usize,
@@ -61,7 +61,7 @@ impl WorkDir {
         Err(CommandError::new(Exit::HostUnfit, why))
     }
 
-    /// For certificates, addresses and output: anywhere.
+    /// Creates a directory that needs no direct I/O, for certificates, addresses and output.
     pub fn anywhere() -> Result<Self> {
         let base = std::env::temp_dir();
         Self::make(&base).map_err(|error| anyhow::anyhow!(error))
@@ -83,7 +83,7 @@ impl WorkDir {
         &self.path
     }
 
-    /// Leaves the directory when the run is over.
+    /// Keeps the directory after the run.
     pub fn keep(&mut self) {
         self.keep = true;
     }
@@ -145,13 +145,13 @@ impl WorkDir {
 impl Drop for WorkDir {
     fn drop(&mut self) {
         if !self.keep {
-            // The next run tries again.
+            // If this fails, the next run removes the directory.
             let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// Beside the build, then the directory for temporary files, then here.
+/// The default locations, in order: the build directory, the temporary directory, the current directory.
 fn usual_places() -> Vec<PathBuf> {
     let beside = std::env::current_exe()
         .ok()
@@ -181,7 +181,7 @@ fn remove_leftovers(base: &Path) {
     }
 }
 
-/// A number nobody can guess, for runs and directories.
+/// A random number, for run ids and directory names.
 pub fn random_u64() -> u64 {
     rand::random()
 }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_goes_with_its_run_and_leftovers_with_the_next() {
+    fn a_run_removes_its_directory_and_those_of_dead_runs() {
         let base = tempfile::tempdir().unwrap();
         let left = base.path().join(format!("{PREFIX}4294967295-00000000"));
         let other = base.path().join("somebody-elses");

@@ -22,12 +22,12 @@ use crate::{peers, sweep};
 pub struct PlotArgs {
     /// The report of `forward`, `peers` or `sweep`
     pub run: PathBuf,
-    /// The drawing [default: the report's name with .svg]
+    /// The output file [default: the report's name with .svg]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 }
 
-/// `plot`.
+/// Runs the command.
 pub fn run_plot(args: &PlotArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     run_overlay(args, &[], out)
 }
@@ -85,7 +85,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CommandError> {
         .map_err(|e| CommandError::usage(format!("{name} is not a report of forward: {e}")))
 }
 
-/// The drawing.
+/// Draws a report as SVG.
 pub fn draw(report: &RunReport) -> String {
     // Drawing into a string does not fail.
     draw_runs(&[("run".into(), report.clone())]).unwrap_or_default()

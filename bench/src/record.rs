@@ -1,8 +1,7 @@
 //! One record of a run: who wrote it, where it stands in its writer's sequence, and a checksum.
 //!
-//! Every record of every run differs from every other, so a reader can tell a lost record from a
-//! repeated, moved or damaged one. Invariant: the checksum covers every other byte of the payload,
-//! its length included by way of them all.
+//! Every record of every run differs from every other, so a reader can tell a lost record from a repeated, moved or
+//! damaged one. Invariant: the checksum covers every other byte of the payload, and so its length too.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -10,20 +9,20 @@ use bytes::{Buf, BufMut, BytesMut};
 pub const RECORD_HEADER_BYTES: usize = 28;
 const CRC_AT: usize = 24;
 
-/// What makes a record the only one of its kind.
+/// The unique identity of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RecordId {
-    /// Random, one a run.
+    /// The run's random id.
     pub run: u64,
     /// One stream of one connection; a new connection is a new writer.
     pub writer: u32,
-    /// The shard the writer meant.
+    /// The shard that the record was published to.
     pub shard: u32,
     /// Counts from 0 for each writer and shard.
     pub sequence: u64,
 }
 
-/// A payload that is not a record, or not any more.
+/// Why a payload is not a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
     /// Shorter than the smallest record.

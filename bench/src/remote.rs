@@ -1,4 +1,4 @@
-//! A cluster that runs already: the flags that name it, and what it says about itself.
+//! A cluster that is already running: the flags that address it, and discovery of its layout and settings.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -56,7 +56,7 @@ pub struct RemoteArgs {
 pub struct Layout {
     /// The client address that each node advertises.
     pub brokers: BTreeMap<String, Option<SocketAddr>>,
-    /// By shard.
+    /// The node id of each shard's owner.
     pub owners: Vec<Option<String>>,
 }
 
@@ -179,7 +179,7 @@ impl Remote {
         })
     }
 
-    /// Each owner with its shards, or each given address with all.
+    /// With `direct`, each owner with its own shards; otherwise each given address with all shards.
     pub fn targets(&self, direct: bool) -> Result<Vec<Target>, LoadError> {
         if !direct {
             let shards = 0..self.layout.owners.len() as u32;
@@ -233,7 +233,7 @@ impl Remote {
                 "/shards/stream/{tenant}/{namespace}/{stream}/{}",
                 led.unwrap_or(0)
             );
-            // 202 until the shard's core has answered, which it does once a second.
+            // The admin port answers HTTP 202 until the shard's core has responded, which can take a second.
             let answer = (0..100)
                 .map_while(|_| {
                     std::thread::sleep(Duration::from_millis(100));

@@ -1,4 +1,4 @@
-//! `replicate`: how fast a follower that was away catches up, and what a publisher notices of it.
+//! `replicate`: how fast a restarted follower catches up, and how that affects publish latency.
 //!
 //! Three brokers hold replicas of one stream. One follower is stopped, records are published, and the follower is
 //! started again; meanwhile the same load may go on. At the end the replicas are compared byte for byte.
@@ -40,7 +40,7 @@ const PROBE: Duration = Duration::from_secs(1);
     # 1 GiB behind, 20,000 records a second go on\n  \
     felix-bench replicate --behind 1GiB --rate 20k")]
 pub struct ReplicateArgs {
-    /// Payload bytes the follower lacks when it comes back
+    /// Payload bytes by which the follower lags when it restarts
     #[arg(long, default_value = "256MiB", value_name = "BYTES", value_parser = parse_bytes)]
     pub behind: u64,
     /// Records a second published while it catches up; without it none are
@@ -63,28 +63,29 @@ pub struct ReplicateArgs {
     pub output: OutputArgs,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ReplicateReport {
-    /// Form of the report.
+    /// The name and version of the report's format.
     pub schema: String,
-    /// Payload bytes the follower lacked when it was started.
+    /// Payload bytes by which the follower lagged when it restarted.
     pub behind_bytes: u64,
     /// From the follower's readiness until it had caught up, up to a second too long.
     pub catch_up_s: f64,
-    /// 10^6 payload bytes a second that it took in; null when it was done too soon to tell.
+    /// The catch-up rate in 10^6 payload bytes a second; null if the catch-up was too short to measure.
     pub mb_per_s: Option<f64>,
     /// Raw durable writes of 1 MiB afterwards, in the same unit.
     pub disk_mb_per_s: f64,
     /// A bare QUIC hop between the same CPUs afterwards, likewise.
     pub link_mb_per_s: f64,
-    /// The rate by the slower of those two, over all rounds. The other fields are of the median round.
+    /// The catch-up rate divided by the lower of the disk and link rates, over all rounds. The other fields are of the
+    /// median round.
     pub ratio: Option<Spread>,
-    /// Latency of a batch without a catch-up, and beside it; null without `--rate`.
+    /// Latency of a batch without a catch-up, and during one; null without `--rate`.
     pub latency_us: Option<[LatencySummary; 2]>,
-    /// The copies at the end.
+    /// The comparison of the replicas at the end.
     pub copies: CopyCounts,
-    /// Where it was measured.
+    /// The host on which the run was measured.
     pub host: Host,
 }
 
@@ -250,8 +251,8 @@ fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     }
 }
 
-/// The time until the leader sees no lag, and the records a second at which the follower took in the
-/// `lacking` ones.
+/// The time until the leader sees no lag, and the records a second at which the follower received the `lacking`
+/// records.
 fn watch(
     leader: SocketAddr,
     away: SocketAddr,
@@ -273,7 +274,7 @@ fn watch(
         match (is_caught_up, caught_up_at) {
             (false, _) => caught_up_at = None,
             (true, None) => caught_up_at = Some(Instant::now()),
-            // Longer than the leader's status may be old.
+            // The leader's status can be a second old, so the lag must stay zero for longer.
             (true, Some(at)) if at.elapsed() > Duration::from_millis(1500) => {
                 let rate = match samples[..] {
                     [first, .., last] => {

@@ -1,4 +1,4 @@
-//! Flags that commands have in common, and what is done about them.
+//! Flags that several commands share.
 
 use std::path::PathBuf;
 
@@ -40,7 +40,7 @@ impl OutputArgs {
     }
 }
 
-/// What the brokers of a run are told beside.
+/// Extra flags for the brokers.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ServeArgs {
     /// More flags for every broker started, after "--"

@@ -12,14 +12,14 @@
 pub enum Pace {
     /// The next batch goes out when an answer came in.
     Closed,
-    /// So many batches a second, come what may.
+    /// Batches are due at a fixed rate, regardless of answers.
     Open {
         /// Batches a second.
         batches_per_s: f64,
     },
 }
 
-/// What the schedule of an open loop came to.
+/// How well an open loop kept its schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ScheduleReport {
     /// Batches that fell due in the measured time.
@@ -32,7 +32,7 @@ pub struct ScheduleReport {
     pub self_late_max_ns: u64,
 }
 
-/// A delay of the tool's own loop from here on is reported.
+/// A batch that the tool itself delays by this much counts as late.
 const SELF_LATE_FROM_NS: u64 = 1_000_000;
 
 /// The schedule of one run.
@@ -42,13 +42,13 @@ pub struct Schedule {
     measure_from_ns: u64,
     end_ns: u64,
     taken: u64,
-    /// Since when a batch could have been sent at once; `None` while everything allowed is outstanding.
+    /// Since when a batch could have been sent at once; `None` while the limit of batches in flight is reached.
     free_since_ns: Option<u64>,
     report: ScheduleReport,
 }
 
 impl Schedule {
-    /// Ends earlier than was said at the start.
+    /// Ends the run early, at `end_ns`.
     pub fn end_at(&mut self, end_ns: u64) {
         self.end_ns = self.end_ns.min(end_ns);
     }
@@ -74,8 +74,8 @@ impl Schedule {
         }
     }
 
-    /// Takes one batch to be sent now, if one is due: the moment its latency counts from. Call only
-    /// when a batch may go out.
+    /// Takes the next batch if it is due, and returns the time from which its latency counts. Call it only when another
+    /// batch may be in flight.
     pub fn take(&mut self, now_ns: u64) -> Option<u64> {
         if now_ns >= self.end_ns {
             return None;
@@ -84,7 +84,7 @@ impl Schedule {
         let due_ns = match self.due_at_ns(self.taken) {
             None => now_ns,
             Some(due_ns) if due_ns <= now_ns => {
-                // Held back until there was room: not the tool's doing.
+                // Time spent at the limit of batches in flight is not the tool's delay.
                 let late_ns = now_ns - due_ns.max(free_since_ns);
                 if late_ns >= SELF_LATE_FROM_NS {
                     self.report.self_late += 1;
@@ -120,7 +120,7 @@ impl Schedule {
         now_ns >= self.end_ns
     }
 
-    /// What became of the schedule, at the end of the run.
+    /// How well an open loop kept its schedule.
     pub fn report(&self) -> ScheduleReport {
         let due = self.due_before(self.end_ns);
         ScheduleReport {
@@ -148,7 +148,7 @@ mod tests {
     const MS: u64 = 1_000_000;
     const S: u64 = 1_000 * MS;
 
-    /// A server with one answer time and a frozen span, driven in steps of 0.1 ms.
+    /// A simulated server with a fixed service time and one stall, driven in steps of 0.1 ms.
     struct Server {
         answer_after_ns: u64,
         frozen: std::ops::Range<u64>,

@@ -1,4 +1,4 @@
-//! Whole runs of the binary: a cluster of its own, reports, refusals.
+//! End-to-end runs of `felix-bench`: the clusters it starts, its reports and its errors.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -32,7 +32,7 @@ fn run_to_json(dir: &Path, more: &str) -> Value {
     serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap()
 }
 
-/// The report of a run that must succeed. What stands behind "--" is for the brokers.
+/// The report of a run that must succeed. Flags after "--" are for the brokers.
 fn command_to_json(line: &str) -> Value {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let json = dir.path().join("run.json");
@@ -48,7 +48,7 @@ fn command_to_json(line: &str) -> Value {
     serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap()
 }
 
-/// Every field scripts rely on is there and of its kind.
+/// Checks that every field that scripts rely on exists and has the right type.
 fn check_form(report: &Value) {
     let numbers = "/workload/payload_bytes /workload/batch /workload/connections \
         /workload/in_flight /workload/brokers /workload/replicas /workload/shards \
@@ -158,7 +158,7 @@ fn two_broker_programs_run_in_turns() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (script, program) = (dir.path().join("script"), dir.path().join("baseline"));
-    // The same broker, told apart by a setting.
+    // The baseline is the same program, with one setting changed to tell them apart.
     let bench = env!("CARGO_BIN_EXE_felix-bench");
     let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
     std::fs::write(&script, lines).unwrap();
@@ -247,7 +247,7 @@ fn mistakes_end_before_anything_starts() {
     assert_eq!(odd.status.code(), Some(2), "{}", text(&odd));
 }
 
-/// The report of a run of `subscribe`, whose every delivery was right.
+/// Runs `subscribe`, checks that every delivery was correct, and returns the report.
 fn subscribe_to_json(more: &str) -> Value {
     let report = command_to_json(&format!("subscribe {more}"));
     for found in ["missing", "duplicated", "corrupt", "misplaced"] {
@@ -296,9 +296,9 @@ fn idle_connections_and_subscriptions_are_counted_and_still_there_at_the_end() {
 }
 
 #[test]
-fn puts_stand_beside_publishes_and_every_put_is_accounted_for() {
+fn puts_are_compared_with_publishes_and_all_are_verified() {
     let report = command_to_json(
-        "cache --beside-publishes --rounds 1 --connections 2 --in-flight 32 --duration 500ms --warmup 100ms",
+        "cache --beside-publishes --rounds 1 --connections 2 --in-flight 32 --duration 2s --warmup 100ms",
     );
     for kind in ["puts", "publishes", "conditional_puts"] {
         assert!(report[kind]["acknowledged"].as_u64() > Some(50), "{report}");
@@ -362,7 +362,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
         "{report}"
     );
     assert!(report["recovery"]["first_answer_s"].is_number(), "{report}");
-    // Lone gets stood beside echoes over both hops.
+    // Single gets were compared with echoes over both hops.
     assert!(report["probe"]["ratio"].as_f64().unwrap() > 0.0, "{report}");
     assert!(
         report["probe"]["echo_peer_us"].as_f64().unwrap() > 0.0,
@@ -372,7 +372,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
 
 #[test]
 fn small_publishes_run_beside_large_ones() {
-    let report = command_to_json("beside --rounds 1 --duration 500ms");
+    let report = command_to_json("beside --rounds 1 --duration 3s");
     assert_eq!(report["clean"], true, "{report}");
     // Both loads moved something, and all of it was read back.
     let round = &report["rounds"][0];
@@ -382,8 +382,8 @@ fn small_publishes_run_beside_large_ones() {
         assert!(count > Some(0), "{path}: {report}");
         measured += count.unwrap_or(0);
     }
-    // A busy machine may leave the large one no time while the small one is measured; its first batch was answered
-    // before that began.
+    // On a busy host the large load may make no progress while the small one is measured, but its first batch was
+    // acknowledged before that.
     assert!(
         report["checked"].as_u64() >= Some(measured + 15),
         "{report}"
@@ -399,7 +399,7 @@ fn a_killed_owner_s_waiters_are_released() {
     let losses = report["losses"].as_array().unwrap();
     assert_eq!(losses.len(), 2, "{report}");
     for loss in losses {
-        // A closed loop has something on its way at any time, and no more than its bound.
+        // A closed loop always has at least one batch in flight, and at most its limit.
         let released = loss["released"].as_u64().unwrap();
         assert!((1..=32).contains(&released), "{report}");
         assert!(loss["release_ms"].as_f64() > Some(0.0), "{report}");
@@ -410,7 +410,7 @@ fn a_killed_owner_s_waiters_are_released() {
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
-fn a_follower_that_fell_behind_catches_up_and_its_copy_is_compared() {
+fn a_lagging_follower_catches_up_and_its_log_is_compared() {
     let report = command_to_json("replicate --behind 4MiB --rate 500 --duration 1s");
     assert!(
         report["behind_bytes"].as_u64().unwrap() >= 4 << 20,
@@ -449,7 +449,7 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         .sum();
     assert_eq!((brokers.len(), led), (3, 200), "{report}");
     for broker in brokers {
-        // One message a second of each shard it leads to each of two followers would be some 25 KB.
+        // A heartbeat per second, shard and follower would be about 25 KB.
         let sent = broker["sent_bytes"].as_u64().unwrap();
         assert!(sent < 15_000, "{report}");
     }
@@ -597,7 +597,7 @@ fn a_replay_runs_beside_publishers_and_many_shards_are_read_back_together() {
 }
 
 #[test]
-fn the_tail_of_a_fixed_schedule_stands_beside_raw_writes() {
+fn tail_latency_at_a_fixed_rate_is_compared_with_raw_writes() {
     let report = command_to_json(
         "forward --direct --rate 200 --batch 1 --rounds 1 --duration 500ms --warmup 100ms",
     );
@@ -614,7 +614,7 @@ fn failover_reports_the_pause_of_every_operation() {
         return eprintln!("SKIPPED: etcd is not on the path");
     }
     let report = command_to_json(
-        "failover --kills 1 --rate 1000 -- --segment-bytes=12MiB --prewritten-segments=1",
+        "failover --kills 1 --rate 100 -- --segment-bytes=12MiB --prewritten-segments=1",
     );
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {

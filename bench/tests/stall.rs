@@ -62,8 +62,8 @@ fn owner_of(parent: u32) -> u32 {
     }
 }
 
-/// A thousand publishes a second cost CPU at a rate that neither an idle broker nor one that is zeroing
-/// its first segments keeps up for a second.
+/// Waits until the owner's CPU use shows that the load has begun. Neither idling nor zeroing the first segments uses as
+/// much CPU, for a whole second, as a thousand publishes a second.
 fn wait_for_load(owner: u32) {
     let give_up = Instant::now() + Duration::from_secs(60);
     let (mut last, mut busy) = (cpu_ticks(owner), 0);
@@ -91,7 +91,7 @@ fn a_frozen_second_is_not_hidden() {
     assert!(status.success(), "{report:#}");
     let result = &report["result"];
     let us = |name: &str| result["latency_us"][name].as_f64().unwrap();
-    // One in six fell due while nobody answered, late by 0 to 1 s.
+    // One batch in six was due during the stall, and is late by 0 to 1 s.
     assert!(us("p90") > 200_000.0, "{result:#}");
     assert!(us("p99") > 750_000.0, "{result:#}");
     assert!((950_000.0..3_000_000.0).contains(&us("max")), "{result:#}");

@@ -1,4 +1,4 @@
-//! Flags of `append`, and the shapes they stand for.
+//! Flags of `append`, and the workloads that they select.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use storage_uring::bench::{AppendBench, ReadBench, RecoveryBench};
 use super::cell::FileState;
 use crate::units::{parse_bytes, parse_duration};
 
-/// Shards of the table by size of the commits.
+/// The shard counts of the `--groups` table.
 const GROUP_SHARDS: [u32; 3] = [1, 64, 10_000];
-/// Sizes of that table.
+/// The commit sizes of the `--groups` table.
 const GROUP_BYTES: [u64; 3] = [4 << 10, 64 << 10, 1 << 20];
-/// Records of an append in the batched rows of the whole matrix.
+/// Records per append in the batched rows of `--matrix`.
 const MATRIX_BATCH: u32 = 64;
-/// Payload written for a reading back.
+/// Payload written before cold reads are measured.
 const COLD_BYTES: u64 = 512 << 20;
 
 /// Flags of `append`.
@@ -46,13 +46,13 @@ pub struct AppendArgs {
     /// Records of one append
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub batch: u32,
-    /// Records not durable yet at most
+    /// Most records that are appended but not yet durable
     #[arg(long, default_value_t = 4096, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub outstanding: u32,
     /// Commit groups in flight to the disk at once
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4))]
     pub commits_in_flight: u16,
-    /// Microseconds the core looks for outcomes before it sleeps; a broker's default
+    /// Microseconds that the core polls for completions before it sleeps; the default is a broker's
     #[arg(long, default_value_t = 50, value_name = "US", value_parser = clap::value_parser!(u64).range(0..=100_000))]
     pub spin_us: u64,
     /// Instead: the table by size of the commits, 4K, 64K and 1M, at 1, 64 and 10,000 shards
@@ -61,10 +61,10 @@ pub struct AppendArgs {
     /// Instead: appends with and without readers at the tail of every shard
     #[arg(long)]
     pub tail_reads: bool,
-    /// Instead: reads of what is not in memory, beside raw reads, and recovery
+    /// Instead: reads from disk, compared with raw reads, and recovery
     #[arg(long)]
     pub cold_reads: bool,
-    /// Instead: recovery of shards nobody writes to, and the memory they take
+    /// Instead: recovery time and memory of idle shards
     #[arg(long)]
     pub recovery: bool,
     /// All tables, and batches of 64 beside single records
@@ -73,13 +73,13 @@ pub struct AppendArgs {
     /// Zero segments while they are written to, instead of before
     #[arg(long)]
     pub zeroing: bool,
-    /// CPU of the core, and of the thread of the raw writes; the first one unless told
+    /// CPU of the core and of the raw writes; by default the first
     #[arg(long, value_name = "N")]
     pub cpu: Option<usize>,
     /// Length of each measurement
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// How often each is made
+    /// Repetitions of each measurement
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// Directory for the logs, on a file system with direct I/O
@@ -141,14 +141,14 @@ impl AppendArgs {
         shapes
     }
 
-    /// Rows of the table by size of the commits: enough is outstanding that each is full.
+    /// The workloads of `--groups`. Each keeps enough records in flight to fill every commit.
     pub(super) fn group_shapes(&self) -> Vec<AppendBench> {
         if !self.matrix && !self.groups {
             return Vec::new();
         }
         let mut shapes = Vec::new();
         for bytes in GROUP_BYTES {
-            // One record a commit of a single block; many a commit otherwise.
+            // A commit of one block holds one record; larger commits hold many.
             let payload = if bytes < 8 << 10 { 3 << 10 } else { 1 << 10 };
             for shards in GROUP_SHARDS {
                 let records = bytes / payload * 3 * u64::from(self.commits_in_flight);
@@ -177,7 +177,7 @@ impl AppendArgs {
             shards,
             payload_bytes: 1024,
             batch,
-            // Single records of many shards lie so far apart that an eighth of it takes as long.
+            // Unbatched records of many shards are scattered on disk and slow to read, so an eighth is enough.
             total_bytes: if batch == 1 {
                 COLD_BYTES / 8
             } else {
@@ -194,7 +194,7 @@ impl AppendArgs {
         ]
     }
 
-    /// Rows of the table of starts.
+    /// The workloads of `--recovery`.
     pub(super) fn recovery_shapes(&self) -> Vec<RecoveryBench> {
         let shape = |shards, total_bytes, payload_bytes| RecoveryBench {
             shards,
@@ -203,7 +203,7 @@ impl AppendArgs {
             cpu: None,
         };
         vec![
-            // What does not depend on the number of logs: the rows below are less this.
+            // The fixed cost of a start, which is subtracted from the rows below.
             shape(1, 0, 100),
             shape(10_000, 0, 100),
             shape(10_000, COLD_BYTES, 1024),

@@ -1,4 +1,4 @@
-//! One cell: the storage and the raw probe in turns.
+//! Measures one workload, alternating between the storage and raw writes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use storage_uring::bench::{bench_append, AppendReport};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileState {
-    /// Before the load starts, as the files of the raw probe.
+    /// Before the load starts, like the files of the raw writes.
     Ready,
-    /// While it writes: the disk carries each byte twice.
+    /// During the load, so the disk writes each byte twice.
     Zeroing,
 }
 
-/// One line of a table.
+/// The result of one workload: a row of a table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppendCell {
     /// Shards written to in turn.
@@ -38,25 +38,25 @@ pub struct AppendCell {
     pub records_per_s: Spread,
     /// 10^6 payload bytes a second.
     pub mb_per_s: f64,
-    /// Bytes to the disk a second, by those of the raw writes.
+    /// The storage's disk throughput divided by that of raw writes.
     pub ratio_to_raw: Spread,
     /// 10^6 bytes a second of the raw writes.
     pub raw_mb_per_s: f64,
-    /// Records of a commit.
+    /// Mean records per commit.
     pub group_records: f64,
-    /// Bytes of a commit.
+    /// Mean bytes per commit.
     pub group_bytes: f64,
-    /// From the append to its completion, median and 99 %, of the middle round.
+    /// Median latency from an append to its completion, in the median round.
     pub p50_us: f64,
-    /// The same.
+    /// The 99th percentile of that latency.
     pub p99_us: f64,
-    /// CPU seconds of the core on a million records, the load included.
+    /// The core's CPU seconds per million records, load generation included.
     pub cpu_s_per_million_records: f64,
     /// Segments zeroed during the measured times of all rounds.
     pub segments_zeroed: u64,
 }
 
-/// What all cells of a run share.
+/// The state that all workloads of a run share.
 pub(super) struct Bench {
     pub dir: PathBuf,
     raw: RawFiles,
@@ -69,7 +69,7 @@ impl Bench {
     pub fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
         let cpu = args.cpu.or_else(|| super::usable_cpus().first().copied());
         let mut raw = RawFiles::prepare(dir, 2, FILE_BYTES, cpu)?;
-        // As many as the largest commits could fill; the probe goes over them again and again.
+        // Prepare as many files as the largest commits could fill. The raw writes cycle through them.
         let fastest = raw.write(&[1 << 20], 2, Duration::from_millis(200))?;
         let count = files_for(fastest.mb_per_s, args.duration / 2).min(FILES_MAX);
         drop(raw);
@@ -140,7 +140,7 @@ impl Bench {
     }
 }
 
-/// Files that a disk of this rate fills in a time, with some to spare.
+/// How many files a disk of this rate fills in `time`, with a margin.
 fn files_for(mb_per_s: f64, time: Duration) -> usize {
     (mb_per_s * 1e6 * 1.2 * time.as_secs_f64() / FILE_BYTES as f64) as usize + 3
 }

@@ -1,4 +1,4 @@
-//! `append`: the storage alone, beside raw durable writes of the sizes its commits had.
+//! `append`: the storage without a broker, compared with raw durable writes of the same sizes as its commits.
 
 mod args;
 mod cell;
@@ -24,17 +24,17 @@ use crate::report::write_json;
 use crate::run_args::failed;
 use cell::{Bench, FileState};
 
-/// Not measured, before each.
+/// Unmeasured time before each measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
 /// As large as a broker's segments are by default.
 const FILE_BYTES: u64 = 64 << 20;
-/// Raw files, and zeroed segments at hand, at most: 4 GiB.
+/// The most raw files, and the most zeroed segments, that are prepared: 4 GiB.
 const FILES_MAX: usize = 64;
 
 /// The report of `append`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct AppendReport {
-    /// The form.
+    /// The name and version of the report's format.
     pub schema: String,
     /// Rates by shards and payload.
     pub cells: Vec<AppendCell>,
@@ -42,13 +42,13 @@ pub struct AppendReport {
     pub groups: Vec<AppendCell>,
     /// Appends with and without readers at the tail.
     pub tails: Vec<TailCell>,
-    /// Starts over shards nobody writes to.
+    /// Recovery of idle shards.
     pub starts: Vec<StartCell>,
-    /// Reads of what is not in memory.
+    /// Reads of records that are no longer in memory.
     pub reads: Vec<ReadCell>,
 }
 
-/// `append`.
+/// Runs the command.
 pub fn run_append(args: &AppendArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     args.check()?;
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
@@ -74,7 +74,7 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
         }
     }
     if args.matrix {
-        // What writing costs while segments are zeroed for it, beside the same raw writes.
+        // Repeat the one-shard workloads while segments are zeroed concurrently.
         for shape in args.shapes().into_iter().filter(|s| s.shards == 1) {
             let cell = bench.measure(&shape, FileState::Zeroing)?;
             table::cell(out, &cell)?;

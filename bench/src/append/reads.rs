@@ -1,4 +1,4 @@
-//! Readers: at the tail while it is written, and of what has left memory.
+//! Measures reads: at the tail of logs that are being written, and from disk.
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -21,15 +21,15 @@ pub struct TailCell {
     pub batch: u32,
     /// Records a second without readers.
     pub alone_per_s: Spread,
-    /// Records a second with them.
+    /// Records a second with readers.
     pub with_readers_per_s: Spread,
-    /// The second by the first, of each round.
+    /// The rate with readers divided by the rate without, per round.
     pub ratio: Spread,
-    /// Records read by those written; what is not read yet is the rest.
+    /// The fraction of written records that had been read when the run ended.
     pub read_share: f64,
 }
 
-/// Reads of what is not in memory.
+/// Reads of records that are no longer in memory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReadCell {
     /// Logs, written in turn and read one after the other.
@@ -42,15 +42,15 @@ pub struct ReadCell {
     pub payload_mb_per_s: Spread,
     /// Mean bytes of a device read.
     pub device_read_bytes: f64,
-    /// Bytes from the device by those of payload.
+    /// Bytes read from the device per byte of payload.
     pub amplification: f64,
-    /// Bytes from the device a second, by those of raw reads of that size, both one at a time.
+    /// Device throughput divided by that of raw reads of the same size, both with one read in flight.
     pub ratio_to_raw: Spread,
-    /// CPU seconds of the core for each second.
+    /// The fraction of a CPU that the core used.
     pub cpu_share: f64,
     /// Recovery of all that was written, in seconds.
     pub recovery_s: Spread,
-    /// The same, for a GiB of segments.
+    /// Seconds of recovery per GiB of segments.
     pub recovery_s_per_gib: Spread,
 }
 

@@ -1,4 +1,4 @@
-//! Starts over shards nobody writes to: how long they take, and the memory a shard costs afterwards.
+//! Measures the recovery of idle shards: its duration, and the memory that a shard takes afterwards.
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -7,24 +7,24 @@ use storage_uring::bench::{bench_recovery, RecoveryBench, RecoveryRun};
 use super::cell::Bench;
 use crate::meter::Spread;
 
-/// A start.
+/// The result of one recovery workload.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StartCell {
-    /// Logs.
+    /// The number of logs.
     pub shards: u32,
-    /// Records in them.
+    /// Records in all logs.
     pub records: u64,
     /// Bytes of the segments.
     pub bytes: u64,
     /// Seconds of the recovery.
     pub recovery_s: Spread,
-    /// The same, for a GiB of segments.
+    /// Seconds of recovery per GiB of segments.
     pub recovery_s_per_gib: Spread,
     /// Seconds until all logs were open.
     pub start_s: Spread,
-    /// What the process grew by until then; the median.
+    /// Median growth of the process's memory until all logs were open.
     pub grown_bytes: u64,
-    /// That, less what one log costs, for each log beyond the first; none for one log.
+    /// Memory per additional log; `None` for a single log.
     pub bytes_per_shard: Option<f64>,
 }
 

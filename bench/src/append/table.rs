@@ -1,4 +1,4 @@
-//! The tables in words.
+//! Prints the report of `append` as tables.
 
 use std::io::{Result, Write};
 

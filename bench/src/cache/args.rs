@@ -19,19 +19,19 @@ use crate::units::{parse_bytes, parse_duration};
     felix-bench cache --addr a:5000,b:5000 --ca ca.pem --token \"$TOKEN\" --cache primary\n\n  \
     # At the owner itself, reads only, all keys alike\n  \
     felix-bench cache --direct --mix get=100 --theta 0\n\n  \
-    # What a key costs in memory, and how long a million of them take to come back\n  \
+    # What a key costs in memory, and how long a million of them take to recover\n  \
     felix-bench cache --direct --brokers 1 --keys 1000000 --no-probe --reopen\n\n  \
-    # Forwarded puts set against forwarded publishes of the same size\n  \
+    # Forwarded puts compared with forwarded publishes of the same size\n  \
     felix-bench cache --beside-publishes --connections 4 --in-flight 256\n\n  \
     # How soon 10,000 watchers of 100 keys see a put\n  \
     felix-bench cache --watchers 10000 --keys 100 --changes-per-s 100\n\n  \
-    # What compaction does to everybody else: latencies while it copies, and while it does not\n  \
+    # The effect of compaction on requests: latencies while it copies, and while it does not\n  \
     felix-bench cache --compaction --mix get=50,put=50 --keys 2000 --value-bytes 1KiB --duration 20s\n\n  \
-    # Ten million keys on two cores, and their way back after a kill\n  \
+    # Ten million keys on two cores, and their recovery after a kill\n  \
     felix-bench cache --direct --brokers 1 --cores-per-broker 2 --shards 2 --keys 10000000 --value-bytes 20 \\\n    \
     --in-flight 512 --connections 8 --duration 1s --no-probe --read-back 100000 --reopen\n\n\
     Each worker has one request in flight. A key is written by one worker, so what a read may see\n\
-    is known. The ratio sets a lone get beside bare echoes over the same hops in the same run.")]
+    is known. The ratio compares a single get with QUIC echoes over the same hops in the same run.")]
 pub struct CacheArgs {
     /// Brokers; the keys live on all but the first
     #[arg(long, default_value_t = 2, value_name = "N")]
@@ -42,7 +42,7 @@ pub struct CacheArgs {
     /// Shards of the cache
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub shards: u32,
-    /// Ask the broker that owns the keys
+    /// Send requests to the broker that owns the keys
     #[arg(long)]
     pub direct: bool,
     /// Shares of the operations: get, put, delete, add
@@ -66,23 +66,22 @@ pub struct CacheArgs {
     /// Length of the measured load
     #[arg(long, default_value = "5s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Not measured, before it
+    /// Unmeasured time before each measurement
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
-    /// Length of each echo and of each run of lone gets
+    /// Length of each echo probe and of each run of gets without other load
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub probe_duration: Duration,
-    /// No echoes and lone gets
+    /// Skip the echo probes and the gets without other load
     #[arg(long)]
     pub no_probe: bool,
-    /// Set operations during compaction beside the others; brings latencies apart, and the log over its
-    /// bound by writing long enough
+    /// Report latency during compaction separately; the run must write enough to trigger compaction
     #[arg(long)]
     pub compaction: bool,
-    /// Keys read back at the end, evenly spread; all of them unless said
+    /// Keys read back at the end, evenly spread; by default all
     #[arg(long, value_name = "N")]
     pub read_back: Option<usize>,
-    /// Kill the owner at the end, start it again, and time its way to the first answer
+    /// Kill and restart the owner at the end, and measure the time to its first answer
     #[arg(long)]
     pub reopen: bool,
     /// Instead: publishes, puts and conditional puts of one size in turn, all forwarded, and their ratios
@@ -102,12 +101,12 @@ pub struct CacheArgs {
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// What the brokers are told beside.
+    /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
 
-/// Shares of the operations; need not add up to anything.
+/// Relative weights of the operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mix {
     pub get: u32,
@@ -138,7 +137,7 @@ impl Mix {
         }
     }
 
-    /// All shares together.
+    /// The sum of the weights.
     pub fn total(&self) -> u64 {
         [self.get, self.put, self.delete, self.add]
             .into_iter()
@@ -148,7 +147,7 @@ impl Mix {
 }
 
 impl CacheArgs {
-    /// Refuses what contradicts itself.
+    /// Rejects flags that contradict each other.
     pub fn check(&self) -> Result<(), CommandError> {
         let fail = |why: String| Err(CommandError::usage(why));
         if self.brokers == 0 || self.brokers == 1 && !self.direct {

@@ -1,30 +1,30 @@
-//! Whether what the brokers answer can be true.
+//! Checks cache answers against the writes that were made.
 //!
-//! Each key is written by one worker, one write at a time, and its writes are numbered; a value carries its
-//! key and number. So a read that began when write `low` was answered and ended when write `high` was sent
-//! must see one of the writes from `low` to `high`, and a counter's sum after an add is known exactly. A key
-//! with a write of unknown outcome is not judged any more, and counted.
+//! Each key is written by one worker, one write at a time, and its writes are numbered; a value carries its key and
+//! number. So a read that began when write `low` was answered and ended when write `high` was sent must see one of the
+//! writes from `low` to `high`, and a counter's sum after an add is known exactly. A key with a write of unknown
+//! outcome is no longer checked; answers about it are only counted.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-/// Key, number, checksum.
+/// A value begins with its key, its write number and a checksum.
 pub const VALUE_HEAD_BYTES: usize = 8 + 8 + 4;
-/// Writes of one key that are remembered by kind.
+/// For this many of a key's latest writes, the checker remembers whether each was a delete.
 const REMEMBERED: u64 = 64;
 
-/// What was checked, and what was found.
+/// The counts of checked and of wrong answers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheVerify {
-    /// Answers judged.
+    /// Answers checked.
     pub checked: u64,
     /// Answers that cannot be true: an old value, one that was never written, a wrong sum.
     pub wrong: u64,
-    /// Misses of what was there.
+    /// Misses of keys that had a value.
     pub missing: u64,
     /// Values whose bytes are not those that were written.
     pub corrupt: u64,
-    /// Answers about keys that are not judged: a write's outcome is not known.
+    /// Answers that were not checked, because a write to their key had an unknown outcome.
     pub unjudged: u64,
 }
 
@@ -40,11 +40,11 @@ impl CacheVerify {
 pub struct KeyState {
     /// Writes sent.
     issued: u64,
-    /// Writes answered; at most one less.
+    /// Writes answered: `issued`, or one less.
     answered: u64,
     /// Which of the last writes were deletes; the newest in the lowest bit.
     deletes: u64,
-    /// The counter of the same name.
+    /// The expected value of the counter with this key.
     pub sum: i64,
     pub has_sum: bool,
     pub is_tainted: bool,
@@ -65,7 +65,7 @@ pub fn value_of(key: u64, number: u64, bytes: usize) -> Bytes {
     out.freeze()
 }
 
-/// Key and number of a value, if its bytes are whole.
+/// The key and write number in a value, if its checksum is right.
 fn read_value(value: &[u8]) -> Option<(u64, u64)> {
     let (head, body) = value.split_at_checked(VALUE_HEAD_BYTES)?;
     let (numbers, sum) = head.split_at(16);
@@ -91,12 +91,12 @@ impl KeyState {
         self.answered = self.issued;
     }
 
-    /// What a read that begins now must see at least.
+    /// The oldest write that a read beginning now may return.
     pub fn low(&self) -> u64 {
         self.answered
     }
 
-    /// As it was before its newest write was sent.
+    /// The key's state before its newest write was sent.
     pub fn before_newest(&self) -> Self {
         Self {
             issued: self.issued - 1,
@@ -113,7 +113,7 @@ impl KeyState {
         (ago < REMEMBERED).then(|| self.deletes >> ago & 1 == 1)
     }
 
-    /// Judges what a read of `key` saw that began at `low` and ended now.
+    /// Checks the result of a read of `key` that has just ended. `low` is [`Self::low`] from when it began.
     pub fn judge(&self, key: u64, low: u64, value: Option<&[u8]>, verify: &mut CacheVerify) {
         if self.is_tainted {
             verify.unjudged += 1;

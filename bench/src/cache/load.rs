@@ -1,4 +1,4 @@
-//! The load: workers that ask, one request on its way each, and judge what they are told.
+//! The cache load: workers that each keep one request in flight and check every answer.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,15 +10,14 @@ use rand::RngExt;
 
 use super::args::{CacheArgs, Mix};
 use super::check::{value_of, CacheVerify, KeyState};
-use super::session::{connect, CachePlan, Session, Told};
+use super::session::{connect, CachePlan, Reply, Session};
 use crate::meter::Latency;
 
-/// Keys asked for each shard after a kill; enough that every shard is met.
+/// Keys read per shard after a kill: enough that some key hashes to every shard.
 const KEYS_TO_MEET_A_SHARD: u64 = 16;
 /// Keys read back at once at the end.
 const READERS: usize = 32;
 
-/// An operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     Get,
@@ -27,7 +26,7 @@ pub enum Op {
     Add,
 }
 
-/// Latencies by operation, and what was refused.
+/// Latencies by operation, and the count of refusals.
 #[derive(Debug, Default)]
 pub struct Measured {
     pub get: Latency,
@@ -35,9 +34,9 @@ pub struct Measured {
     pub delete: Latency,
     pub add: Latency,
     pub operations: u64,
-    /// Answers that refuse; nothing is known to be written.
+    /// Requests that were answered with an error.
     pub refused: u64,
-    /// When each operation ended, and how long it took; kept only to be set beside compaction.
+    /// When each operation ended, and its latency. Kept only with `--compaction`.
     pub timed: Vec<(Instant, u64)>,
 }
 
@@ -60,7 +59,7 @@ pub struct Shared {
     pub first_refusal: Option<String>,
 }
 
-/// One worker of the load; writes the keys whose number leaves `index` when divided by the workers.
+/// One worker of the load. It writes the keys whose number modulo the worker count is `index`.
 pub struct Worker {
     pub index: usize,
     pub workers: usize,
@@ -105,7 +104,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Asks until `end`; what was asked from `measure_from` on is measured.
+    /// Sends requests until `end`, and measures those sent from `measure_from` on.
     pub async fn run(
         &mut self,
         session: &mut Session,
@@ -132,12 +131,12 @@ impl Worker {
         }
     }
 
-    /// Does one operation and judges its answer; whether it was done.
+    /// Performs one operation and checks its answer. Returns whether it succeeded.
     async fn operate(&mut self, session: &mut Session, op: Op, at: usize) -> Result<bool> {
         let key = at as u64;
         let low = self.shared.borrow().keys[at].low();
         let mut delta = 0;
-        let told = match op {
+        let reply = match op {
             Op::Get => session.get(key).await,
             Op::Put => {
                 let number = self.shared.borrow_mut().keys[at].issue(false);
@@ -156,23 +155,23 @@ impl Worker {
         };
         let shared = &mut *self.shared.borrow_mut();
         let state = &mut shared.keys[at];
-        match told {
-            Ok(Told::Value(value)) if op == Op::Get => {
+        match reply {
+            Ok(Reply::Value(value)) if op == Op::Get => {
                 state.judge(key, low, value.as_deref(), &mut shared.verify);
                 Ok(true)
             }
-            Ok(Told::Done) if op == Op::Put => {
+            Ok(Reply::Done) if op == Op::Put => {
                 state.answer();
                 Ok(true)
             }
-            Ok(Told::Value(removed)) if op == Op::Delete => {
-                // What it removed is what a read would have seen just before it.
+            Ok(Reply::Value(removed)) if op == Op::Delete => {
+                // A delete returns the value that a read just before it would have seen.
                 let before = state.before_newest();
                 before.judge(key, low, removed.as_deref(), &mut shared.verify);
                 state.answer();
                 Ok(true)
             }
-            Ok(Told::Sum(Some(sum))) if op == Op::Add => {
+            Ok(Reply::Sum(Some(sum))) if op == Op::Add => {
                 state.sum += delta;
                 state.has_sum = true;
                 if !state.is_tainted {
@@ -181,14 +180,16 @@ impl Worker {
                 }
                 Ok(true)
             }
-            Ok(Told::Refused(why)) => {
-                // Whatever its class says: the key is not judged any more if it was being written.
+            Ok(Reply::Refused(why)) => {
+                // Treat every failed write as of unknown outcome, and stop checking its key.
                 state.is_tainted |= op != Op::Get;
                 shared.measured.refused += 1;
                 shared.first_refusal.get_or_insert(why);
                 Ok(false)
             }
-            Ok(Told::Done | Told::Value(_) | Told::Sum(_)) => bail!("the answer to something else"),
+            Ok(Reply::Done | Reply::Value(_) | Reply::Sum(_)) => {
+                bail!("the answer to something else")
+            }
             Err(error) => {
                 state.is_tainted |= op != Op::Get;
                 Err(error)
@@ -197,7 +198,7 @@ impl Worker {
     }
 }
 
-/// Every key, or about `most` of them evenly spread, as it must be now that nothing is on its way.
+/// Reads and checks every key, or about `most` evenly spread ones, once no write is in flight.
 pub async fn read_back(
     plan: &CachePlan,
     connection: &quinn::Connection,
@@ -218,7 +219,7 @@ pub async fn read_back(
                 let shared = &mut *shared.borrow_mut();
                 let state = shared.keys[at];
                 match (value, sum) {
-                    (Told::Value(value), Told::Sum(sum)) => {
+                    (Reply::Value(value), Reply::Sum(sum)) => {
                         let low = state.low();
                         state.judge(at as u64, low, value.as_deref(), &mut shared.verify);
                         if !state.is_tainted {
@@ -227,7 +228,7 @@ pub async fn read_back(
                             shared.verify.wrong += u64::from(sum != expected);
                         }
                     }
-                    (Told::Refused(why), _) | (_, Told::Refused(why)) => {
+                    (Reply::Refused(why), _) | (_, Reply::Refused(why)) => {
                         bail!("a key cannot be read back: {why}")
                     }
                     _ => bail!("the answer to something else"),
@@ -242,7 +243,7 @@ pub async fn read_back(
     Ok(())
 }
 
-/// The whole load: fills, runs, and leaves what came of it in `shared`.
+/// Fills the cache, runs the load, and leaves the results in `shared`.
 pub async fn run(
     args: &CacheArgs,
     plans: &[CachePlan],
@@ -299,7 +300,7 @@ pub async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
         let mut session = Session::open(plan, &connection).await?;
         workers.spawn(async move {
             for key in (first..keys).step_by(READERS) {
-                if let Told::Refused(why) = session.delete(key as u64).await? {
+                if let Reply::Refused(why) = session.delete(key as u64).await? {
                     bail!(why);
                 }
             }
@@ -309,7 +310,7 @@ pub async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
     workers.join_all().await.into_iter().collect()
 }
 
-/// Gets with nothing else on the way.
+/// Measures gets one at a time, without other load.
 pub async fn lone_gets(args: &CacheArgs, plan: &CachePlan, latency: &mut Latency) -> Result<()> {
     let (_endpoint, connection) = connect(plan).await?;
     let mut session = Session::open(plan, &connection).await?;
@@ -318,24 +319,24 @@ pub async fn lone_gets(args: &CacheArgs, plan: &CachePlan, latency: &mut Latency
         let key = rand::random_range(0..args.keys as u64);
         let started = Instant::now();
         match session.get(key).await? {
-            Told::Value(_) => latency.record(started.elapsed().as_nanos() as u64),
-            Told::Refused(why) => bail!("a get was refused: {why}"),
-            Told::Done | Told::Sum(_) => bail!("the answer to something else"),
+            Reply::Value(_) => latency.record(started.elapsed().as_nanos() as u64),
+            Reply::Refused(why) => bail!("a get was refused: {why}"),
+            Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
         }
     }
     Ok(())
 }
 
-/// Asks for keys of every shard until the answers are not refusals: the indexes are there.
+/// Reads keys of every shard until none is refused, which means that all indexes are loaded.
 pub async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;
     for key in 0..KEYS_TO_MEET_A_SHARD * u64::from(shards) {
         loop {
             match session.get(key).await? {
-                Told::Value(_) => break,
-                Told::Refused(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Told::Done | Told::Sum(_) => bail!("the answer to something else"),
+                Reply::Value(_) => break,
+                Reply::Refused(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+                Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
             }
         }
     }

@@ -1,5 +1,5 @@
-//! `cache`: gets, puts, deletes and adds, every answer checked, and a lone get beside bare echoes; or
-//! puts beside publishes; or watchers.
+//! `cache`: a checked load of gets, puts, deletes and adds, and the latency of a single get compared with QUIC echoes.
+//! Flags select two other measurements: puts compared with publishes, and watchers.
 
 mod args;
 mod check;
@@ -41,9 +41,9 @@ use passes::{effect_of, CompactionEffect, PassWatch};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
 
-/// Echoes and lone gets, in turn, so that a drift of the machine meets both.
+/// Echoes and single gets alternate this often, so that a change in the host's speed affects both.
 const PROBE_ROUNDS: usize = 3;
-/// What a request and its answer carry beside the value.
+/// The approximate size of a request or an answer without its value.
 const MESSAGE_BYTES: usize = 200;
 
 /// Runs the command.
@@ -167,13 +167,13 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Descri
     ))
 }
 
-/// Resident bytes of a process; 0 when it cannot be told.
+/// Resident bytes of a process; 0 when unknown.
 fn resident_bytes(pid: Option<u32>) -> u64 {
     pid.and_then(resident_bytes_of).unwrap_or(0)
 }
 
 fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<CacheMemory> {
-    // The gauges are told once a second.
+    // Brokers update their gauges once a second.
     std::thread::sleep(Duration::from_millis(1500));
     let node = cluster.node(owner);
     let metrics = node.metrics()?;
@@ -220,9 +220,9 @@ fn start(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
     Ok(Cluster::start(&spec)?)
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Default)]
-pub(crate) struct Driven {
+pub(crate) struct RunOutcome {
     pub measured: Measured,
     pub verify: CacheVerify,
     pub first_refusal: Option<String>,
@@ -231,12 +231,12 @@ pub(crate) struct Driven {
     pub recovery: Option<CacheRecovery>,
     pub compaction: Option<CompactionEffect>,
     pub lone_get: Latency,
-    /// One hop from the client, and one between brokers' own driver.
+    /// Echo latency from the client to a broker's CPU.
     pub echo_client: Latency,
     pub echo_peer: Latency,
 }
 
-async fn drive(args: &CacheArgs, asked: &[CachePlan], other: &CachePlan) -> Result<Driven> {
+async fn drive(args: &CacheArgs, asked: &[CachePlan], other: &CachePlan) -> Result<RunOutcome> {
     let shared = Rc::new(RefCell::new(Shared {
         keys: vec![Default::default(); args.keys],
         verify: CacheVerify::default(),
@@ -246,26 +246,26 @@ async fn drive(args: &CacheArgs, asked: &[CachePlan], other: &CachePlan) -> Resu
     let cpu_before = thread_cpu_seconds();
     load::run(args, asked, &shared).await?;
     let client_cpu_s = thread_cpu_seconds() - cpu_before;
-    // At the owner, whoever was asked before: every broker must say the same.
+    // Read back at the owner, whichever broker took the load: all brokers must give the same answers.
     let (_endpoint, connection) = connect(other).await?;
     load::read_back(other, &connection, &shared, args.read_back).await?;
     let shared = &mut *shared.borrow_mut();
-    Ok(Driven {
+    Ok(RunOutcome {
         measured: std::mem::take(&mut shared.measured),
         verify: shared.verify,
         first_refusal: shared.first_refusal.take(),
         client_cpu_s,
-        ..Driven::default()
+        ..RunOutcome::default()
     })
 }
 
-/// Lone gets between echoes: client to a broker's CPU, and from there to the owner's.
+/// Alternates single gets with echoes over the same hops: client to ingress, and ingress to owner.
 fn probe(
     args: &CacheArgs,
     plan: &CpuPlan,
     dir: &Path,
     asked: &CachePlan,
-    driven: &mut Driven,
+    driven: &mut RunOutcome,
 ) -> Result<()> {
     let bytes = MESSAGE_BYTES + args.value_bytes as usize;
     let shape = Shape::Echo {

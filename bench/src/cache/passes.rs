@@ -1,4 +1,4 @@
-//! When the owner compacts: its own counter, watched while the load runs.
+//! Finds when the owner compacts, by polling its count of copied records during the load.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,18 +12,18 @@ use serde::{Deserialize, Serialize};
 use crate::forward::metric;
 use crate::meter::{Latency, LatencySummary};
 
-/// How often the owner is asked.
+/// The polling interval.
 const STEP: Duration = Duration::from_millis(25);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Operations while a pass copied, and while none did.
+/// Latency during compaction and outside it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct CompactionEffect {
     pub during_us: LatencySummary,
     pub otherwise_us: LatencySummary,
-    /// The 99th percentiles, during by otherwise; 0 without one of them.
+    /// The p99 during compaction divided by the p99 outside it; 0 if either is missing.
     pub p99_ratio: f64,
-    /// Seconds in which a pass copied.
+    /// Seconds during which compaction copied records.
     pub copying_s: f64,
 }
 
@@ -62,7 +62,7 @@ impl PassWatch {
     }
 }
 
-/// Joined spans between two looks that saw the count grow.
+/// The intervals between samples in which the count grew, with adjacent ones merged.
 fn spans_of(seen: &[(Instant, u64)]) -> Vec<(Instant, Instant)> {
     let mut spans: Vec<(Instant, Instant)> = Vec::new();
     for pair in seen.windows(2) {
@@ -76,7 +76,7 @@ fn spans_of(seen: &[(Instant, u64)]) -> Vec<(Instant, Instant)> {
     spans
 }
 
-/// Sorts operations, by their end, into those during a span and the others.
+/// Splits operations into those that ended within one of `spans` and the rest.
 pub fn effect_of(timed: &[(Instant, u64)], spans: &[(Instant, Instant)]) -> CompactionEffect {
     let (mut during, mut otherwise) = (Latency::new(), Latency::new());
     for (ended, took_ns) in timed {

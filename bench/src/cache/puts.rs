@@ -1,8 +1,7 @@
 //! `cache --beside-publishes`: forwarded publishes, puts and conditional puts of one size, in turn.
 //!
-//! All are driven by one load loop with the same connections, the same number in flight and one
-//! record in each request, so that what differs is what the brokers and the protocol make of them.
-//! Every put is read back at the end.
+//! All are driven by one load loop with the same connections, the same number in flight and one record in each request,
+//! so that any difference comes from the brokers and the protocol. Every put is read back at the end.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -33,15 +32,15 @@ pub struct OneKind {
     /// Acknowledged a second, by round.
     pub per_s: Spread,
     pub latency_us: LatencySummary,
-    /// CPU of the broker that forwards, and of the owner, for each.
+    /// CPU time per request of the forwarding broker.
     pub ingress_cpu_us: Spread,
     pub owner_cpu_us: Spread,
-    /// CPU of the load generator for each.
+    /// CPU time per request of the load generator.
     pub client_cpu_us: Spread,
     pub acknowledged: u64,
 }
 
-/// Puts beside publishes.
+/// The report of `cache --beside-publishes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PutsReport {
     pub schema: String,
@@ -52,12 +51,12 @@ pub struct PutsReport {
     pub duration_s: f64,
     pub puts: OneKind,
     pub publishes: OneKind,
-    /// Puts by publishes, of neighbouring rounds.
+    /// The put rate divided by the publish rate of the adjacent round.
     pub ratio: Spread,
-    /// None with more in flight on a connection than it has keys.
+    /// Not measured if a connection has more requests in flight than it has keys.
     #[serde(default)]
     pub conditional_puts: OneKind,
-    /// Conditional puts by puts, of neighbouring rounds.
+    /// The conditional put rate divided by the put rate of the adjacent round.
     #[serde(default)]
     pub conditional_ratio: Spread,
     /// Puts read back: the newest of each key.
@@ -65,7 +64,7 @@ pub struct PutsReport {
     pub host: Host,
 }
 
-/// What one round of one kind came to.
+/// The result of one round of one kind of request.
 struct Round {
     per_s: f64,
     cpu_us: [f64; 3],
@@ -82,7 +81,7 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
     let knows_versions = (args.in_flight / args.connections) as u64 <= KEYS_OF_A_WRITER;
     let (count, mut next_writer) = (2 + usize::from(knows_versions), 0);
     for round in 0..args.rounds {
-        // Back and forth, so that a drift of the machine favours none.
+        // Alternate the order, so that a change in the host's speed favours no kind.
         for nth in 0..count {
             let (protocol, rounds) = &mut kinds[if round % 2 == 0 { nth } else { count - 1 - nth }];
             let spec = spec_of(args, plan, &cluster, protocol.clone(), (run, next_writer))?;
@@ -239,7 +238,7 @@ async fn read_back(plan: CachePlan, (run, writers): (u64, u32), puts: u64) -> Re
 }
 
 impl PutsReport {
-    /// The report for people.
+    /// Formats the report as text.
     pub fn render(&self) -> String {
         let mut out = String::new();
         // Writing to a string does not fail.

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::args::{CacheArgs, Mix};
 use super::check::CacheVerify;
 use super::passes::CompactionEffect;
-use super::Driven;
+use super::RunOutcome;
 use crate::meter::LatencySummary;
 use crate::report::{count, micros, Host};
 
-/// The form of the report.
+/// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-cache/1";
 
 /// A run of `cache`.
@@ -24,12 +24,12 @@ pub struct CacheReport {
     pub probe: Option<CacheProbe>,
     pub memory: CacheMemory,
     pub recovery: Option<CacheRecovery>,
-    /// With `--compaction`.
+    /// Present with `--compaction`.
     pub compaction: Option<CompactionEffect>,
     pub host: Host,
 }
 
-/// What a run was asked to do.
+/// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheWorkload {
     /// `forward` or `direct`.
@@ -48,7 +48,7 @@ pub struct CacheWorkload {
     pub broker_flags: Vec<String>,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheResult {
     pub operations: u64,
@@ -63,46 +63,46 @@ pub struct CacheResult {
     pub client_cpu_s: f64,
 }
 
-/// A lone get beside bare echoes of its size over the same hops.
+/// The latency of a single get, compared with QUIC echoes of its size over the same hops.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheProbe {
     pub lone_get_us: LatencySummary,
-    /// Median of the rounds' medians: client to broker.
+    /// Echo latency between client and broker: the median of the rounds' medians.
     pub echo_client_us: f64,
-    /// The same between brokers; null when nothing is forwarded.
+    /// Echo latency between brokers; null when nothing is forwarded.
     pub echo_peer_us: Option<f64>,
-    /// The lone get's median by the sum of the echoes'.
+    /// The median latency of a get divided by the sum of the echo latencies.
     pub ratio: f64,
 }
 
-/// What the keys cost the owner of shard 0.
+/// The memory that the keys take at the owner of shard 0.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheMemory {
     /// Resident bytes before the first key.
     pub rss_before_bytes: u64,
     /// Resident bytes after the run.
     pub rss_after_bytes: u64,
-    /// The broker's own account of the keys' memory, values apart.
+    /// Memory of the index without the values, as the broker reports it.
     pub index_bytes: u64,
-    /// Its own account of the values in memory.
+    /// Memory of the values, as the broker reports it.
     pub value_bytes: u64,
-    /// Passes of compaction in the run, and the records they copied.
+    /// Compaction passes during the run.
     pub compactions: u64,
     pub copied_records: u64,
 }
 
-/// The owner's way back after a kill.
+/// The owner's recovery after a kill.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheRecovery {
-    /// From its start to its being ready.
+    /// Seconds from its start until it was ready.
     pub ready_s: f64,
-    /// From there to the first get's answer, which waits for the whole index.
+    /// Seconds from readiness to the first answered get, which waits for the whole index.
     pub first_answer_s: f64,
-    /// Resident bytes then.
+    /// Resident bytes after that answer.
     pub rss_bytes: u64,
 }
 
-pub(super) fn make(args: &CacheArgs, driven: Driven, host: Host) -> CacheReport {
+pub(super) fn make(args: &CacheArgs, driven: RunOutcome, host: Host) -> CacheReport {
     let measured = &driven.measured;
     let probe = (driven.lone_get.count() > 0).then(|| {
         let client = driven.echo_client.at(0.5);
@@ -153,7 +153,7 @@ pub(super) fn make(args: &CacheArgs, driven: Driven, host: Host) -> CacheReport 
 }
 
 impl CacheReport {
-    /// The report for people.
+    /// Formats the report as text.
     pub fn render(&self) -> String {
         let mut out = String::new();
         let (w, r, v) = (&self.workload, &self.result, &self.verify);
@@ -214,7 +214,7 @@ impl CacheReport {
         out
     }
 
-    /// What the keys cost, how they came back, what compaction did.
+    /// Formats the sections on memory, recovery and compaction.
     fn render_keeping(&self, out: &mut String) {
         if self.memory == CacheMemory::default() {
             return;

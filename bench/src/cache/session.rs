@@ -1,6 +1,6 @@
-//! A stream of cache requests: what is asked, and what a request came to.
+//! A client stream for cache requests.
 //!
-//! quinn on tokio, one thread: not the driver under test on both ends.
+//! It uses quinn on one tokio thread, so that the QUIC driver under test is not at both ends.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,25 +20,25 @@ use quinn::crypto::rustls::QuicClientConfig;
 use crate::client::{any_local, auth_message, trust, FelixNames};
 use crate::forward::own_names;
 
-/// An answer that takes longer is given up, and with it the worker's stream.
+/// After this long without an answer, the request fails and the worker's stream is abandoned.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Below the streams that a broker allows a connection by default.
 pub const WATCHES_OF_A_CONNECTION: usize = 200;
 
-/// Where to ask and as whom.
+/// The broker to connect to, and the credentials.
 #[derive(Clone)]
 pub struct CachePlan {
     pub addr: SocketAddr,
     pub tls: Arc<rustls::ClientConfig>,
     pub names: FelixNames,
     pub server_name: String,
-    /// Keeps a run off the keys of a running cluster, and of earlier runs.
+    /// Keeps this run's keys apart from those of applications and of earlier runs.
     pub key_prefix: String,
 }
 
 impl CachePlan {
-    /// For one broker of a cluster of our own.
+    /// The plan for one broker of a cluster that this tool started.
     pub fn of(cluster: &Cluster, node: usize) -> Result<Self> {
         Ok(Self {
             addr: cluster.node(node).client_addr(),
@@ -59,8 +59,8 @@ pub struct Session {
     next_request: u64,
 }
 
-/// What a request came to.
-pub enum Told {
+/// The outcome of a request.
+pub enum Reply {
     Done,
     Value(Option<Bytes>),
     Sum(Option<i64>),
@@ -94,7 +94,7 @@ macro_rules! request {
             request_id: $self.next_request.into(),
             $($field: $value,)*
         };
-        $self.told(&request).await
+        $self.reply(&request).await
     }};
 }
 
@@ -118,7 +118,7 @@ impl Session {
         };
         match session.ask(&auth_message(&plan.names, features)).await? {
             Answer::AuthOk(_) | Answer::PlainOk(_) => Ok(session),
-            other => bail!("the token was not taken: {other:?}"),
+            other => bail!("the token was refused: {other:?}"),
         }
     }
 
@@ -145,45 +145,45 @@ impl Session {
         }
     }
 
-    async fn told<M: Message>(&mut self, message: &M) -> Result<Told> {
+    async fn reply<M: Message>(&mut self, message: &M) -> Result<Reply> {
         Ok(match self.ask(message).await? {
-            Answer::CacheOk(_) | Answer::PlainOk(_) => Told::Done,
-            Answer::CacheValue(value) => Told::Value(value.value.map(|blob| blob.0)),
-            Answer::CounterValue(sum) => Told::Sum(sum.value),
+            Answer::CacheOk(_) | Answer::PlainOk(_) => Reply::Done,
+            Answer::CacheValue(value) => Reply::Value(value.value.map(|blob| blob.0)),
+            Answer::CounterValue(sum) => Reply::Sum(sum.value),
             Answer::ErrorAnswer(error) => {
                 let code = error.code.as_ref().map_or("no code", |code| code.name());
-                Told::Refused(format!("{code}: {}", error.message))
+                Reply::Refused(format!("{code}: {}", error.message))
             }
             other => bail!("an unexpected answer: {other:?}"),
         })
     }
 
-    pub async fn get(&mut self, key: u64) -> Result<Told> {
+    pub async fn get(&mut self, key: u64) -> Result<Reply> {
         request!(self, CacheGet, self.name_of(key))
     }
 
-    /// What a key holds; an error when that is refused.
+    /// Gets a key's value. A refusal is an error.
     pub async fn value_of(&mut self, key: &str) -> Result<Option<Bytes>> {
         match request!(self, CacheGet, key.to_owned())? {
-            Told::Value(value) => Ok(value),
-            Told::Refused(why) => bail!("{key} cannot be read: {why}"),
-            Told::Done | Told::Sum(_) => bail!("the answer to something else"),
+            Reply::Value(value) => Ok(value),
+            Reply::Refused(why) => bail!("{key} cannot be read: {why}"),
+            Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
         }
     }
 
-    pub async fn sum(&mut self, key: u64) -> Result<Told> {
+    pub async fn sum(&mut self, key: u64) -> Result<Reply> {
         request!(self, CounterGet, self.name_of(key))
     }
 
-    pub async fn put(&mut self, key: u64, value: Bytes) -> Result<Told> {
+    pub async fn put(&mut self, key: u64, value: Bytes) -> Result<Reply> {
         request!(self, CachePut, self.name_of(key), value: Blob(value), ttl_ms: None)
     }
 
-    pub async fn delete(&mut self, key: u64) -> Result<Told> {
+    pub async fn delete(&mut self, key: u64) -> Result<Reply> {
         request!(self, CacheDelete, self.name_of(key))
     }
 
-    pub async fn add(&mut self, key: u64, delta: i64) -> Result<Told> {
+    pub async fn add(&mut self, key: u64, delta: i64) -> Result<Reply> {
         request!(self, CounterAdd, self.name_of(key), delta: delta)
     }
 

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::args::CacheArgs;
-use super::session::{connect, CachePlan, Session, Told, WATCHES_OF_A_CONNECTION};
+use super::session::{connect, CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION};
 use super::{resident_bytes, start};
 use crate::cpu::{process_cpu_seconds_of, CpuPlan};
 use crate::meter::{Latency, LatencySummary};
@@ -20,7 +20,7 @@ use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{describe_host, micros, Host};
 
 const WRITERS: u64 = 16;
-/// From the last watch to the first put, and from the last put until all must have been seen.
+/// The pause between setting up the watches and the first put.
 const LEAD: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -57,7 +57,7 @@ impl Schedule {
             tokio::time::sleep_until(self.due(put).into()).await;
             let mut value = put.to_be_bytes().to_vec();
             value.resize(bytes, 0);
-            if let Told::Refused(why) = session.put(put % self.keys, value.into()).await? {
+            if let Reply::Refused(why) = session.put(put % self.keys, value.into()).await? {
                 bail!("a put was refused: {why}");
             }
         }
@@ -76,7 +76,7 @@ impl Schedule {
                 {
                     delays.push(self.due(put).elapsed());
                 }
-                other => bail!("a watcher that was owed put {put} got {other:?}"),
+                other => bail!("a watcher that expected put {put} got {other:?}"),
             }
         }
         Ok(delays)

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use bytes::{Bytes, BytesMut};
 use felix_uring::wire::client::HEADER_BYTES;
 
-use super::speak::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
+use super::protocol::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
 use super::spec::LoadSpec;
 use crate::record::RecordMaker;
 
@@ -13,7 +13,7 @@ pub(super) struct Encoder {
     protocol: Protocol,
     maker: RecordMaker,
     batch: u32,
-    /// By shard, what precedes the records.
+    /// The encoded request header of each shard.
     headers: Vec<Bytes>,
     run: u64,
     /// For conditional puts: the version of each key of each writer.
@@ -47,7 +47,7 @@ impl Encoder {
         }
     }
 
-    /// The room that a request needs.
+    /// The buffer space that a request needs.
     pub fn frame_bytes(&self, shard: u32) -> usize {
         self.headers[shard as usize].len() + self.maker.section_bytes(self.batch)
     }
@@ -80,7 +80,7 @@ impl Encoder {
         out.extend_from_slice(&self.headers[shard as usize]);
         out[id_at..][..8].copy_from_slice(&request.to_be_bytes());
         if let Protocol::Idempotent(_) = self.protocol {
-            // Behind the request id and the ack mode.
+            // The producer and its sequence follow the request id and the ack mode.
             let (producer, batches) = (
                 self.run ^ u64::from(writer),
                 sequence / u64::from(self.batch),

@@ -19,7 +19,7 @@ impl Gaps {
         (*last, *longest) = (now, (now - *last).max(*longest));
     }
 
-    /// How many shards have made progress since then.
+    /// How many shards have made progress since `then`.
     pub fn moved_since(&self, then: Instant) -> usize {
         self.lock()
             .values()

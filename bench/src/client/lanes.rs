@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use felix_uring::driver::quic::{ConnId, EndpointId, Pump, StreamId};
 
-use super::speak::Speaker;
+use super::protocol::Speaker;
 
 /// First wait before dialling again.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -22,7 +22,7 @@ pub(super) struct Op {
     pub attempts: u32,
 }
 
-/// A batch that is not answered.
+/// A batch in flight.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pending {
     pub request: u64,
@@ -39,10 +39,10 @@ pub(super) struct Lane {
     pub is_ready: bool,
     pub writer: u32,
     pub next_request: u64,
-    /// By position in the target's list of shards.
+    /// The next sequence number for each shard, in the order of the target's list of shards.
     pub next_sequence: Vec<u64>,
     pub next_shard: usize,
-    /// In the order of their request ids.
+    /// Batches in flight, in the order of their request ids.
     pub pending: VecDeque<Pending>,
     /// The requests of this turn.
     pub out: BytesMut,
@@ -68,10 +68,10 @@ impl Lane {
     }
 }
 
-/// How a connection stands.
+/// The state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// To be dialled at this moment of the run.
+    /// Closed; to be dialled at this time of the run.
     Down { dial_at_ns: u64 },
     /// Dialled; some stream is not ready.
     Starting,
@@ -85,16 +85,16 @@ pub(super) struct Conn {
     pub endpoint: EndpointId,
     pub id: Option<ConnId>,
     pub phase: Phase,
-    /// Raised at each end, so that what belonged to the former connection is known as such.
+    /// Incremented whenever the connection closes, so that references to its earlier instance are seen to be stale.
     pub life: u32,
     pub lanes: Vec<Lane>,
     pub next_lane: usize,
-    /// Why it ended last.
+    /// Why the connection last closed.
     pub last_end: Option<String>,
     backoff: Duration,
 }
 
-/// Room for one more batch on a connection.
+/// Permission to send one more batch on a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot {
     pub conn: usize,

@@ -1,7 +1,7 @@
 //! The load loop: one core, many connections, every batch accounted for.
 //!
-//! A turn reads what came in, sends what is due, and flushes once, so that small publishes of a turn
-//! share packets. Nothing here judges records: outcomes go to the ledger as they are told.
+//! A turn reads what came in, sends what is due, and flushes once, so that small publishes of a turn share packets.
+//! Outcomes are only recorded in the ledger here; [`crate::verify`] checks them after the run.
 //!
 //! Invariants: a connection never has more than its bound outstanding; a batch ends in exactly one of
 //! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never be
@@ -30,7 +30,7 @@ use crate::poll;
 use crate::schedule::Schedule;
 use crate::verify::Ledger;
 
-/// Timeouts and reconnects are looked at this often.
+/// The interval at which timeouts and reconnects are checked.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Every connection has to be up within this time at the start.
 const START_PATIENCE: Duration = Duration::from_secs(10);
@@ -190,7 +190,7 @@ impl Load {
         }
         let paths = self.by_id.keys().filter_map(|&id| self.pump.conn_stats(id));
         self.meter.packet_bytes = paths.map(|path| path.mtu_bytes).max();
-        self.give_up_outstanding();
+        self.abandon_in_flight();
         self.leave();
         Ok(self.into_report())
     }
@@ -203,7 +203,7 @@ impl Load {
         }
     }
 
-    /// Nanoseconds since the start; before the start, of no meaning to anyone but the dialling.
+    /// Nanoseconds since the run started. Before that, the value serves only to schedule dialling.
     pub(super) fn at_ns(&self, now: Instant) -> u64 {
         let zero = self.started.unwrap_or(self.born);
         now.saturating_duration_since(zero).as_nanos() as u64
@@ -227,7 +227,7 @@ impl Load {
                 .get()
                 .map_or(tick, |start| tick.min(*start));
         };
-        // Without room for a batch the schedule has to wait for an answer anyhow.
+        // With the most batches in flight, only an answer can let the next one go, so no timer is needed.
         let due = (!self.free.is_empty())
             .then(|| self.schedule.next_due_ns())
             .flatten();
@@ -311,8 +311,8 @@ impl Load {
         }
     }
 
-    /// What is still outstanding at the very end is of unknown outcome.
-    fn give_up_outstanding(&mut self) {
+    /// Counts the batches still in flight at the end of the run as of unknown outcome.
+    fn abandon_in_flight(&mut self) {
         let left: usize = self.conns.iter().map(Conn::outstanding).sum();
         self.tally.unknown += left as u64;
         for _ in 0..left {
@@ -349,7 +349,7 @@ impl Load {
     }
 }
 
-/// As the published client has it, with a window for large batches.
+/// The published client's transport settings, with a flow-control window for large batches.
 pub fn transport_settings() -> TransportSettings {
     TransportSettings {
         idle_timeout: Duration::from_secs(6),
@@ -358,7 +358,7 @@ pub fn transport_settings() -> TransportSettings {
     }
 }
 
-/// A pump for connections to brokers, what to dial with, and a socket for each of `is_v4`.
+/// Creates a QUIC driver, its client configuration, and a socket for each entry of `is_v4`.
 pub fn load_pump(
     tls: &Arc<rustls::ClientConfig>,
     is_v4: impl Iterator<Item = bool>,
@@ -398,7 +398,7 @@ fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<(EndpointId, libc::pollfd)
     .map_err(LoadError::setup)
 }
 
-/// Waits for input or the moment.
+/// Waits for network input, or until `until`.
 pub async fn wait(pump: &mut Pump, alarm: &mut rt::Alarm, until: Instant) {
     crate::relay::net::wait(pump, alarm, until, |_| Poll::Pending).await;
 }

@@ -1,7 +1,7 @@
 //! Reading a shard back from a running cluster, as any subscriber would.
 //!
-//! Follows `not_leader` to the owner, subscribes from the first offset the run was answered, and stops
-//! at the live offset the broker named: everything acknowledged lies before it.
+//! Follows `not_leader` to the owner, subscribes from the run's first acknowledged offset, and stops at the tail that
+//! the broker reports on subscribing. All acknowledged records lie before it.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,37 +21,37 @@ use shard_executor::rt;
 
 use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
-use super::speak::{auth_message, FelixNames};
+use super::protocol::{auth_message, FelixNames};
 use super::spec::{LoadError, Progress};
 use crate::cpu::CpuShare;
 use crate::remote::{resolve, Layout};
 
-/// A broker that says nothing for this long is given up.
+/// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The same for a subscriber that expects records all the time.
+/// The shorter timeout of a subscriber that expects a steady flow of records.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(250);
-/// Redirects followed.
+/// The most redirects that are followed.
 const MAX_REDIRECTS: usize = 4;
 
-/// Where to read and as whom.
+/// The broker to connect to, and the credentials.
 #[derive(Debug, Clone)]
 pub struct ReadPlan {
     /// Any broker of the cluster.
     pub addr: SocketAddr,
     /// The name in its certificate.
     pub server_name: String,
-    /// Trust.
+    /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// Tenant, stream and token.
     pub names: FelixNames,
 }
 
-/// How wide a stream is.
+/// A stream's shard count and routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamWidth {
-    /// Its shards.
+    /// The number of shards.
     pub shards: u32,
-    /// How keys choose one.
+    /// How a key selects a shard.
     pub routing: Routing,
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn ask_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, Loa
     })
 }
 
-/// Reads a shard from `from` to its live end, gives `each` every record, and gives `state` back.
+/// Reads a shard from `from` to its current tail, calls `each` for every record, and returns `state`.
 pub fn read_shard<S: Send + 'static>(
     plan: &ReadPlan,
     shard: u32,
@@ -146,8 +146,8 @@ pub fn read_shard<S: Send + 'static>(
     })
 }
 
-/// Reads a shard from offset 0 to its live end, again and again, until `is_over`. Returns the bytes of payload. After
-/// the first record, which it reads on the busiest host too, the thread takes only CPU time that nothing else wants.
+/// Reads a shard from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of payload. The
+/// thread drops to idle priority only after the first record, so it reads something even on a saturated host.
 pub(crate) fn replay_shard(
     plan: ReadPlan,
     shard: u32,
@@ -169,7 +169,7 @@ pub(crate) fn replay_shard(
     })
 }
 
-/// Reads a shard from `next` on, over changes of its leader, until the run ends and falls silent.
+/// Reads a shard from `next` on, across changes of leader, until the run has ended and no more records arrive.
 pub(crate) fn follow_shard(
     plan: ReadPlan,
     shard: u32,
@@ -194,14 +194,14 @@ pub(crate) fn follow_shard(
                 next = offset + 1;
                 gaps.note(shard, Instant::now());
             };
-            // It ends only by losing its leader.
+            // An error means that the leader was lost; the loop subscribes again.
             let _ = session.read_events(from, u64::MAX, &mut each).await;
         }
         fault.map_or(Ok(()), |fault| Err(LoadError::Setup(fault)))
     })
 }
 
-/// A session with the shard's leader, and the shard's live end.
+/// Subscribes at the shard's leader. Returns the session and the shard's current tail.
 async fn subscribe(
     plan: &ReadPlan,
     shard: u32,
@@ -290,7 +290,7 @@ impl Session {
             alarm: rt::Alarm::new(),
             addr,
             conn,
-            // Replaced at once when the connection is up.
+            // A placeholder until the connection is up.
             request: StreamId::new(quinn_proto::Side::Client, quinn_proto::Dir::Bi, 0),
             answers: FrameReader::new(ReadLimits::AUTHENTICATED),
             events: FrameReader::new(ReadLimits::AUTHENTICATED),
@@ -307,7 +307,7 @@ impl Session {
         }
     }
 
-    /// One turn of the pump; true when the connection came up in it.
+    /// Runs one turn of the QUIC driver. Returns true if the connection was established in it.
     async fn turn(&mut self) -> Result<bool, LoadError> {
         let mut is_up = false;
         let until = Instant::now() + Duration::from_millis(100);
@@ -395,7 +395,9 @@ impl Session {
                     ToClient::Answer(Answer::EventStreamHello(_)) => {}
                     ToClient::Answer(other) => return Err(unexpected(&other)),
                     ToClient::Ack(_) => {
-                        return Err(LoadError::Setup("an answer nobody waits for".into()))
+                        return Err(LoadError::Setup(
+                            "an answer without a pending request".into(),
+                        ))
                     }
                 }
             }

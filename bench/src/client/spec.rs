@@ -1,4 +1,4 @@
-//! What a load run is told, and what it hands back.
+//! The parameters and results of a load run.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::gaps::Gaps;
-use super::speak::Protocol;
+use super::protocol::Protocol;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
 use crate::schedule::{Pace, ScheduleReport};
@@ -28,7 +28,7 @@ pub struct Target {
 /// One load run.
 #[derive(Debug, Clone)]
 pub struct LoadSpec {
-    /// Marks the records of the run.
+    /// The run id, which every record carries.
     pub run: u64,
     /// Broker or relay.
     pub protocol: Protocol,
@@ -36,13 +36,13 @@ pub struct LoadSpec {
     pub targets: Vec<Target>,
     /// The name in the servers' certificates.
     pub server_name: String,
-    /// Trust.
+    /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// Connections in all.
     pub connections: usize,
     /// Publish streams of each connection.
     pub streams: usize,
-    /// Batches each connection has unanswered at most.
+    /// The most batches in flight on each connection.
     pub in_flight: usize,
     /// Records of a batch.
     pub batch: u32,
@@ -50,13 +50,13 @@ pub struct LoadSpec {
     pub payload_bytes: usize,
     /// Shards of the stream.
     pub shard_count: u32,
-    /// By shard, a key that leads to it; none when the stream has one shard.
+    /// For each shard, a key that routes to it; none when the stream has one shard.
     pub keys: Vec<Option<Bytes>>,
     /// Closed or open loop.
     pub pace: Pace,
-    /// Not measured, at the start.
+    /// Unmeasured time at the start.
     pub warmup: Duration,
-    /// Measured.
+    /// Measured time.
     pub duration: Duration,
     /// A batch unanswered for this long is of unknown outcome.
     pub request_timeout: Duration,
@@ -64,9 +64,9 @@ pub struct LoadSpec {
     pub sockets: usize,
     /// The CPU of the core; `None` leaves it to the scheduler.
     pub cpu: Option<usize>,
-    /// How it shares that CPU.
+    /// The core's scheduling priority.
     pub share: CpuShare,
-    /// Number of the first writer; later parts of a run go on from the earlier ones' last.
+    /// The id of the first writer. Each round of a run continues the numbering of the one before.
     pub first_writer: u32,
 }
 
@@ -77,28 +77,28 @@ impl LoadSpec {
     }
 }
 
-/// What became of the batches, warm-up included.
+/// The outcomes of the batches, warm-up included.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
-    /// Batches answered as written.
+    /// Batches acknowledged.
     pub acked: u64,
     /// Answers that promise nothing was written.
     pub refusals: u64,
-    /// Attempts made after such an answer, each with fresh records.
+    /// Retries after a refusal, each with fresh records.
     pub retried: u64,
-    /// Batches given up: refused for good, or too often.
+    /// Batches that failed: refused permanently, or too often.
     pub failed: u64,
-    /// Batches whose outcome nobody told: connection lost, no answer in time, or told so.
+    /// Batches of unknown outcome: the connection was lost, the request timed out, or the broker said so.
     pub unknown: u64,
-    /// Answers that came after the batch was given up.
+    /// Answers that arrived after their batch had timed out.
     pub late_answers: u64,
     /// Connections that ended during the run.
     pub connections_lost: u64,
-    /// How often each refusal and each end of a connection was met.
+    /// The count of each reason for a refusal or a closed connection.
     pub reasons: BTreeMap<String, u64>,
 }
 
-/// Different reasons kept apart.
+/// The most distinct reasons that are counted separately.
 const MAX_REASONS: usize = 32;
 
 impl Tally {
@@ -110,7 +110,7 @@ impl Tally {
         }
     }
 
-    /// Adds those of another part of the run.
+    /// Adds the counts of another part of the run.
     pub fn absorb(&mut self, other: &Tally) {
         self.acked += other.acked;
         self.refusals += other.refusals;
@@ -125,40 +125,40 @@ impl Tally {
     }
 }
 
-/// What a load run came to.
+/// The results of a run.
 #[derive(Debug)]
 pub struct LoadReport {
     /// Latencies and rates.
     pub meter: Meter,
     /// The schedule of an open loop.
     pub schedule: ScheduleReport,
-    /// What the run was told about each record.
+    /// The outcome of each record.
     pub ledger: Ledger,
-    /// Outcomes.
+    /// The counts of outcomes.
     pub tally: Tally,
     /// Records sent to each shard.
     pub per_shard: Vec<u64>,
     /// CPU seconds of the generator in the measured time.
     pub cpu_s: f64,
-    /// Behind the last writer.
+    /// The first unused writer id.
     pub next_writer: u32,
 }
 
-/// Why there is no report.
+/// Why a load run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// Nothing to be done about it in this tool.
+    /// The load could not be set up.
     #[error("{0}")]
     Setup(String),
-    /// Nobody answered.
+    /// A broker did not answer.
     #[error("{addr} cannot be reached: {reason}")]
     Unreachable {
-        /// Who.
+        /// The broker's address.
         addr: SocketAddr,
-        /// What came instead.
+        /// How the attempt failed.
         reason: String,
     },
-    /// The broker says no.
+    /// The broker refused the load.
     #[error("the broker refused: {0}")]
     Refused(String),
     /// The run was asked to end early.
@@ -172,7 +172,7 @@ impl LoadError {
     }
 }
 
-/// What can be seen of a run while it runs.
+/// The live counters of a run, shared with other threads.
 #[derive(Debug, Default)]
 pub struct Progress {
     started: OnceLock<Instant>,
@@ -184,7 +184,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Also notes each acknowledgement there.
+    /// Also records the time of each acknowledgement in `gaps`.
     pub(crate) fn with_gaps(gaps: Arc<Gaps>) -> Self {
         Self {
             gaps: Some(gaps),
@@ -197,7 +197,7 @@ impl Progress {
         self.started.get().copied()
     }
 
-    /// Records answered as written.
+    /// Records acknowledged.
     pub fn records(&self) -> u64 {
         self.records.load(Ordering::Relaxed)
     }
@@ -207,13 +207,12 @@ impl Progress {
         self.unknown.load(Ordering::Relaxed)
     }
 
-    /// Batches given up.
+    /// Batches that failed.
     pub fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Has the run end now as it would at the end of its time: nothing more is sent, what is on its way is
-    /// waited for, and there is a report.
+    /// Ends the run early but normally: it stops sending, waits for the batches in flight, and reports.
     pub fn end_soon(&self) {
         self.is_ending.store(true, Ordering::Relaxed);
     }
@@ -223,7 +222,7 @@ impl Progress {
     }
 
     pub(super) fn start(&self, at: Instant) {
-        // Set once a run; a second run has its own.
+        // Only the first call sets the start.
         let _ = self.started.set(at);
     }
 

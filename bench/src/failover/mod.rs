@@ -32,7 +32,7 @@ const PAYLOAD_BYTES: usize = 100;
 const LOADED_SHARDS: usize = 64;
 /// The load runs this long before a kill, and up to as long again at random.
 const LEAD: Duration = Duration::from_millis(500);
-/// What a broker sent before it died has arrived by then.
+/// After this long, everything that a killed broker sent has arrived.
 const AFTERMATH: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Args)]
@@ -72,7 +72,7 @@ struct Kill {
     publisher_pause_s: f64,
     subscriber_pause_s: f64,
     operation_pause_s: BTreeMap<Operation, f64>,
-    /// Until every shard was seen open and with an in-sync replica.
+    /// Seconds until every shard was open and had an in-sync replica.
     all_open_s: f64,
 }
 
@@ -191,7 +191,7 @@ impl Run {
         let survivor = (victim + 1) % addrs.len();
         operations::move_to(self.cluster()?, victim)?;
         let (pauses, entry) = (Pauses::new(), CachePlan::of(self.cluster()?, survivor)?);
-        // The last is also the last to be promoted.
+        // Watch the victim's last shard, which is the last to get a new leader.
         let watched = *led.last().context("no shard has a leader")?;
         let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
         let target = &mut self.destination.targets[0];
@@ -208,7 +208,7 @@ impl Run {
             batch: BATCH,
             payload_bytes: PAYLOAD_BYTES,
             pace: self.pace,
-            // Ended when the round is over.
+            // Only an upper bound: the round ends the load.
             duration: 10 * PATIENCE,
             first_writer: self.next_writer,
             ..self.destination.load_spec(self.ledger.run(), &self.plan)

@@ -1,4 +1,4 @@
-//! One client for each kind of request beside publishes, which repeats it over a change of leader.
+//! Measures the failover pause of requests other than publishes. For each kind, one client repeats the request.
 //!
 //! They use a stream and a cache of their own, so that the verified stream holds only the load's records.
 
@@ -24,10 +24,10 @@ use crate::client::{Gaps, Progress};
 use crate::lose::PATIENCE;
 use crate::remote::resolve;
 
-/// Of the stream and the cache.
+/// The name of both the stream and the cache.
 const NAME: &str = "operations";
 const PERIOD: Duration = Duration::from_millis(50);
-/// For a handshake or a request. After it the client turns to the surviving broker again.
+/// The timeout of a handshake or request, after which the client reconnects to the surviving broker.
 const TIMEOUT: Duration = Duration::from_millis(250);
 /// Records that the group's client publishes when it has none left.
 const BACKLOG: usize = 500;
@@ -71,7 +71,7 @@ impl Operation {
     }
 }
 
-/// The stream, and likewise the cache.
+/// The layout of both the stream and the cache.
 pub(super) fn sharded_spec() -> ShardedSpec {
     ShardedSpec {
         replicas: 3,

@@ -1,4 +1,4 @@
-//! The brokers' own accounts, taken at both ends of the measured time.
+//! Resource usage as the brokers report it, sampled at the start and end of the measured time.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::report::BrokerAccount;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a broker says of itself at one moment.
+/// A broker's counters at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Snapshot {
     /// CPU seconds since its start.
@@ -27,7 +27,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Asks a broker.
+    /// Reads the counters from a broker's admin port.
     pub fn take(addr: SocketAddr) -> Result<Self> {
         let answer = admin::get(addr, "/status", TIMEOUT)?;
         if answer.status != 200 {
@@ -65,7 +65,7 @@ pub fn metric(text: &str, name: &str) -> f64 {
         .sum()
 }
 
-/// What a broker did over all measured rounds.
+/// A broker's resource usage over all measured rounds.
 #[derive(Debug, Clone, Default)]
 pub struct Account {
     cpu_s: f64,
@@ -85,12 +85,12 @@ impl Account {
         self.group_records += to.group_records.saturating_sub(from.group_records);
     }
 
-    /// Bytes of one group commit, if there was one.
+    /// Mean bytes per commit group; `None` without commits.
     pub fn group_bytes(&self) -> Option<u64> {
         self.appended_bytes.checked_div(self.fsyncs)
     }
 
-    /// For the report; `records` and `bytes` are the run's.
+    /// The broker's entry in the report. `records` and `bytes` are the totals of the run.
     pub fn report(&self, node_id: &str, role: &str, records: u64, bytes: u64) -> BrokerAccount {
         let per = |amount: f64| {
             if amount > 0.0 {

@@ -14,7 +14,7 @@ use crate::remote::{resolve, RemoteArgs};
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
-/// What the brokers' `--spin-us` is when nobody says.
+/// The brokers' default `--spin-us`.
 pub const BROKER_SPIN_US: u64 = SPIN_BUDGET.as_micros() as u64;
 
 /// How a record is made durable.
@@ -24,12 +24,12 @@ pub enum Durability {
     Fsync,
 }
 
-/// When a record is answered.
+/// When a record is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Ack {
     /// Once the leader has it durably.
     Leader,
-    /// Once a majority has.
+    /// Once a majority of the replicas has it durably.
     Quorum,
 }
 
@@ -68,13 +68,13 @@ pub struct ForwardArgs {
     /// Broker processes to start
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub brokers: u16,
-    /// Data cores of each; more than there are CPUs share them, and get small segments
+    /// Data cores of each broker; if there are too few CPUs, cores share them and get small segments
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub cores_per_broker: u16,
     /// Submissions in flight a core's ring can hold
     #[arg(long, default_value_t = 128, value_name = "N", value_parser = clap::value_parser!(u32).range(32..=32_768))]
     pub queue_depth: u32,
-    /// Shards of the stream; asked for when the cluster runs already
+    /// Shards of the stream; with --addr, the cluster is asked
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub shards: u32,
     /// Size of a record
@@ -89,7 +89,7 @@ pub struct ForwardArgs {
     /// Publish streams of each connection
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub streams: u16,
-    /// Unanswered batches of each connection at most
+    /// Most batches in flight on each connection
     #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub in_flight: u32,
     /// Records a second on a fixed schedule; without it, as fast as answers come
@@ -98,7 +98,7 @@ pub struct ForwardArgs {
     /// Length of a measured round
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Time before it that is not measured
+    /// Unmeasured time before each measurement
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     pub warmup: Duration,
     /// Measured rounds, each between two of the relay probe
@@ -116,10 +116,10 @@ pub struct ForwardArgs {
     /// How a record is made durable
     #[arg(long, value_enum, default_value = "fsync")]
     pub durability: Durability,
-    /// Copies of a record
+    /// Replicas of each shard
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     pub replicas: u16,
-    /// When a record is answered
+    /// When a record is acknowledged
     #[arg(long, value_enum, default_value = "leader")]
     pub ack: Ack,
     /// Where the brokers keep their catalog; etcd must be on the PATH
@@ -154,7 +154,7 @@ pub struct ForwardArgs {
         hide_env_values = true
     )]
     pub token: Option<String>,
-    /// Admin addresses of the running cluster's brokers, for their accounts and settings
+    /// Admin addresses of the running cluster's brokers, for their resource usage and settings
     #[arg(long, value_name = "HOST:PORT", value_parser = resolve, value_delimiter = ',')]
     pub admin: Vec<SocketAddr>,
     /// Tenant of the token
@@ -172,26 +172,26 @@ pub struct ForwardArgs {
     /// Keep the report under bench/runs, in a file of this name
     #[arg(long, value_name = "NAME")]
     pub record: Option<String>,
-    /// What the brokers are told beside.
+    /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
 
-/// The flags by themselves, as commands that start a cluster of their own need them.
+/// A parser for these flags without a subcommand, for other commands that start a cluster.
 #[derive(Parser)]
-struct Alone {
+struct FlagsOnly {
     #[command(flatten)]
     args: ForwardArgs,
 }
 
 impl ForwardArgs {
-    /// The defaults with some flags given.
+    /// Parses `flags`; all others keep their defaults.
     pub fn of(flags: &[&str]) -> Result<Self, clap::Error> {
         let words = std::iter::once("forward").chain(flags.iter().copied());
-        Ok(Alone::try_parse_from(words)?.args)
+        Ok(FlagsOnly::try_parse_from(words)?.args)
     }
 
-    /// What the flags mean together.
+    /// Rejects flags that contradict each other.
     pub fn check(&self) -> Result<(), CommandError> {
         let fail = |text: String| Err(CommandError::usage(text));
         if self.payload_bytes < RECORD_HEADER_BYTES as u64 {
@@ -259,12 +259,12 @@ impl ForwardArgs {
         })
     }
 
-    /// The brokers' `--spin-us`, which the relay probe has to share.
+    /// The brokers' `--spin-us`, which the relay probe must use too.
     pub fn broker_spin_us(&self) -> u64 {
         broker_spin_us(&self.serve.serve_flags)
     }
 
-    /// Whether there is never more than one record on its way.
+    /// Whether at most one record is ever in flight.
     pub fn is_one_outstanding(&self) -> bool {
         self.connections == 1 && self.in_flight == 1 && self.batch == 1 && self.rate.is_none()
     }
@@ -286,7 +286,7 @@ impl ForwardArgs {
     }
 }
 
-/// The `--spin-us` among flags for brokers, which what they are set against has to share.
+/// The value of `--spin-us` in the brokers' flags, which a probe must use too for a fair comparison.
 pub fn broker_spin_us(serve_flags: &[String]) -> u64 {
     let mut flags = serve_flags.iter();
     while let Some(flag) = flags.next() {

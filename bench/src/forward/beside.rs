@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::args::ForwardArgs;
 use super::cluster::Destination;
 use super::readback::read_back_shard;
-use super::stages::{stages, Moment, Stages};
+use super::stages::{stages, Histograms, Stages};
 use crate::client::{run_load, LoadReport, LoadSpec, Progress};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
 use crate::meter::{LatencySummary, Spread};
@@ -52,16 +52,16 @@ pub struct BesideArgs {
     /// Bytes of a small record
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(28..=65_536))]
     pub small_bytes: u64,
-    /// Small publishes unanswered at most
+    /// Most small publishes in flight
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub small_in_flight: u16,
-    /// Large batches unanswered at most
+    /// Most large batches in flight
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub large_in_flight: u16,
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// What the brokers are told beside.
+    /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
@@ -69,32 +69,32 @@ pub struct BesideArgs {
 /// One round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BesideRound {
-    /// Small publishes with nothing beside them.
+    /// Latency of small publishes without other load.
     pub alone_us: LatencySummary,
-    /// The same beside large batches.
+    /// Latency of small publishes while large batches are sent.
     pub beside_us: LatencySummary,
-    /// What the large batches moved meanwhile.
+    /// Throughput of the large batches.
     pub large_mb_per_s: f64,
-    /// Records of large batches acknowledged, from before the small ones to after them.
+    /// Acknowledged records of large batches, over the whole length of their load.
     pub large_records: u64,
-    /// Where the small ones spent their time, alone.
+    /// The small publishes' latency by stage, without other load.
     pub alone_stages: Stages,
-    /// The same beside large batches.
+    /// Their latency by stage while large batches are sent.
     pub beside_stages: Stages,
 }
 
 /// The report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BesideReport {
-    /// The form.
+    /// The name and version of the report's format.
     pub schema: String,
     /// Every round.
     pub rounds: Vec<BesideRound>,
-    /// The 99th percentile beside by that alone, over the rounds.
+    /// The p99 with large batches divided by the p99 without, over the rounds.
     pub p99_ratio: Spread,
-    /// Records found in the logs, and whether they are what was acknowledged.
+    /// Records read back.
     pub checked: u64,
-    /// See `checked`.
+    /// Whether the records read back match the acknowledgements.
     pub clean: bool,
 }
 
@@ -128,11 +128,11 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
     let mut rounds = Vec::new();
     for _ in 0..args.rounds {
         let cluster = destination.own.as_ref().context("no cluster of our own")?;
-        let before = Moment::take(cluster)?;
+        let before = Histograms::take(cluster)?;
         let alone = run.small(&destination)?;
-        let between = Moment::take(cluster)?;
+        let between = Histograms::take(cluster)?;
         let (beside, large) = run.beside(&destination)?;
-        let after = Moment::take(cluster)?;
+        let after = Histograms::take(cluster)?;
         let alone_us = alone.meter.latency().summary();
         let beside_us = beside.meter.latency().summary();
         rounds.push(BesideRound {
@@ -178,7 +178,7 @@ impl Run<'_> {
     fn spec(&mut self, destination: &Destination, shard: u32) -> LoadSpec {
         let mut target = destination.targets[0].clone();
         target.shards = vec![shard];
-        // Writers of one run are told apart by their number, whichever load they belong to.
+        // Writer ids must be unique across both loads.
         let first_writer = self.next_writer;
         self.next_writer += 16;
         LoadSpec {

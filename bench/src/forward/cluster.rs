@@ -1,4 +1,4 @@
-//! The cluster a run publishes to: one of its own, or one that runs already.
+//! The cluster that a run publishes to: one that this tool starts (its *own*), or one that is already running.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -27,21 +27,21 @@ pub(crate) const OWN_STREAM: &str = "bench";
 /// Longer than any run.
 const TOKEN_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Where to publish, and as whom.
+/// A cluster to publish to, with addresses and credentials.
 pub struct Destination {
-    /// Of a cluster of our own.
+    /// The cluster, if this tool started it.
     pub own: Option<Cluster>,
-    /// Trust.
+    /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// The name in the certificates.
     pub server_name: String,
     /// Tenant, stream and token.
     pub names: FelixNames,
-    /// Whom to connect to, and with which shards.
+    /// The brokers to connect to, and the shards to publish to through each.
     pub targets: Vec<Target>,
     /// Shards of the stream.
     pub shards: u32,
-    /// By shard, a key that leads to it.
+    /// For each shard, a key that routes to it.
     pub keys: Vec<Option<Bytes>>,
     /// By shard, the broker that owns it, counted from 0; only of a cluster of our own.
     pub owner_of: Vec<usize>,
@@ -49,8 +49,8 @@ pub struct Destination {
     pub admins: Vec<(String, SocketAddr)>,
 }
 
-/// Brokers that are this program again, on the CPUs of the plan, and which of them own shards: all but
-/// the first, which forwards.
+/// Describes a cluster that runs this program as its brokers, on the plan's CPUs. Also returns the brokers that own
+/// shards: all but the first, which forwards.
 pub fn spec_of_own(
     dir: &Path,
     plan: &CpuPlan,
@@ -76,7 +76,7 @@ fn has_repeats(cpus: &[usize]) -> bool {
     (0..cpus.len()).any(|at| cpus[..at].contains(&cpus[at]))
 }
 
-/// Has the brokers place more cores than there are CPUs. The settings are variables, so that flags override them.
+/// Lets the brokers run more cores than there are CPUs. It uses environment variables, so that flags override them.
 fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
     eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
     spec.cpus.fill(Vec::new());
@@ -122,7 +122,7 @@ impl Destination {
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
-        // Brokers keep off the CPUs of every entry but their own.
+        // A broker avoids the CPUs of all other entries, so an extra entry reserves CPUs.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
             anyhow::ensure!(
@@ -181,7 +181,7 @@ impl Destination {
         })
     }
 
-    /// Looks at a running cluster: the width of the stream, and with `--direct` its owners.
+    /// Asks a running cluster for the stream's shard count and, with `--direct`, its owners.
     pub fn find(args: &ForwardArgs) -> Result<Self, LoadError> {
         Self::of_remote(
             &Remote::connect(&args.remote(&[]), OwnedKind::Stream)?,
@@ -215,8 +215,7 @@ impl Destination {
         })
     }
 
-    /// A load of batches that are published as answers come, from the load generator's CPU; shape and length
-    /// are the caller's.
+    /// A closed-loop load on the load generator's CPU. The caller sets its sizes and duration.
     pub fn load_spec(&self, run: u64, plan: &CpuPlan) -> LoadSpec {
         LoadSpec {
             run,
@@ -252,7 +251,7 @@ impl Destination {
         }
     }
 
-    /// An error with its last words when a broker of ours has ended.
+    /// Fails, quoting the end of its log, if a broker that this tool started has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         for node in self.own.iter_mut().flat_map(|own| own.nodes_mut()) {
             node.check_alive()?;
@@ -260,7 +259,7 @@ impl Destination {
         Ok(())
     }
 
-    /// As [`Self::check_alive`], of the broker that is published to alone: others may be stopped on purpose.
+    /// Like [`Self::check_alive`], but only for the broker that takes the publishes: others may be stopped on purpose.
     pub fn check_leader(&mut self) -> Result<()> {
         let leader = self.owner_of.first().copied();
         if let (Some(own), Some(leader)) = (&mut self.own, leader) {
@@ -269,7 +268,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Stops the brokers in order; says which did not end well.
+    /// Stops the brokers gracefully. The error names those that did not exit cleanly.
     pub fn stop(&mut self) -> Result<()> {
         let Some(own) = &mut self.own else {
             return Ok(());
@@ -330,7 +329,7 @@ fn direct_targets(
         .collect()
 }
 
-/// By shard, the first key that leads to it. A stream of one shard needs none.
+/// By shard, the first key that routes to it. A stream of one shard needs none.
 pub fn keys_for(shards: u32, routing: Routing) -> Vec<Option<Bytes>> {
     if shards <= 1 {
         return vec![None; shards as usize];

@@ -1,5 +1,4 @@
-//! Running one load while watching it: the progress line, and what is to be read at both ends of the
-//! measured time.
+//! Runs one load, prints its progress, and calls back at the start and end of the measured time.
 
 use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
 use crate::report::count;
 
-/// Seldom, since this thread wakes on a CPU that is being measured.
+/// The polling interval. It is long because this thread wakes on a CPU that is being measured.
 const STEP: Duration = Duration::from_millis(20);
 const REDRAW: Duration = Duration::from_millis(200);
 
@@ -24,8 +23,8 @@ pub enum Edge {
     End,
 }
 
-/// Runs a load to its end. `at_edge` is called on this thread at both ends of the measured time;
-/// `watch` now and then, and an error of it stops the run.
+/// Runs a load to its end. `at_edge` is called on this thread at both ends of the measured time; `watch` is called
+/// periodically, and an error from it stops the run.
 pub fn drive(
     label: &str,
     spec: LoadSpec,
@@ -35,7 +34,7 @@ pub fn drive(
     drive_on(label, spec, Vec::new(), at_edge, watch)
 }
 
-/// The same with further cores.
+/// Like [`drive`], with the load spread over further cores.
 pub(super) fn drive_on(
     label: &str,
     spec: LoadSpec,
@@ -91,7 +90,7 @@ pub(super) fn drive_on(
     }
 }
 
-/// The progress line; nothing when nobody watches.
+/// The progress line, which is printed only to a terminal.
 struct Line {
     bar: Option<ProgressBar>,
     total: Duration,

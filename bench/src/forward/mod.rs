@@ -1,15 +1,15 @@
-//! `forward`: publish, measure beside the relay probe, read back, report.
+//! `forward`: publishes, compares the rate with the relay probe's, verifies the records, and reports.
 
 mod accounts;
 mod args;
 mod beside;
 mod cluster;
-mod copies;
 mod drive;
 mod path;
 mod placement;
 mod readback;
 mod replay;
+mod replicas;
 mod rounds;
 mod stages;
 mod tail;
@@ -20,12 +20,12 @@ pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN
 pub use beside::{run_beside, BesideArgs, BesideReport};
 pub use cluster::{keys_for, spec_of_own, Destination};
 pub(crate) use cluster::{own_names, OWN_STREAM};
-pub use copies::compare_copies;
 pub use drive::{drive, Edge};
 pub use path::{one_outstanding, PathProbe, PathSample};
 pub(crate) use placement::{Launch, Placement};
 pub(crate) use readback::read_back;
 pub use readback::read_back_shard;
+pub use replicas::compare_copies;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -48,18 +48,18 @@ pub(crate) use replay::Replay;
 use rounds::Rounds;
 pub(crate) use tail::Tail;
 
-/// How long followers may take to become level after the load.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(60);
+/// How long followers may take to catch up after the load.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Length of each measurement of the limits.
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
-/// The file of each relay process that writes, and of the disk measurement.
+/// The size of each relay journal, and of the disk measurement's file.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
-/// What a slow disk manages.
+/// The write rate assumed for a slow disk.
 const SLOW_BYTES_PER_S: f64 = 100e6;
 const SLOW_COMMITS_PER_S: f64 = 100.0;
-/// A guess of the group size for the disk measurement when no broker tells its own.
+/// The write size of the disk measurement if no broker reports its commit size.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
-/// Groups on their way to the disk at once.
+/// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
 
 /// Runs the command.
@@ -67,7 +67,7 @@ pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, Comm
     run_launched(args, &Launch::default(), &[], out)
 }
 
-/// A verified run on brokers of our own, for commands that make many.
+/// One verified run on a new cluster, for commands that make many runs.
 pub(crate) fn measure(args: &ForwardArgs, launch: &Launch) -> Result<RunReport, CommandError> {
     measure_described(args, launch).map(|run| run.report)
 }
@@ -123,7 +123,7 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
     args.output.json.iter().cloned().chain(recorded)
 }
 
-/// A run that moved nothing, or cannot prove what it moved, has not succeeded.
+/// A run fails if nothing was acknowledged, or if verification fails.
 fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
     let is_equal = report.copies.as_ref().is_none_or(CopyCounts::is_equal);
     if !report.verify.is_clean() || !is_equal {
@@ -156,7 +156,7 @@ fn on_own_cluster(
     let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
     if args.replicas > 1 {
-        destination.wait_level(LEVEL_PATIENCE).map_err(failed)?;
+        destination.wait_level(CATCH_UP_TIMEOUT).map_err(failed)?;
     }
     let cluster = destination
         .own
@@ -183,7 +183,7 @@ fn on_own_cluster(
     let mut report = rounds.report(&destination);
     report.verify = verify;
     if args.replicas > 1 {
-        report.copies = Some(copies::compare(&destination, has_retention(args)).map_err(failed)?);
+        report.copies = Some(replicas::compare(&destination, has_retention(args)).map_err(failed)?);
     }
     if !args.no_probe {
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
@@ -202,7 +202,7 @@ fn has_retention(args: &ForwardArgs) -> bool {
     flags.any(|flag| flag.starts_with("--retention"))
 }
 
-/// The disk space that a run needs even on a slow host. What it needs here shows only while it runs.
+/// The disk space that a run needs even on a slow host. A faster host writes more, which is checked during the run.
 fn least_bytes(args: &ForwardArgs) -> u64 {
     let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
     let probes = if args.no_probe {

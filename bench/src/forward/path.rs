@@ -1,9 +1,8 @@
-//! What one publish alone can take: the hops of its path and its durable write, each measured by itself
-//! between the rounds of the same run.
+//! The lower bound on the latency of a single publish: its network hops and its durable write, each measured separately
+//! between the rounds of the run.
 //!
-//! A hop is one echo of the record through the broker's own transport with both ends asleep in between;
-//! the write is one O_DIRECT, O_DSYNC write of the blocks the record fills. What a broker takes on top is
-//! its own.
+//! A hop is one echo of the record through the broker's own transport with both ends asleep in between; the write is
+//! one O_DIRECT, O_DSYNC write of the blocks the record fills. Any further latency is the broker's overhead.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,7 +39,7 @@ impl PathSample {
     }
 }
 
-/// The ends of the measurements; its process ends when it is dropped.
+/// Measures echoes and durable writes. Dropping it stops its echo server.
 pub struct PathProbe {
     server: ServerProcess,
     file: PathBuf,
@@ -49,7 +48,7 @@ pub struct PathProbe {
 }
 
 impl PathProbe {
-    /// Starts the far end on the CPU of the first broker.
+    /// Starts the echo server on the CPU of the first broker.
     pub fn start(dir: &Path, plan: &CpuPlan, payload_bytes: usize) -> Result<Self> {
         let home = dir.join("path-probe");
         std::fs::create_dir_all(&home)?;
@@ -61,7 +60,7 @@ impl PathProbe {
         })
     }
 
-    /// Measures both.
+    /// Measures the echo and the write.
     pub fn sample(&self) -> Result<PathSample> {
         let shape = Shape::Echo {
             bytes: self.payload_bytes,
@@ -90,7 +89,7 @@ impl PathProbe {
     }
 }
 
-/// Sets each round's median latency against what its path alone took in the same round.
+/// Compares each round's median latency with the lower bound measured in the same round.
 pub fn one_outstanding(
     hops: u32,
     p50_us: &[f64],

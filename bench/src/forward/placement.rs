@@ -84,7 +84,7 @@ impl Placement {
         }
     }
 
-    /// The plan with a broker that the load talks to in front, for probes of that hop.
+    /// The CPU plan, reordered so that its first broker is one that the load connects to. Probes of that hop use it.
     pub fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
         let mut plan = self.plan.clone();
         if args.direct && plan.brokers.len() > 1 {

@@ -1,4 +1,4 @@
-//! Getting every record back after the run.
+//! Reads every record back after the run, for verification.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

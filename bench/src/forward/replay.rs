@@ -11,10 +11,10 @@ use crate::meter::Spread;
 /// Shards that are replayed at once.
 const READERS: u32 = 8;
 
-/// What a replay took from the publishers.
+/// The effect of a replay on the publishers.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Replay {
-    /// The rate of each round with a replay, to the mean of the rounds before and after it.
+    /// The rate of each round with a replay, divided by the mean of the rounds before and after it.
     publish_ratio: Spread,
     /// Payload that the subscribers received, in 10^6 bytes a second.
     replay_mb_per_s: Spread,

@@ -1,5 +1,5 @@
-//! The rounds of a run: relay probe, brokers, relay probe, and so on, so that a drift of the machine meets
-//! both alike.
+//! The rounds of a run. They alternate between the relay probe and the brokers, so that a change in the host's speed
+//! affects both alike.
 
 use anyhow::Result;
 
@@ -47,7 +47,7 @@ pub struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    /// Prepares a run; with a directory, a relay probe in it unless it is not wanted.
+    /// Prepares a run. Given a directory, it starts the relay probe there, unless probes are turned off.
     pub fn new(
         args: &'a ForwardArgs,
         placed: &'a Placement,
@@ -99,7 +99,7 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// Runs them all.
+    /// Runs all rounds.
     pub fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
         self.accounts = vec![Account::default(); destination.admins.len()];
         self.relay_round()?;
@@ -114,7 +114,7 @@ impl<'a> Rounds<'a> {
             self.path_round()?;
             self.relay_round()?;
         }
-        // Their processes are not to disturb what follows.
+        // Stop the probes' processes, so that they do not disturb later measurements.
         self.relay = None;
         self.path = None;
         Ok(())
@@ -160,7 +160,7 @@ impl<'a> Rounds<'a> {
             return Ok(());
         };
         let mut spec = self.spec(Protocol::Relay, trust(&relay.ca()).map_err(setup)?);
-        // The probe shows what the machine can carry, whatever is asked of the brokers.
+        // The probe measures the host's maximum, even if the brokers are loaded at a fixed rate.
         spec.pace = Pace::Closed;
         spec.targets = vec![Target {
             addr: relay.addr(),
@@ -242,7 +242,7 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// What the run was told of its records.
+    /// The outcome of each record.
     pub fn ledger(&self, shards: u32) -> Ledger {
         let mut all = Ledger::new(self.run, self.args.batch, shards);
         for round in &self.broker_rounds {
@@ -257,7 +257,7 @@ impl<'a> Rounds<'a> {
         rounds.filter_map(|round| round.meter.packet_bytes).max()
     }
 
-    /// What the replays took from the publishers, if there were any.
+    /// The effect of the replays on the publishers, if there were any.
     pub(crate) fn replay(&self) -> Option<Replay> {
         let rate = |it: &LoadReport| it.meter.records() as f64 / it.meter.seconds();
         let rates: Vec<f64> = self.broker_rounds.iter().map(rate).collect();
@@ -269,7 +269,7 @@ impl<'a> Rounds<'a> {
         self.accounts.iter().filter_map(Account::group_bytes).max()
     }
 
-    /// Everything but the verification, the limits that are measured by themselves, and the host.
+    /// Builds the report, except for the verification, the separately measured limits and the host.
     pub fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
         let result = self.result(&rounds, destination.shards);
@@ -352,7 +352,7 @@ impl<'a> Rounds<'a> {
         }
         let seconds = self.args.duration.as_secs_f64() * rounds.len() as f64;
         let rates = Spread::of(rounds.iter().map(|r| r.records_per_s));
-        // A few late batches are the machine's; one in a thousand is the tool's.
+        // Scheduling noise makes a few batches late. More than one in a thousand means that the tool did not keep up.
         result.schedule_kept = result.self_late * 1000 <= tally.acked;
         result.offered_per_s = self
             .args

@@ -1,8 +1,8 @@
-//! Where the time of forwarded publishes goes: the brokers' own histograms, read at both ends of a load.
+//! The latency of forwarded publishes by stage, from the brokers' histograms before and after a load.
 //!
-//! A broker's buckets are coarse, so a quantile is placed within its bucket by straight lines, and medians do
-//! not add up as means do; what stands in the table is the difference of the medians of one stage and the one
-//! inside it. Large batches of the same time are among them: few, so a median moves little.
+//! The figures are estimates. Quantiles are interpolated linearly within coarse buckets, and a stage's time is its
+//! median minus that of the stage nested in it, although medians are not additive. The histograms also count concurrent
+//! large batches, which are too few to move a median much.
 
 use std::time::Duration;
 
@@ -10,32 +10,31 @@ use anyhow::{Context, Result};
 use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
-/// A broker brings what it tells up to date once a second.
+/// A broker updates its metrics once a second.
 pub(super) const SETTLE: Duration = Duration::from_millis(1100);
-/// From a publish read to its answer written; from a forward written to its answer read; from a forward
-/// read to its answer written.
+/// The three nested stages: a publish at the ingress, the round trip of its forward, and the forward at the owner.
 pub(super) const INGRESS: &str = "felix_publish_ack_seconds";
 const LINK: &str = "felix_forward_round_trip_seconds";
 const OWNER: &str = "felix_peer_publish_seconds";
 
-/// Medians in microseconds of what a publish spends where.
+/// The median time of a publish in each stage, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Stages {
     /// In the client, and between it and the broker it talks to, both ways.
     pub client_us: f64,
     /// In the broker that forwards.
     pub ingress_us: f64,
-    /// Between the brokers, both ways, until the owner has read it and this broker the answer.
+    /// Between the brokers, both ways, including the wait until each side reads the message.
     pub link_us: f64,
     /// At the owner, until it is durable and answered.
     pub owner_us: f64,
 }
 
 /// The histograms of both brokers at one moment.
-pub struct Moment([Buckets; 3]);
+pub struct Histograms([Buckets; 3]);
 
-impl Moment {
-    /// Asks the broker that forwards and the owner once they have told all of what is over.
+impl Histograms {
+    /// Waits for the next update of the metrics, then reads the histograms of the ingress and the owner.
     pub fn take(cluster: &Cluster) -> Result<Self> {
         std::thread::sleep(SETTLE);
         let ingress = cluster.node(0).metrics()?;
@@ -48,8 +47,8 @@ impl Moment {
     }
 }
 
-/// What happened between two moments; `client_us` is the median the client saw.
-pub fn stages(from: &Moment, to: &Moment, client_us: f64) -> Stages {
+/// The stage times between two samples; `client_us` is the median latency at the client.
+pub fn stages(from: &Histograms, to: &Histograms, client_us: f64) -> Stages {
     let [ingress, link, owner] =
         std::array::from_fn(|i| to.0[i].since(&from.0[i]).quantile(0.5) * 1e6);
     Stages {
@@ -60,7 +59,7 @@ pub fn stages(from: &Moment, to: &Moment, client_us: f64) -> Stages {
     }
 }
 
-/// Upper bounds in seconds and the events up to each, as they are told.
+/// A histogram's buckets: upper bound in seconds, and cumulative count.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Buckets(Vec<(f64, f64)>);
 
@@ -132,8 +131,8 @@ mod tests {
     fn stages_add_up_to_what_the_client_saw() {
         let at = |bound: f64| Buckets(vec![(bound, 2.0), (f64::INFINITY, 2.0)]);
         let none = |bound: f64| Buckets(vec![(bound, 0.0), (f64::INFINITY, 0.0)]);
-        let from = Moment([none(8e-4), none(6e-4), none(2e-4)]);
-        let to = Moment([at(8e-4), at(6e-4), at(2e-4)]);
+        let from = Histograms([none(8e-4), none(6e-4), none(2e-4)]);
+        let to = Histograms([at(8e-4), at(6e-4), at(2e-4)]);
         let stages = stages(&from, &to, 1000.0);
         let parts = [
             stages.client_us,

@@ -1,4 +1,4 @@
-//! Where the slowest publishes of a run at a fixed rate spend their time, beside raw durable writes on the same schedule.
+//! Tail latency by stage in a run at a fixed rate, compared with raw durable writes on the same schedule.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::report::micros;
 
 const COMMIT: &str = "felix_storage_commit_seconds";
 const FILE_BYTES: u64 = 64 << 20;
-/// What a commit of one batch adds to its payload, about.
+/// The approximate size of the headers in a commit of one batch.
 const HEADER_BYTES: usize = 256;
 
 /// 99th percentiles in microseconds. The brokers' include the warm-up, and are those of the slowest broker.
@@ -26,7 +26,7 @@ pub(crate) struct Tail {
     broker_p99_us: f64,
     /// From handing a commit to the kernel to its completion.
     commit_p99_us: f64,
-    /// Of a thread that sleeps until a batch is due and writes it durably, from when it was due.
+    /// Without a broker: from when a batch is due until a sleeping thread has woken and written it durably.
     raw_p99_us: f64,
 }
 

@@ -1,4 +1,5 @@
-//! `forward --baseline-program`: two broker programs in turns, so that a drift of the machine meets both alike.
+//! `forward --baseline-program`: alternates two broker programs, so that a change in the host's speed affects both
+//! alike.
 
 use std::io::Write;
 use std::path::Path;
@@ -18,7 +19,7 @@ struct Pair {
     measured: Described<RunReport>,
 }
 
-/// Of the measured program to the baseline, over the pairs.
+/// The measured program's figures divided by the baseline's, over all pairs.
 #[derive(Serialize)]
 struct Ratios {
     records_per_s: Spread,

@@ -1,4 +1,4 @@
-//! What the machine allows: the disk's durable writes, and the CPU cost of a hop with QUIC and without it.
+//! The host's limits: the disk's durable writes, and the CPU cost of a hop with QUIC and without it.
 
 mod bare;
 
@@ -19,7 +19,7 @@ use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 use crate::units::{parse_bytes, parse_duration};
 
-/// As many durable writes at once as the broker has groups on their way.
+/// Durable writes in flight at once, as in a broker.
 const DEPTH: usize = 2;
 /// Size of the file written over and over.
 const FILE_BYTES: u64 = 256 << 20;
@@ -51,31 +51,31 @@ pub struct LimitsArgs {
 /// The report of `limits`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitsReport {
-    /// The form.
+    /// The name and version of the report's format.
     pub schema: String,
     /// Size of a durable write.
     pub disk_write_bytes: u64,
     /// Durable writes of that size, two at once, in 10^6 bytes a second.
     pub disk_append_mb_per_s: f64,
-    /// The same, writes a second.
+    /// Those writes a second.
     pub disk_writes_per_s: f64,
-    /// Mean time of one, two being under way.
+    /// Mean latency of a write, with two in flight.
     pub disk_write_mean_us: f64,
-    /// One small durable write at a time: its mean time.
+    /// Mean latency of a 4 KiB durable write, with one in flight.
     pub disk_single_4k_us: f64,
-    /// CPU seconds of both ends of one hop on 10^9 bytes.
+    /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub quic_cpu_s_per_gb: f64,
     /// Rate of that hop.
     pub quic_mb_per_s: f64,
     /// CPUs taken into account.
     pub cpus: u64,
-    /// Bound of a publish sent to its owner.
+    /// Upper bound on the throughput of publishes sent to the owner.
     pub direct_bound_mb_per_s: f64,
-    /// Bound of a forwarded one.
+    /// Upper bound on the throughput of forwarded publishes.
     pub forward_bound_mb_per_s: f64,
 }
 
-/// What `limits` saves. The costs are CPU seconds of both ends on 10^9 bytes.
+/// What `limits` saves. The costs are CPU seconds of both ends per 10^9 bytes.
 #[derive(Serialize)]
 struct FullReport {
     #[serde(flatten)]
@@ -85,10 +85,10 @@ struct FullReport {
     cipher_cpu_s_per_gb: f64,
 }
 
-/// CPU of one bare hop.
+/// The cost of one QUIC hop without a broker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct HopCost {
-    /// CPU seconds of both ends on 10^9 bytes.
+    /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub cpu_s_per_gb: f64,
     /// 10^6 bytes a second.
     pub mb_per_s: f64,
@@ -98,7 +98,7 @@ pub struct HopCost {
 pub fn disk(dir: &Path, write_bytes: u64, depth: usize, duration: Duration) -> Result<DiskRate> {
     let path = dir.join("disk-probe");
     let rate = measure_disk(&path, FILE_BYTES, write_bytes as usize, depth, duration);
-    // It goes with the directory if it cannot be removed now.
+    // If this fails, the file is removed later with its directory.
     let _ = std::fs::remove_file(&path);
     Ok(rate?)
 }
@@ -120,13 +120,13 @@ pub fn hop(
     })
 }
 
-/// The smaller of the disk's rate and what `cpus` allow `hops` hops.
+/// The lower of the disk's rate and the rate at which `cpus` CPUs can carry data over `hops` hops.
 pub fn bound_mb_per_s(disk_mb_per_s: f64, hop_cpu_s_per_gb: f64, hops: u32, cpus: usize) -> f64 {
     let per_gb = hop_cpu_s_per_gb * f64::from(hops);
     disk_mb_per_s.min(cpus as f64 / per_gb.max(1e-12) * 1e3)
 }
 
-/// `limits`.
+/// Runs the command.
 pub fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let plan = plan_cpus(&crate::cpu::usable_cpus(), 2, 1);

@@ -42,7 +42,7 @@ impl Connection {
         })
     }
 
-    /// Writes what the socket takes, and returns what to wait for.
+    /// Writes as much as the socket accepts, and returns the events to poll for.
     fn flush(&mut self) -> Result<libc::pollfd> {
         if !self.output.is_empty() {
             match self.socket.write(&self.output) {
@@ -78,7 +78,7 @@ impl Connection {
     }
 }
 
-/// The records in the first `streams` streams, which exist afterwards.
+/// Counts the records in the first `streams` streams, creating them where the server needs that.
 pub fn stored(peer: Peer, addr: SocketAddr, streams: u32, patience: Duration) -> Result<u64> {
     let mut conn = Connection::open(peer, addr, usize::MAX)?;
     let mut length_of = |stream| {
@@ -103,7 +103,7 @@ struct Writer {
     headers: Vec<String>,
     sent: u64,
     acked: u64,
-    /// Of each batch in flight: `sent` after it, and when it was sent.
+    /// For each batch in flight: the value of `sent` after it, and the time at which it was sent.
     batches: VecDeque<(u64, u64)>,
 }
 

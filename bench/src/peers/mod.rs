@@ -57,7 +57,7 @@ pub(crate) struct PeersArgs {
     /// Measured length of a turn
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
-    /// Time before it that is not measured
+    /// Unmeasured time before each measurement
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
     /// Run the brokers from this felix-uring program, to measure another build

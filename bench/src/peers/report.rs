@@ -12,7 +12,7 @@ use crate::report::{count, micros, Host, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 
-/// One turn of one system.
+/// One round of one server.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Sample {
     pub records_per_s: f64,
@@ -40,7 +40,7 @@ impl Sample {
 struct SystemReport {
     system: System,
     records_per_s: Spread,
-    /// Round by round.
+    /// The rate divided by that of Redis in the same round.
     ratio_to_redis: Option<Spread>,
     rounds: Vec<Sample>,
 }

@@ -22,7 +22,7 @@ impl Peer {
         }
     }
 
-    /// The version on the PATH, if it can do the job.
+    /// The version of the server on the PATH; an error if it is missing or unsuitable.
     pub fn version(self) -> Result<String> {
         let program = self.program();
         let output = Command::new(program)

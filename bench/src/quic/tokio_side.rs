@@ -26,7 +26,7 @@ pub fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Resu
         .block_on(future)
 }
 
-/// The same on a thread of its own, so that the pinning to `cpu` ends with it.
+/// Like [`block_on`], on a new thread that is pinned to `cpu`, so that the caller stays unpinned.
 pub(crate) fn block_on_cpu<T: Send>(
     cpu: usize,
     work: impl AsyncFnOnce() -> Result<T> + Send,
@@ -49,7 +49,7 @@ fn endpoint_config(settings: &TransportSettings) -> Result<quinn::EndpointConfig
     Ok(config)
 }
 
-/// Serves until `stop`: swallows unidirectional streams, echoes bidirectional ones.
+/// Serves until `stop`: discards the data of unidirectional streams, echoes bidirectional ones.
 pub async fn serve(
     socket: UdpSocket,
     identity: &ProbeIdentity,
@@ -269,7 +269,7 @@ impl Client {
         })
     }
 
-    /// Lets the last close leave.
+    /// Waits until the last connection's close has been sent.
     pub async fn shut_down(self) {
         let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
     }

@@ -1,4 +1,4 @@
-//! The frames of the relay probe: as little as can carry a batch and its answer.
+//! The minimal frames in which the relay probe carries a batch and its answer.
 //!
 //! A request is `u32 body length`, `u64 id`, body; an answer is `u64 id`, `u64 position`.
 

@@ -14,7 +14,7 @@ use shard_executor::rt;
 
 use super::net::{self, Facing, INGRESS_ID, OWNER_ID};
 
-/// A stream is not read while this much of it waits to go out.
+/// Reading from a stream pauses while this many of its bytes wait to be sent.
 const AHEAD_BYTES: usize = 8 << 20;
 /// The owner has to be reachable within this time.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ struct Relay {
     is_owner_up: bool,
     /// The other side of each stream, in both directions.
     twin: HashMap<End, End>,
-    /// By the end that is full, the end that is not read meanwhile.
+    /// Maps a stream whose send buffer is full to the stream whose reading is paused for it.
     paused: HashMap<End, End>,
     spin: Duration,
 }
@@ -175,7 +175,7 @@ impl Relay {
         self.paused.remove(&end);
         self.paused.remove(&twin);
         for (conn, stream) in [end, twin] {
-            // What has ended already needs no end.
+            // Fails only if the stream has already ended.
             let _ = self.pump.finish(conn, stream);
         }
     }

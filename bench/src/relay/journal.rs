@@ -1,8 +1,7 @@
 //! The relay owner's disk: group commit and nothing else.
 //!
-//! What arrives while earlier groups are on their way gathers into the next one; answers come in order
-//! and only for what is durable. The same policy as the broker's storage, without records, logs, shards,
-//! segments or recovery.
+//! Bytes that arrive while earlier groups are in flight form the next group. Answers are released in order, once their
+//! bytes are durable. The same policy as the broker's storage, without records, logs, shards, segments or recovery.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,7 +25,7 @@ struct Flight<A> {
     is_durable: bool,
 }
 
-/// Writes what it is given and says when it is durable. `A` is whom to answer then.
+/// Writes bytes in commit groups. An `A` is an answer to release once the bytes before it are durable.
 pub struct Journal<A> {
     ring: WriteRing,
     file_bytes: u64,
@@ -42,7 +41,7 @@ pub struct Journal<A> {
 }
 
 impl<A: 'static> Journal<A> {
-    /// A journal over a pre-written file of `file_bytes`, begun again when it is full.
+    /// A journal over a pre-written file of `file_bytes`, which wraps around when it is full.
     pub fn open(
         path: &Path,
         file_bytes: u64,
@@ -88,8 +87,8 @@ impl<A: 'static> Journal<A> {
         }
     }
 
-    /// Owes an answer for everything appended so far.
-    pub fn owe(&mut self, answer: A) {
+    /// Queues an answer, to be released once everything appended so far is durable.
+    pub fn queue_answer(&mut self, answer: A) {
         self.open.owed.push(answer);
     }
 
@@ -106,7 +105,7 @@ impl<A: 'static> Journal<A> {
         self.full.push_back(std::mem::replace(&mut self.open, next));
     }
 
-    /// Starts groups while there is room on the way to the disk.
+    /// Submits groups until the limit of writes in flight is reached.
     pub fn kick(&mut self) -> io::Result<()> {
         while self.ring.has_room() {
             if self.full.is_empty() {
@@ -134,7 +133,7 @@ impl<A: 'static> Journal<A> {
         Ok(())
     }
 
-    /// Gives the answers that may go out now, in order.
+    /// Calls `each`, in order, for the answers whose bytes are durable.
     pub fn take_durable(&mut self, mut each: impl FnMut(A)) -> io::Result<()> {
         self.bell.take();
         let mut failed = None;
@@ -168,7 +167,7 @@ impl<A: 'static> Journal<A> {
     }
 }
 
-/// Rings the bell of this core whenever the ring's descriptor becomes readable.
+/// Wakes this core whenever the ring's eventfd signals a completion.
 async fn watch(mut eventfd: EventFd, bell: Signal) {
     while eventfd.wait().await.is_ok() {
         bell.set();

@@ -1,4 +1,4 @@
-//! What both relay processes need of the network: certificates, a pump, a wait.
+//! Network set-up that the relay's processes share: certificates, sockets and the QUIC driver.
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
@@ -52,7 +52,7 @@ pub struct Facing {
     /// Its key
     #[arg(long)]
     pub client_key: PathBuf,
-    /// Look for work this long before waiting, in us; as the brokers do
+    /// Microseconds to poll for work before sleeping, as in the brokers
     #[arg(long, default_value_t = 0)]
     pub spin_us: u64,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub struct Facing {
 }
 
 impl Facing {
-    /// What is listened with.
+    /// The configuration of the client listener.
     pub fn listener(&self) -> Result<ServerSetup> {
         client_listener(&self.client_cert, &self.client_key)
     }
@@ -75,7 +75,7 @@ impl Facing {
 }
 
 impl TlsFiles {
-    /// TLS between the two, both sides authenticated.
+    /// Mutual TLS between the relay's processes.
     pub fn peer(&self, node: &str) -> Result<PeerTls> {
         let paths = PeerTlsPaths {
             cert: self.peer_cert.clone(),
@@ -111,7 +111,7 @@ pub fn now_s() -> u64 {
         .map_or(0, |since| since.as_secs())
 }
 
-/// A pump for the one core of a relay process.
+/// A QUIC driver for the one core of a relay process.
 pub fn pump() -> Result<Pump> {
     Ok(Pump::new(PumpConfig::new(0, 1, SharedKeys::generate()))?)
 }
@@ -145,7 +145,7 @@ fn endpoint(pump: &mut Pump, io: UdpIo, server: Option<ServerSetup>) -> Result<E
     })?)
 }
 
-/// Waits for the pump, for `more`, or for the moment.
+/// Waits for network input, for `more`, or for the deadline.
 pub async fn wait(
     pump: &mut Pump,
     alarm: &mut rt::Alarm,

@@ -1,7 +1,7 @@
-//! The relay's owner: reads batches, sums them, makes them durable, answers.
+//! The relay's owner: reads batches, checksums them, makes them durable, answers.
 //!
-//! With replicas it hands every durable batch on to them, which are owners of their own, and may wait for
-//! the first of them before it answers: the hops of a replicated publish, and nothing of its rules.
+//! With replicas, which are further owner processes, it sends them every durable batch and can wait for the first
+//! acknowledgement before it answers. That gives the hops of a replicated publish without the replication protocol.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,11 +23,11 @@ use super::net::{self, TlsFiles, OWNER_ID};
 
 /// As large as the broker's commit group.
 const GROUP_BYTES: usize = 1 << 20;
-/// As many on their way as the broker has.
+/// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
 /// The replicas have to be reachable within this time.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// Written in advance and begun again when full.
+/// The size of the journal, which is pre-written and wraps around.
 const FILE_BYTES: u64 = 256 << 20;
 
 /// Flags of the hidden command.
@@ -57,7 +57,7 @@ pub struct OwnerArgs {
     /// Answer only once one of them has a batch durably
     #[arg(long)]
     pub await_replica: bool,
-    /// Look for work this long before waiting, in us; as the brokers do
+    /// Microseconds to poll for work before sleeping, as in the brokers
     #[arg(long, default_value_t = 0)]
     pub spin_us: u64,
     #[command(flatten)]
@@ -128,7 +128,7 @@ struct Replica {
     conn: ConnId,
     /// Set once it is connected.
     stream: Option<StreamId>,
-    /// Part of an answer.
+    /// The bytes of an incomplete answer.
     answers: Vec<u8>,
 }
 
@@ -138,7 +138,7 @@ struct Answer {
     stream: StreamId,
     id: u64,
     position: u64,
-    /// For the replicas; empty without.
+    /// The batch, kept to be sent to the replicas; empty if there are none.
     body: Vec<Bytes>,
 }
 
@@ -279,7 +279,7 @@ impl Owner {
                 self.journal.append(&incoming.crc.to_le_bytes());
                 incoming.header_filled = 0;
                 let [_, _, _, _, id @ ..] = incoming.header;
-                self.journal.owe(Answer {
+                self.journal.queue_answer(Answer {
                     conn,
                     stream,
                     id: u64::from_be_bytes(id),
@@ -317,7 +317,7 @@ impl Owner {
         let mut frame = BytesMut::with_capacity(ACK_BYTES);
         frame.put_u64(answer.id);
         frame.put_u64(answer.position);
-        // A connection that has ended wants no answer.
+        // Fails only if the connection has closed, and then no answer is needed.
         let _ = self
             .pump
             .send(answer.conn, answer.stream, Bytes::from(frame));
@@ -338,7 +338,7 @@ impl Owner {
         }
     }
 
-    /// The first replica that has a batch lets its client be answered.
+    /// Answers a batch's client as soon as the first replica has acknowledged the batch.
     fn on_replica_answers(&mut self, at: usize, stream: StreamId) -> Result<()> {
         let replica = &mut self.replicas[at];
         let answers = &mut replica.answers;

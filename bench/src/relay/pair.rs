@@ -1,4 +1,4 @@
-//! Starting the relay's processes: ingress and owner, and replicas of the owner when records have copies.
+//! Starts the relay's processes: the ingress, the owner and any replicas.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -12,21 +12,21 @@ use felix_uring::ids::NodeId;
 use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;
 
-/// Making the journal takes most of it.
+/// The start-up timeout. Most of a start is spent pre-writing the journal.
 const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Where the relay's processes run, and how they wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayPlan {
-    /// Of the ingress; without it clients connect to the owner.
+    /// The ingress's CPU. With `None` there is no ingress, and clients connect to the owner.
     pub ingress: Option<usize>,
-    /// Of the owner.
+    /// The owner's CPU.
     pub owner: usize,
-    /// Of the owners that are handed every durable batch.
+    /// The CPU of each replica.
     pub replicas: Vec<usize>,
-    /// The owner answers only once one of them has a batch.
+    /// Whether the owner waits for one replica before it answers.
     pub await_replica: bool,
-    /// How long both look for work before they wait.
+    /// How long the processes poll for work before they sleep.
     pub spin_us: u64,
 }
 
@@ -40,7 +40,7 @@ pub struct RelayPair {
 }
 
 impl RelayPair {
-    /// Starts it in `dir`, which must allow direct I/O.
+    /// Starts the relay in `dir`, which must allow direct I/O.
     pub fn start(dir: &Path, plan: RelayPlan) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let authority = Authority::open_or_create(dir, 30)?;
@@ -92,7 +92,7 @@ impl RelayPair {
         self.addr
     }
 
-    /// The authority of its certificates.
+    /// The CA file that clients must trust.
     pub fn ca(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
@@ -103,7 +103,7 @@ impl RelayPair {
         [self.ingress.as_ref().map_or(0.0, of), of(&self.owner)]
     }
 
-    /// An error with its last words when a process has ended.
+    /// Fails, quoting the end of its log, if one of the processes has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         let ingress = self.ingress.as_mut().map(|child| ("ingress", child));
         let replicas = self.replicas.iter_mut().map(|child| ("replica", child));
@@ -129,7 +129,7 @@ pub(crate) struct Starter<'a> {
     pub id: &'static str,
     pub cpu: usize,
     pub spin_us: u64,
-    /// It is given a certificate towards clients.
+    /// Whether the process gets a certificate for client connections.
     pub takes_clients: bool,
 }
 

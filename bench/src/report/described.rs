@@ -1,4 +1,4 @@
-//! A report together with what the brokers say about themselves.
+//! A report, extended by the settings and status that the brokers give.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -61,10 +61,10 @@ pub(crate) struct Described<R> {
     /// The largest UDP payload from the load to the brokers, where a command measures it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packet_bytes: Option<u16>,
-    /// Of a run at a fixed rate.
+    /// Tail latency by stage, for a run at a fixed rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail: Option<crate::forward::Tail>,
-    /// Of a run with `--replay`.
+    /// The effect of the replays, for a run with `--replay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<crate::forward::Replay>,
     /// Fields that could not be found out. Numbers among them are 0.

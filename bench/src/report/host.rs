@@ -1,4 +1,4 @@
-//! What machine a run was measured on.
+//! Describes the host on which a run was measured.
 
 use std::ffi::CString;
 use std::fs::read_to_string;

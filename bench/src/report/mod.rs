@@ -1,4 +1,4 @@
-//! What a run came to: the report as data, in words, and where recorded runs go.
+//! The report of a run: its data model, its text form, and its files.
 
 mod described;
 mod host;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::meter::{LatencySummary, SeriesPoint, Spread};
 use crate::verify::VerifyCounts;
 
-/// The form of the report.
+/// The name and version of the report's format.
 pub const SCHEMA: &str = "felix-bench/1";
 
 /// A run of `forward`.
@@ -17,50 +17,50 @@ pub const SCHEMA: &str = "felix-bench/1";
 pub struct RunReport {
     /// [`SCHEMA`].
     pub schema: String,
-    /// What was asked for.
+    /// The parameters of the run.
     pub workload: Workload,
-    /// What came of it, all measured rounds together; rates are the median round's.
+    /// The results of all measured rounds together; rates are those of the median round.
     pub result: RunResult,
     /// Each round, and the relay probe before and after it.
     pub rounds: Vec<Round>,
-    /// What was found in the log.
+    /// The result of the verification.
     pub verify: VerifyCounts,
-    /// How the copies compare, byte for byte; absent without copies.
+    /// The byte-for-byte comparison of the replicas; absent without replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<CopyCounts>,
-    /// The brokers' own accounts of the measured time.
+    /// Each broker's resource usage during the measured time.
     pub brokers: Vec<BrokerAccount>,
-    /// What the machine allows.
+    /// The host's limits, measured in the same run.
     pub limits: Limits,
-    /// Where it was measured.
+    /// The host on which the run was measured.
     pub host: Host,
-    /// How the last round went over time.
+    /// The time series of the last round.
     pub series: Vec<SeriesPoint>,
     /// Latency distribution: quantile and microseconds.
     pub latency_curve: Vec<(f64, f64)>,
 }
 
-/// The replicas' logs beside their leader's, after the run.
+/// The comparison of the followers' logs with their leader's, after the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CopyCounts {
-    /// Copies looked at; a shard of three replicas has two.
+    /// Follower logs compared; a shard of three replicas has two.
     pub copies: u64,
     /// Records compared.
     pub records: u64,
-    /// Copies that begin or end elsewhere, or hold other bytes.
+    /// Follower logs whose base, tail or bytes differ from the leader's.
     pub unequal: u64,
-    /// The first differences, in words.
+    /// Descriptions of the first differences.
     pub findings: Vec<String>,
 }
 
 impl CopyCounts {
-    /// Whether every copy is the leader's log.
+    /// Whether every follower's log equals its leader's.
     pub fn is_equal(&self) -> bool {
         self.unequal == 0
     }
 }
 
-/// What a run was asked to do.
+/// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Workload {
     /// `forward` or `direct`; of a running cluster also `mixed` or `unknown`.
@@ -71,17 +71,17 @@ pub struct Workload {
     pub batch: u32,
     /// Client connections.
     pub connections: u64,
-    /// Publish streams of each.
+    /// Publish streams of each connection.
     pub streams: u64,
-    /// Unanswered batches of each connection at most.
+    /// The most batches in flight on each connection.
     pub in_flight: u64,
     /// Records a second of an open loop; null for a closed one.
     pub rate: Option<f64>,
     /// Brokers; 0 when unknown.
     pub brokers: u64,
-    /// Data cores of each; 0 when unknown or unequal.
+    /// Data cores of each broker; 0 when unknown or unequal.
     pub cores_per_broker: u64,
-    /// Copies of a record; 0 when unknown.
+    /// Replicas of each shard; 0 when unknown.
     pub replicas: u64,
     /// Shards of the stream.
     pub shards: u64,
@@ -91,7 +91,7 @@ pub struct Workload {
     pub ack: String,
     /// Length of each measured round.
     pub duration_s: f64,
-    /// Not measured, before each.
+    /// Unmeasured time before each round.
     pub warmup_s: f64,
     /// Measured rounds.
     pub rounds: u64,
@@ -99,22 +99,22 @@ pub struct Workload {
     pub broker_flags: Vec<String>,
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunResult {
-    /// Records answered as written in the measured time, all rounds.
+    /// Records acknowledged in the measured time, all rounds.
     pub records: u64,
     /// Their payload bytes.
     pub bytes: u64,
-    /// Of the median round.
+    /// Records a second in the median round.
     pub records_per_s: f64,
-    /// Of the median round, in 10^6 bytes.
+    /// 10^6 payload bytes a second in the median round.
     pub mb_per_s: f64,
-    /// Over the rounds.
+    /// The spread of the rate over the rounds.
     pub records_per_s_spread: Spread,
-    /// Records of batches given up, warm-up included.
+    /// Records of failed batches, warm-up included.
     pub failed: u64,
-    /// Records whose outcome nobody told, warm-up included.
+    /// Records of unknown outcome, warm-up included.
     pub unknown: u64,
     /// Records that were refused and sent again as fresh ones.
     pub retried: u64,
@@ -134,7 +134,7 @@ pub struct RunResult {
     pub per_shard: Vec<u64>,
     /// Connections that ended during the run.
     pub connections_lost: u64,
-    /// How often each refusal and each end of a connection was met.
+    /// The count of each reason for a refusal or a closed connection.
     pub reasons: BTreeMap<String, u64>,
     /// CPU seconds of the load generator in the measured time.
     pub client_cpu_s: f64,
@@ -151,11 +151,11 @@ pub struct Round {
     pub latency_us: LatencySummary,
     /// The relay probe's payload rate before and after; empty without a probe.
     pub relay_mb_per_s: Vec<f64>,
-    /// This round's rate by the mean of the two.
+    /// This round's rate divided by the mean of the relay probe's two rates.
     pub ratio: Option<f64>,
 }
 
-/// One broker's own account of the measured time.
+/// One broker's resource usage during the measured time, as it reports it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BrokerAccount {
     /// Its name.
@@ -170,30 +170,30 @@ pub struct BrokerAccount {
     pub fsyncs: u64,
     /// Bytes written to the log, padding included.
     pub appended_bytes: u64,
-    /// Records of a group commit.
+    /// Mean records per commit group.
     pub commit_group_records_mean: f64,
-    /// CPU seconds on a million of the run's records.
+    /// CPU seconds per million records of the run.
     pub cpu_s_per_million_records: f64,
-    /// CPU seconds on 10^9 payload bytes.
+    /// CPU seconds per 10^9 payload bytes.
     pub cpu_s_per_gb: f64,
 }
 
-/// What the machine allows, measured in the same run.
+/// The host's limits, measured in the same run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Durable direct writes of the size the owner's groups had.
+    /// Throughput of raw durable writes of the size of the owner's commit groups.
     pub disk_append_mb_per_s: Option<f64>,
-    /// That size.
+    /// The size of those writes.
     pub disk_write_bytes: Option<u64>,
-    /// CPU seconds of both ends of one bare QUIC hop on 10^9 bytes.
+    /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub quic_cpu_s_per_gb: Option<f64>,
-    /// The smaller of the disk's rate and what the CPUs allow the QUIC ends on the path.
+    /// The lower of the disk's rate and the rate at which the CPUs can run QUIC over all hops.
     pub bound_mb_per_s: Option<f64>,
-    /// The run's rate by the relay probe's: the median over the rounds.
+    /// The run's rate divided by the relay probe's: the median over the rounds.
     pub ratio: Option<f64>,
-    /// Over the rounds.
+    /// The spread of `ratio` over the rounds.
     pub ratio_spread: Option<Spread>,
-    /// The run's rate by the bound.
+    /// The run's rate divided by the bound.
     pub bound_ratio: Option<f64>,
     /// The relay probe: median payload rate and its spread.
     pub relay_mb_per_s: Option<Spread>,
@@ -201,14 +201,14 @@ pub struct Limits {
     pub relay_batches_per_s: Option<f64>,
     /// The relay probe: latency of a batch.
     pub relay_latency_us: Option<LatencySummary>,
-    /// The relay probe: CPU seconds of ingress and owner on 10^9 payload bytes.
+    /// The relay probe: CPU seconds of ingress and owner per 10^9 payload bytes.
     pub relay_cpu_s_per_gb: Option<[f64; 2]>,
-    /// One record at a time: what its path alone takes; null for other workloads.
+    /// With one record in flight, its latency compared with the lower bound; null for other workloads.
     #[serde(default)]
     pub one_outstanding: Option<OneOutstanding>,
 }
 
-/// One record at a time, beside the parts of its path measured in the same rounds. Microseconds.
+/// The latency with one record in flight, and the echoes and writes measured in the same rounds, in microseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OneOutstanding {
     /// Median latency of a publish, over the rounds.
@@ -219,11 +219,11 @@ pub struct OneOutstanding {
     pub echo_p50_us: Spread,
     /// Median of one durable write of the record's blocks.
     pub write_p50_us: Spread,
-    /// Latency by (hops x echo + write), round by round.
+    /// Latency divided by (hops x echo + write), round by round.
     pub ratio: Spread,
 }
 
-/// Where a run was measured.
+/// The host on which the run was measured.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Host {
     /// Name of the machine.
@@ -240,7 +240,7 @@ pub struct Host {
     pub file_system: String,
     /// Where the data directories were.
     pub data_dir: String,
-    /// State of the source.
+    /// The commit that the tool was built from.
     pub commit: String,
     /// Start of the run, UTC.
     pub started_at: String,

@@ -1,4 +1,4 @@
-//! The report of a run in words and columns.
+//! Formats the report of a run as text.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use crate::meter::{LatencySummary, Spread};
 /// With more shards than this, the text gives only the least and the most records of a shard.
 const LISTED_SHARDS: usize = 16;
 
-/// The whole report.
+/// Formats the report as text.
 pub fn render(report: &RunReport) -> String {
     let mut out = String::new();
     // Writing to a string does not fail.
@@ -247,7 +247,7 @@ pub fn micros(us: f64) -> String {
     }
 }
 
-/// A whole number with its thousands apart.
+/// Formats a whole number with thousands separators.
 pub fn count(n: f64) -> String {
     let digits = format!("{:.0}", n.max(0.0));
     let mut out = String::new();

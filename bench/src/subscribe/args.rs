@@ -36,7 +36,7 @@ pub struct SubscribeArgs {
     /// Records of a batch
     #[arg(long, default_value_t = 64, value_name = "N")]
     pub batch: u32,
-    /// Batches published that some subscriber does not have yet
+    /// Most batches that are published but not yet delivered to every subscriber
     #[arg(long, default_value_t = 4, value_name = "N")]
     pub in_flight: u32,
     /// Measured rounds
@@ -45,19 +45,19 @@ pub struct SubscribeArgs {
     /// Length of a round
     #[arg(long, default_value = "3s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Not measured, before each round
+    /// Unmeasured time before each round
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
     /// Length of each run with one record at a time
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub lone_duration: Duration,
-    /// Neither bare fan-out nor echoes
+    /// Skip the fan-out and echo probes
     #[arg(long)]
     pub no_probe: bool,
     /// Data cores of the broker
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub cores_per_broker: u16,
-    /// Instead: this many connections that do nothing but be there
+    /// Instead: measure this many idle connections
     #[arg(long, value_name = "N", requires = "subscriptions")]
     pub idle_connections: Option<u32>,
     /// With --idle-connections: subscriptions, spread evenly over them
@@ -66,19 +66,19 @@ pub struct SubscribeArgs {
     /// With --idle-connections: authenticated streams of each; the published client opens 40
     #[arg(long, default_value_t = 40, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=128))]
     pub idle_streams: u32,
-    /// With --idle-connections: how long they are left alone
+    /// With --idle-connections: how long they stay idle
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub quiet: Duration,
     /// Where data and report go.
     #[command(flatten)]
     pub output: OutputArgs,
-    /// What the brokers are told beside.
+    /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
 }
 
 impl SubscribeArgs {
-    /// Refuses what contradicts itself.
+    /// Rejects flags that contradict each other.
     pub fn check(&self) -> Result<(), CommandError> {
         let fail = |why: String| Err(CommandError::usage(why));
         if self.payload_bytes < RECORD_HEADER_BYTES as u64 {

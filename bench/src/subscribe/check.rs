@@ -1,4 +1,4 @@
-//! What one subscriber was given, record by record.
+//! Checks the records that one subscriber receives.
 //!
 //! Every subscriber of a run has to get every record of the run once, in order and unchanged, and each
 //! at the offset that follows the one before it.
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::parse_record;
 
-/// What became of the deliveries of a run; all but the first must be 0.
+/// The result of checking a run's deliveries. All counts but `checked` must be 0.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FanoutVerify {
-    /// Deliveries looked at.
+    /// Deliveries checked.
     pub checked: u64,
     /// Records a subscriber never got.
     pub missing: u64,
@@ -18,17 +18,17 @@ pub struct FanoutVerify {
     pub duplicated: u64,
     /// Deliveries that are not what was published.
     pub corrupt: u64,
-    /// Deliveries at another offset than the next.
+    /// Deliveries whose offset does not follow the previous one.
     pub misplaced: u64,
 }
 
 impl FanoutVerify {
-    /// Whether nothing was found.
+    /// Whether every delivery was correct.
     pub fn is_clean(&self) -> bool {
         self.missing + self.duplicated + self.corrupt + self.misplaced == 0
     }
 
-    /// Adds those of another part of the run.
+    /// Adds the counts of another part of the run.
     pub fn absorb(&mut self, other: &Self) {
         self.checked += other.checked;
         self.missing += other.missing;
@@ -38,15 +38,15 @@ impl FanoutVerify {
     }
 }
 
-/// The place of one subscriber in the run.
+/// Tracks which record a subscriber must receive next.
 #[derive(Debug, Clone, Default)]
-pub struct Follower {
+pub struct DeliveryCheck {
     next_sequence: u64,
     next_offset: Option<u64>,
     is_shared: bool,
 }
 
-impl Follower {
+impl DeliveryCheck {
     /// On a shared stream the records of others are skipped, and damage shows as a missing record.
     pub fn new(is_shared: bool) -> Self {
         Self {
@@ -55,12 +55,12 @@ impl Follower {
         }
     }
 
-    /// Records from the start on that it has or will never have.
+    /// The number of records that the subscriber has received or skipped.
     pub fn position(&self) -> u64 {
         self.next_sequence
     }
 
-    /// Records that follow one another, the first of them at `offset` if that was told.
+    /// Checks consecutive records. `offset` is that of the first, if the server sent it.
     pub fn on_records<'a>(
         &mut self,
         run: u64,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn verify_of(given: &[(Option<u64>, &[Vec<u8>])]) -> (FanoutVerify, u64) {
-        let (mut follower, mut verify) = (Follower::default(), FanoutVerify::default());
+        let (mut follower, mut verify) = (DeliveryCheck::default(), FanoutVerify::default());
         for (offset, payloads) in given {
             let payloads = payloads.iter().map(Vec::as_slice);
             follower.on_records(7, *offset, payloads, &mut verify);

@@ -1,11 +1,11 @@
 //! The load: one publisher, many subscribers, one core, every delivery checked.
 //!
-//! A turn reads what came in, publishes what may be published, and flushes once. The publisher has at
-//! most so many batches on their way that some subscriber does not have: what is delivered sets the
-//! pace, of a broker and of the bare fan-out alike.
+//! A turn reads what came in, publishes what may be published, and flushes once. A batch is in flight until every
+//! subscriber has it, and batches in flight are limited. So delivery sets the pace, for a broker and for the fan-out
+//! probe alike.
 //!
-//! Invariants: nothing is published before every subscriber is there; a batch's latency is counted once
-//! for each subscriber, from its being sent to its last record's coming in.
+//! Invariants: nothing is published before every subscriber is subscribed; a batch's latency is counted once for each
+//! subscriber, from sending it to the arrival of its last record.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,8 +17,8 @@ use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimit
 use quinn_proto::ClientConfig;
 use shard_executor::rt;
 
-use super::check::Follower;
-use super::listen::Listener;
+use super::check::DeliveryCheck;
+use super::decode::EventDecoder;
 use super::probe::{PUBLISHER, SUBSCRIBER};
 use super::spec::{FanReport, FanSpec};
 use crate::client::{
@@ -27,19 +27,18 @@ use crate::client::{
 use crate::cpu::{process_cpu_seconds_of, resident_bytes_of, thread_cpu_seconds};
 use crate::record::RecordMaker;
 
-/// Looked at this often when nothing comes in.
+/// The longest wait for input.
 const TICK: Duration = Duration::from_millis(10);
-/// Nothing at all happening for this long ends a run.
+/// A run fails after this long without progress.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Connections on their way at once, until all their streams have shown the token: a broker gives them
-/// a limited time for it.
+/// The most connections that are being set up at once. A broker closes those that do not authenticate in time.
 const MAX_DIALLING: usize = 32;
-/// Subscribe requests on their way at once.
-const MAX_ASKED: usize = 512;
-/// UDP sockets the connections share; clients of their own would have one each.
+/// The most subscribe requests in flight.
+const MAX_PENDING_SUBSCRIBES: usize = 512;
+/// The most UDP sockets, which the connections share. Real clients would have one each.
 const MAX_SOCKETS: usize = 64;
 
-/// Runs it on a core of its own and blocks until it is over.
+/// Runs the load on a core of its own and blocks until it is over.
 pub fn run_fan(spec: FanSpec) -> Result<FanReport, LoadError> {
     on_core("fan", Some(spec.cpu), async move || {
         Fan::new(spec)?.run().await
@@ -48,7 +47,7 @@ pub fn run_fan(spec: FanSpec) -> Result<FanReport, LoadError> {
 
 pub(super) type End = (ConnId, StreamId);
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Connecting,
@@ -59,7 +58,7 @@ pub(super) enum Stage {
     Running {
         since: Instant,
     },
-    /// Nothing more is published; what is on its way comes in.
+    /// Publishing has stopped, and the batches in flight are still being delivered.
     Ending,
     Over,
 }
@@ -68,17 +67,17 @@ pub(super) enum Stage {
 pub(super) struct Conn {
     pub(super) id: Option<ConnId>,
     pub(super) endpoint: EndpointId,
-    /// Its first stream, which publishes or only shows the token.
+    /// Its first stream, which publishes or only authenticates.
     pub(super) first: Option<(StreamId, Speaker)>,
-    /// Further streams whose token was not answered yet.
-    pub(super) greeting: usize,
+    /// The number of further streams that are still authenticating.
+    pub(super) authenticating: usize,
     pub(super) is_ready: bool,
-    /// Subscriptions to be asked for.
+    /// Subscribe requests still to be sent.
     pub(super) to_ask: usize,
 }
 
-/// A batch some subscriber lacks.
-pub(super) struct OnItsWay {
+/// A batch that has not yet reached every subscriber.
+pub(super) struct BatchInFlight {
     pub(super) sent: Instant,
     pub(super) lacking: usize,
 }
@@ -92,19 +91,19 @@ pub(super) struct Fan {
     pub(super) next_dial: usize,
     pub(super) dialling: usize,
     pub(super) ready: usize,
-    /// Further streams on which the token was shown.
-    pub(super) greeting: HashMap<End, FrameReader>,
-    /// Subscribe requests on their way.
+    /// Further streams that wait for the answer to `auth`.
+    pub(super) authenticating: HashMap<End, FrameReader>,
+    /// Subscribe requests in flight.
     pub(super) asked: HashMap<End, FrameReader>,
     pub(super) next_ask: usize,
-    pub(super) listeners: HashMap<End, (Listener, Follower)>,
-    /// Answered requests and begun event streams.
+    pub(super) listeners: HashMap<End, (EventDecoder, DeliveryCheck)>,
+    /// The number of answered subscribe requests.
     pub(super) answered: usize,
     pub(super) begun: usize,
     pub(super) maker: RecordMaker,
     pub(super) next_batch: u64,
     pub(super) first_lacking: u64,
-    pub(super) on_their_way: VecDeque<OnItsWay>,
+    pub(super) batches_in_flight: VecDeque<BatchInFlight>,
     pub(super) stage: Stage,
     pub(super) stage_since: Instant,
     pub(super) last_heard: Instant,
@@ -122,9 +121,9 @@ impl Fan {
                 id: None,
                 endpoint: endpoints[index % endpoints.len()],
                 first: None,
-                greeting: 0,
+                authenticating: 0,
                 is_ready: false,
-                // The first is the publisher's.
+                // Connection 0 is the publisher's, and has no subscriptions.
                 to_ask: match index.checked_sub(1) {
                     None => 0,
                     Some(n) => {
@@ -145,7 +144,7 @@ impl Fan {
             next_dial: 0,
             dialling: 0,
             ready: 0,
-            greeting: HashMap::new(),
+            authenticating: HashMap::new(),
             asked: HashMap::new(),
             next_ask: 0,
             listeners: HashMap::new(),
@@ -154,7 +153,7 @@ impl Fan {
             maker: RecordMaker::new(spec.run, spec.payload_bytes),
             next_batch: 0,
             first_lacking: 0,
-            on_their_way: VecDeque::new(),
+            batches_in_flight: VecDeque::new(),
             stage: Stage::Connecting,
             stage_since: now,
             last_heard: now,
@@ -200,7 +199,7 @@ impl Fan {
         }
     }
 
-    /// Does what the stage asks for, and goes on to the next when it is done.
+    /// Does the work of the current stage, and enters the next when it is complete.
     fn advance(&mut self, now: Instant) -> Result<(), LoadError> {
         match self.stage {
             Stage::Connecting => {
@@ -242,7 +241,7 @@ impl Fan {
                 }
             }
             Stage::Ending => {
-                if self.on_their_way.is_empty() {
+                if self.batches_in_flight.is_empty() {
                     self.end(now);
                 } else if now > self.stage_since + PATIENCE {
                     let sent = self.next_batch * u64::from(self.spec.batch);
@@ -265,7 +264,7 @@ impl Fan {
         self.stage = Stage::Over;
     }
 
-    /// Seconds spent in the stage before.
+    /// Enters `stage`, and returns the seconds spent in the previous one.
     fn enter(&mut self, stage: Stage, now: Instant) -> f64 {
         let since = std::mem::replace(&mut self.stage_since, now);
         self.stage = stage;
@@ -277,7 +276,7 @@ impl Fan {
         (from, from + self.spec.duration)
     }
 
-    /// CPU seconds of the other side and of this one.
+    /// CPU seconds of the server and of the load generator.
     fn cpu(&self) -> (f64, f64) {
         let theirs = self.spec.pid.and_then(process_cpu_seconds_of);
         (theirs.unwrap_or(0.0), thread_cpu_seconds())
@@ -307,9 +306,9 @@ impl Fan {
                 self.on_connected(conn)
             }
             PumpEvent::StreamOpened { conn, stream, .. } => {
-                let follower = Follower::new(self.spec.is_shared);
+                let follower = DeliveryCheck::new(self.spec.is_shared);
                 self.listeners
-                    .insert((conn, stream), (Listener::felix(), follower));
+                    .insert((conn, stream), (EventDecoder::felix(), follower));
                 Ok(())
             }
             PumpEvent::Readable { conn, stream } => {
@@ -349,7 +348,7 @@ impl Fan {
         Ok(())
     }
 
-    /// The token was taken on a connection's first stream: the others follow.
+    /// Opens a connection's other streams, once its first has authenticated.
     pub(super) fn on_first_ready(&mut self, index: usize) -> Result<(), LoadError> {
         let more = match index {
             0 => 0,
@@ -363,9 +362,9 @@ impl Fan {
             let stream = self.open(conn)?;
             self.send((conn, stream), hello.unwrap_or_default())?;
             let answers = FrameReader::new(ReadLimits::AUTHENTICATED);
-            self.greeting.insert((conn, stream), answers);
+            self.authenticating.insert((conn, stream), answers);
         }
-        self.conns[index].greeting = more;
+        self.conns[index].authenticating = more;
         if more == 0 {
             self.on_conn_ready(index);
         }
@@ -389,9 +388,9 @@ impl Fan {
         sent.map_err(|error| self.gone(error.to_string()))
     }
 
-    /// Asks for further subscriptions.
+    /// Sends further subscribe requests.
     fn ask(&mut self) -> Result<(), LoadError> {
-        while self.asked.len() < MAX_ASKED && self.next_ask < self.conns.len() {
+        while self.asked.len() < MAX_PENDING_SUBSCRIBES && self.next_ask < self.conns.len() {
             let conn = &mut self.conns[self.next_ask];
             let (Some(id), true) = (conn.id, conn.to_ask > 0) else {
                 self.next_ask += 1;
@@ -415,9 +414,9 @@ impl Fan {
                 Protocol::Relay => {
                     self.send((id, stream), Bytes::from_static(&[SUBSCRIBER]))?;
                     self.answered += 1;
-                    let listener = Listener::Bare(BytesMut::new());
+                    let listener = EventDecoder::Bare(BytesMut::new());
                     self.listeners
-                        .insert((id, stream), (listener, Follower::default()));
+                        .insert((id, stream), (listener, DeliveryCheck::default()));
                 }
             }
         }
@@ -426,7 +425,9 @@ impl Fan {
 
     fn publish(&mut self, now: Instant) -> Result<(), LoadError> {
         let is_single = self.spec.duration.is_zero();
-        while self.on_their_way.len() < self.spec.in_flight && !(is_single && self.next_batch > 0) {
+        while self.batches_in_flight.len() < self.spec.in_flight
+            && !(is_single && self.next_batch > 0)
+        {
             let batch = self.spec.batch;
             let first = self.next_batch * u64::from(batch);
             let section = self.maker.section(0, 0, first, batch).freeze();
@@ -439,7 +440,7 @@ impl Fan {
             let sent = self.pump.send_parts(id, *stream, parts);
             sent.map_err(|error| self.gone(error.to_string()))?;
             self.next_batch += 1;
-            self.on_their_way.push_back(OnItsWay {
+            self.batches_in_flight.push_back(BatchInFlight {
                 sent: now,
                 lacking: self.spec.subscribers,
             });
@@ -452,7 +453,7 @@ fn resident(spec: &FanSpec) -> u64 {
     spec.pid.and_then(resident_bytes_of).unwrap_or(0)
 }
 
-/// The token and the request, in one piece: nothing has to be waited for in between.
+/// Encodes `auth` and the subscribe request together, since the second need not wait for the first's answer.
 fn subscribe_request(names: &FelixNames) -> Result<Bytes, felix_uring::wire::client::EncodeError> {
     let features = Features::ERROR_CODES | Features::SHARD_MOVED | Features::SUBSCRIPTION_LAGGED;
     let mut request = BytesMut::from(&encode_message(&auth_message(names, features))?[..]);

@@ -1,4 +1,4 @@
-//! Connections and subscriptions that do nothing: what they cost, and that they are still there.
+//! Measures the memory and CPU of idle connections and subscriptions, then checks that they still deliver.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::{round, Broker};
 use crate::cpu::CpuPlan;
 use crate::report::{describe_host, Host};
 
-/// The form of the report.
+/// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-idle/1";
 
 /// A run with `--idle-connections`.
@@ -27,26 +27,26 @@ pub struct IdleReport {
     pub subscriptions: u64,
     /// Resident bytes of the broker before the first connection.
     pub rss_start_bytes: u64,
-    /// With every connection and its streams.
+    /// Resident bytes once all connections and their streams are open.
     pub rss_connected_bytes: u64,
-    /// With every subscription.
+    /// Resident bytes once all subscriptions exist.
     pub rss_subscribed_bytes: u64,
-    /// After the quiet time.
+    /// Resident bytes after the idle period.
     pub rss_quiet_bytes: u64,
     pub bytes_per_connection: f64,
     pub bytes_per_subscription: f64,
     pub connections_per_s: f64,
     pub subscriptions_per_s: f64,
     pub quiet_s: f64,
-    /// Share of one core the broker took in the quiet time; clients ping every 2 s.
+    /// Share of one core the broker took in the idle period; clients ping every 2 s.
     pub quiet_cpu_share: f64,
-    /// From publishing one batch at the end to the last subscriber's having it.
+    /// Seconds from publishing one final batch until the last subscriber had it.
     pub last_delivery_s: f64,
     pub verify: FanoutVerify,
     pub host: Host,
 }
 
-/// Measures it on a broker of its own.
+/// Starts a broker and measures it.
 pub(super) fn measure(
     args: &SubscribeArgs,
     connections: u32,
@@ -101,7 +101,7 @@ pub(super) fn measure(
 }
 
 impl IdleReport {
-    /// The report for people.
+    /// Formats the report as text.
     pub fn render(&self) -> String {
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         let mut out = String::new();

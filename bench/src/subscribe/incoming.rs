@@ -1,4 +1,4 @@
-//! What comes in: answers to tokens, to requests and to publishes, and events.
+//! The receiving side of the fan-out load: events, and answers to `auth`, subscribe and publish requests.
 
 use std::time::Instant;
 
@@ -7,8 +7,8 @@ use felix_uring::driver::quic::ReadEnd;
 use felix_uring::wire::client::messages::Answer;
 use felix_uring::wire::client::{FrameReader, ReadEvent, ToClient};
 
+use super::decode::Delivery;
 use super::fan::{End, Fan, Stage};
-use super::listen::Told;
 use crate::client::{Heard, LoadError};
 
 impl Fan {
@@ -17,9 +17,9 @@ impl Fan {
         let read = self
             .pump
             .read_each(end.0, end.1, usize::MAX, |chunk| chunks.push(chunk));
-        if let Some(answers) = self.greeting.get_mut(&end) {
+        if let Some(answers) = self.authenticating.get_mut(&end) {
             chunks.into_iter().for_each(|chunk| answers.push(chunk));
-            return self.on_greeted(end);
+            return self.on_auth_answer(end);
         }
         if let Some(answers) = self.asked.get_mut(&end) {
             chunks.into_iter().for_each(|chunk| answers.push(chunk));
@@ -58,13 +58,16 @@ impl Fan {
         Ok(())
     }
 
-    /// The answer to the token on a further stream.
-    fn on_greeted(&mut self, end: End) -> Result<(), LoadError> {
-        let event = self.greeting.get_mut(&end).and_then(FrameReader::next);
+    /// Handles the answer to `auth` on a stream other than the connection's first.
+    fn on_auth_answer(&mut self, end: End) -> Result<(), LoadError> {
+        let event = self
+            .authenticating
+            .get_mut(&end)
+            .and_then(FrameReader::next);
         let Some(event) = event else {
             return Ok(());
         };
-        self.greeting.remove(&end);
+        self.authenticating.remove(&end);
         match event {
             ReadEvent::Frame(frame) => match ToClient::decode(frame) {
                 Ok(ToClient::Answer(Answer::AuthOk(_))) => {}
@@ -73,15 +76,15 @@ impl Fan {
             other => return Err(LoadError::Setup(format!("{other:?}"))),
         }
         if let Some(index) = self.by_id.get(&end.0).copied() {
-            self.conns[index].greeting -= 1;
-            if self.conns[index].greeting == 0 {
+            self.conns[index].authenticating -= 1;
+            if self.conns[index].authenticating == 0 {
                 self.on_conn_ready(index);
             }
         }
         Ok(())
     }
 
-    /// The answers on a subscribe request's stream: to the token, then to the request.
+    /// Handles the answers on a subscribe request's stream: first to `auth`, then to the request.
     fn on_answers(&mut self, end: End) -> Result<(), LoadError> {
         let Some(answers) = self.asked.get_mut(&end) else {
             return Ok(());
@@ -112,15 +115,15 @@ impl Fan {
         let batch = u64::from(self.spec.batch);
         let had = follower.position();
         let mut came = 0;
-        while let Some(told) = listener.hear() {
-            match told {
-                Told::Ready => self.begun += 1,
-                Told::Records { offset, payloads } => {
+        while let Some(delivery) = listener.hear() {
+            match delivery {
+                Delivery::Ready => self.begun += 1,
+                Delivery::Records { offset, payloads } => {
                     came += payloads.len() as u64;
                     let payloads = payloads.iter().map(|payload| &payload[..]);
                     follower.on_records(self.spec.run, offset, payloads, &mut self.report.verify);
                 }
-                Told::Broken(why) => return Err(LoadError::Refused(why)),
+                Delivery::Broken(why) => return Err(LoadError::Refused(why)),
             }
         }
         let has = follower.position();
@@ -136,7 +139,7 @@ impl Fan {
         }
         for whole in had / batch..has / batch {
             let at = whole.checked_sub(self.first_lacking);
-            let Some(of) = at.and_then(|at| self.on_their_way.get_mut(at as usize)) else {
+            let Some(of) = at.and_then(|at| self.batches_in_flight.get_mut(at as usize)) else {
                 continue;
             };
             of.lacking -= 1;
@@ -145,8 +148,12 @@ impl Fan {
                 self.report.latency.record(took.as_nanos() as u64);
             }
         }
-        while self.on_their_way.front().is_some_and(|of| of.lacking == 0) {
-            self.on_their_way.pop_front();
+        while self
+            .batches_in_flight
+            .front()
+            .is_some_and(|of| of.lacking == 0)
+        {
+            self.batches_in_flight.pop_front();
             self.first_lacking += 1;
         }
         Ok(())

@@ -1,12 +1,12 @@
-//! `subscribe`: one publisher and many subscribers, every delivery checked, beside a bare fan-out; and
-//! what connections and subscriptions cost that do nothing.
+//! `subscribe`: one publisher and many subscribers, with every delivery checked, compared with a *bare* fan-out probe
+//! that has no broker logic. It also measures the cost of idle connections and subscriptions.
 
 mod args;
 mod check;
+mod decode;
 mod fan;
 mod idle;
 mod incoming;
-mod listen;
 mod probe;
 mod report;
 mod spec;
@@ -141,7 +141,7 @@ impl Broker {
     }
 }
 
-/// A run of the flags, against a bare fan-out.
+/// The load that the flags describe, in the protocol of the fan-out probe.
 fn spec_of(
     args: &SubscribeArgs,
     plan: &CpuPlan,
@@ -182,7 +182,7 @@ fn lone(spec: &FanSpec, args: &SubscribeArgs) -> FanSpec {
     }
 }
 
-/// A run with records of its own.
+/// Runs one round under a new run id.
 fn round(spec: &FanSpec) -> Result<FanReport> {
     let spec = FanSpec {
         run: random_u64(),
@@ -191,11 +191,11 @@ fn round(spec: &FanSpec) -> Result<FanReport> {
     Ok(run_fan(spec)?)
 }
 
-/// What the rounds of a run came to.
+/// The results of all rounds.
 #[derive(Default)]
 struct Rounds {
     broker: Vec<FanReport>,
-    /// Before, between and after them.
+    /// The probe's rounds: before, between and after the broker's.
     bare: Vec<FanReport>,
     lone: Vec<FanReport>,
     path: Vec<PathSample>,

@@ -1,8 +1,8 @@
-//! The bare fan-out: what the same machine does with the same bytes and no broker.
+//! The fan-out probe: a baseline that delivers the same bytes on the same host, without a broker.
 //!
-//! One process with the broker's QUIC driver. A stream says with its first byte whether it publishes
-//! or subscribes; every whole frame of a publisher goes, as one piece of shared memory, to every
-//! subscriber, and is answered. Nothing is written, named, routed or looked at.
+//! One process with the broker's QUIC driver. A stream says with its first byte whether it publishes or subscribes;
+//! every whole frame of a publisher goes, as one piece of shared memory, to every subscriber, and is answered. Nothing
+//! is stored, routed or parsed.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use crate::relay::Starter;
 pub const PUBLISHER: u8 = b'P';
 /// First byte of a subscriber's stream.
 pub const SUBSCRIBER: u8 = b'S';
-/// What its certificate says.
+/// The name in the probe's certificate.
 const PROBE_ID: &str = "fanout-probe";
 
 /// Runs until the process is ended.
@@ -48,7 +48,7 @@ type End = (ConnId, StreamId);
 
 struct Fanout {
     pump: Pump,
-    /// Bytes of publishers' frames that have not come whole.
+    /// Each publisher's incomplete frame.
     publishers: HashMap<End, BytesMut>,
     subscribers: Vec<End>,
 }
@@ -90,7 +90,7 @@ impl Fanout {
         });
         if is_new && !came.is_empty() && came.get_u8() == SUBSCRIBER {
             self.subscribers.push(end);
-            // An empty frame: from now on it gets everything.
+            // An empty frame tells the subscriber that it is subscribed.
             self.send(end, Bytes::from_static(&[0; HEADER_BYTES]));
             return Ok(());
         }
@@ -126,7 +126,7 @@ impl Fanout {
     }
 
     fn send(&mut self, end: End, bytes: Bytes) {
-        // Fails only on a stream that has just ended, which its `Closed` tells.
+        // Fails only on a stream that has just ended; a `Closed` event follows.
         let _ = self.pump.send(end.0, end.1, bytes);
     }
 }
@@ -134,13 +134,13 @@ impl Fanout {
 /// The running process; ends when it is dropped.
 pub struct FanoutProcess {
     pub child: ChildProcess,
-    /// The authority of its certificate.
+    /// The CA file that clients must trust.
     pub ca: PathBuf,
     pub addr: SocketAddr,
 }
 
 impl FanoutProcess {
-    /// Starts it with its files in `dir`.
+    /// Starts the probe with its files in `dir`.
     pub fn start(dir: &Path, cpu: usize, spin_us: u64) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let authority = Authority::open_or_create(dir, 30)?;

@@ -12,7 +12,7 @@ use crate::forward::one_outstanding;
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::report::{count, micros, Host, OneOutstanding};
 
-/// The form of the report.
+/// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-subscribe/1";
 /// A record comes in over one hop and goes out over another.
 const HOPS: u32 = 2;
@@ -29,7 +29,7 @@ pub struct SubscribeReport {
     pub host: Host,
 }
 
-/// What a run was asked to do.
+/// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct FanoutWorkload {
     pub subscribers: u64,
@@ -42,35 +42,35 @@ pub struct FanoutWorkload {
     pub broker_flags: Vec<String>,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct FanoutResult {
-    /// Records that came in, at all subscribers together; the median of the rounds.
+    /// Records received a second, summed over the subscribers; the median of the rounds.
     pub deliveries_per_s: f64,
     pub deliveries_per_s_spread: Spread,
     pub mb_per_s: f64,
-    /// Of a batch to each subscriber, from its being sent.
+    /// Latency from sending a batch to its arrival, with one sample per subscriber.
     pub latency_us: LatencySummary,
-    /// CPU of the broker on one delivered record.
+    /// The broker's CPU time per delivered record.
     pub broker_cpu_us_per_delivery: f64,
     /// CPU seconds of the load generator.
     pub client_cpu_s: f64,
-    /// One record at a time to one subscriber, from its being sent.
+    /// Latency with one record in flight and one subscriber.
     pub lone_us: LatencySummary,
 }
 
-/// What the machine does without a broker, in the same run. Null with `--no-probe`.
+/// The baselines without a broker, measured in the same run. Null with `--no-probe`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct FanoutLimits {
-    /// Deliveries by those of the bare fan-out: the median over the rounds.
+    /// The delivery rate divided by the fan-out probe's: the median over the rounds.
     pub ratio: Option<f64>,
     pub ratio_spread: Option<Spread>,
-    /// CPU on a delivery by that of the bare fan-out.
+    /// CPU time per delivery divided by the fan-out probe's.
     pub cpu_ratio: Option<f64>,
     pub bare_deliveries_per_s: Option<Spread>,
     pub bare_latency_us: Option<LatencySummary>,
     pub bare_cpu_us_per_delivery: Option<f64>,
-    /// One record at a time by one durable write and two echoes.
+    /// The latency of a single record, compared with one durable write and two echoes.
     pub one_outstanding: Option<OneOutstanding>,
 }
 
@@ -79,7 +79,7 @@ pub struct FanoutLimits {
 pub struct FanoutRound {
     pub deliveries_per_s: f64,
     pub latency_us: LatencySummary,
-    /// Of the bare fan-out before and after it.
+    /// The fan-out probe's rates before and after this round.
     pub bare_deliveries_per_s: Vec<f64>,
     pub ratio: Option<f64>,
 }
@@ -166,7 +166,7 @@ fn limits(all: &Rounds, rounds: &[FanoutRound]) -> FanoutLimits {
 }
 
 impl SubscribeReport {
-    /// The report for people.
+    /// Formats the report as text.
     pub fn render(&self) -> String {
         let mut out = String::new();
         let (w, r, l, v) = (&self.workload, &self.result, &self.limits, &self.verify);

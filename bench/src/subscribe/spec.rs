@@ -1,4 +1,4 @@
-//! What a run is told, and what it hands back.
+//! The parameters and results of a load run.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,76 +13,76 @@ use crate::meter::Latency;
 pub struct FanSpec {
     /// Broker or bare fan-out.
     pub protocol: Protocol,
-    /// Where it listens.
+    /// The server's address.
     pub addr: SocketAddr,
     /// The name in its certificate.
     pub server_name: String,
     /// Whether others may publish to the stream too.
     pub is_shared: bool,
-    /// Trust.
+    /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
-    /// Its process, for its accounts.
+    /// The server's process, whose CPU time and memory are measured.
     pub pid: Option<u32>,
     /// Connections of subscribers.
     pub connections: usize,
-    /// Authenticated streams each of them has.
+    /// Authenticated streams of each connection.
     pub streams: usize,
-    /// Subscriptions, spread evenly over them.
+    /// Subscriptions, spread evenly over the connections.
     pub subscribers: usize,
     /// Bytes of a record.
     pub payload_bytes: usize,
     /// Records of a batch.
     pub batch: u32,
-    /// Batches that some subscriber lacks.
+    /// The most batches that have not yet reached every subscriber.
     pub in_flight: usize,
-    /// How long everything is left alone once it is there.
+    /// The idle period between subscribing and publishing.
     pub quiet: Duration,
-    /// Not measured, at the start.
+    /// Unmeasured time at the start.
     pub warmup: Duration,
-    /// Measured. Without a length a single batch is published.
+    /// Measured time. If it is zero, a single batch is published.
     pub duration: Duration,
     /// The CPU of the core.
     pub cpu: usize,
-    /// Marks the records.
+    /// The run id, which every record carries.
     pub run: u64,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug, Default)]
 pub struct FanReport {
-    /// Of a batch to each subscriber.
+    /// Latency from sending a batch to its arrival, with one sample per subscriber.
     pub latency: Latency,
-    /// Records that came in in the measured time, at all subscribers together.
+    /// Records received in the measured time, summed over the subscribers.
     pub deliveries: u64,
     /// The measured time.
     pub seconds: f64,
-    /// What was found.
+    /// The result of the verification.
     pub verify: FanoutVerify,
-    /// CPU seconds of the other side in the measured time.
+    /// CPU seconds of the server in the measured time.
     pub server_cpu_s: f64,
-    /// CPU seconds of this side in the measured time.
+    /// CPU seconds of the load generator in the measured time.
     pub client_cpu_s: f64,
-    /// The other side's memory and CPU while nothing was published.
+    /// The server's memory and CPU while nothing was published.
     pub idle: IdleAccount,
 }
 
-/// What being there costs the other side.
+/// The server's memory and CPU time for idle connections and subscriptions.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct IdleAccount {
     /// Resident bytes before the first connection.
     pub rss_start_bytes: u64,
-    /// With every connection.
+    /// Resident bytes once all connections and their streams are open.
     pub rss_connected_bytes: u64,
-    /// With every subscription.
+    /// Resident bytes once all subscriptions exist.
     pub rss_subscribed_bytes: u64,
-    /// After the quiet time.
+    /// Resident bytes after the idle period.
     pub rss_quiet_bytes: u64,
-    /// Until every connection was up.
+    /// Seconds until every connection was up.
     pub connect_s: f64,
-    /// From there until every subscription was.
+    /// Further seconds until every subscription was active.
     pub subscribe_s: f64,
-    /// CPU seconds in the quiet time.
+    /// CPU seconds in the idle period.
     pub quiet_cpu_s: f64,
-    /// From publishing one batch to the last subscriber's having it.
+    /// Seconds from publishing one final batch until the last subscriber had it.
     pub last_delivery_s: f64,
 }

@@ -53,7 +53,7 @@ pub(crate) struct SweepArgs {
     /// Shards of the stream [default: as many as connections]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=4096))]
     shards: Option<u32>,
-    /// Unanswered batches of each connection at most
+    /// Most batches in flight on each connection
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = value_parser!(u32).range(1..=65_536))]
     in_flight: u32,
     /// Cores of the load generator [default: as many as the largest broker has, if they are free]
@@ -65,7 +65,7 @@ pub(crate) struct SweepArgs {
     /// Measured length of a run
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
-    /// Time before it that is not measured
+    /// Unmeasured time before each measurement
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
     /// Draw latency against throughput as SVG
@@ -78,7 +78,7 @@ pub(crate) struct SweepArgs {
 }
 
 struct Sweep {
-    /// Ascending.
+    /// The core counts to measure, ascending.
     cores: Vec<u16>,
     load: ForwardArgs,
     launch: Launch,
@@ -132,7 +132,7 @@ impl Sweep {
         })
     }
 
-    /// Measures the configurations in turns, so that a drift of the host meets all alike.
+    /// Measures the configurations in turns, so that a change in the host's speed affects all alike.
     fn measure(&self, configs: impl Iterator<Item = Config>) -> Result<Vec<Point>, CommandError> {
         let mut runs: Vec<_> = configs.map(|config| (config, Vec::new())).collect();
         for round in 1..=self.rounds {
@@ -194,7 +194,7 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     }
     let mut crossing = Vec::new();
     if let [1, _, ..] = sweep.cores[..] {
-        // Spinning would count as work.
+        // Turn polling off, since it would count as CPU time per record.
         let flags = &mut sweep.load.serve.serve_flags;
         if !flags.iter().any(|flag| flag.starts_with("--spin-us")) {
             flags.push("--spin-us=0".into());

@@ -156,7 +156,7 @@ pub(crate) struct SweepReport {
     pub recommended: String,
     pub saturated: Vec<Point>,
     pub curves: Vec<Curve>,
-    /// One core first, then more, at one rate.
+    /// Runs at one rate, with one core and then with more, which show the cost of crossing cores.
     pub crossing: Vec<Point>,
     pub host: Host,
 }

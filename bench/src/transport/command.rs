@@ -1,4 +1,4 @@
-//! `quic`: both drivers, measurement by measurement, in turns.
+//! `quic`: runs each transport measurement alternately on our QUIC driver and on tokio with quinn.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub struct QuicArgs {
     /// How often each measurement is made on each side
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
-    /// How long our driver looks for input before it waits, in us
+    /// Microseconds that our driver polls for input before it sleeps
     #[arg(long, default_value_t = crate::forward::BROKER_SPIN_US)]
     pub spin_us: u64,
     /// Write the figures to a file
@@ -40,25 +40,25 @@ pub struct QuicArgs {
     pub json: Option<PathBuf>,
 }
 
-/// One figure of both sides.
+/// One metric, measured on both drivers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
-    /// What it is, with its unit.
+    /// The metric's name and unit.
     pub name: String,
     /// Whether more is better.
     pub more_is_better: bool,
-    /// Ours.
+    /// The value for our driver.
     pub felix: Spread,
-    /// tokio and quinn.
+    /// The value for tokio with quinn.
     pub tokio: Spread,
-    /// Ours by theirs, round by round.
+    /// `felix / tokio`, per round.
     pub ratio: Spread,
 }
 
 /// The report of `quic`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct QuicReport {
-    /// The form.
+    /// The name and version of the report's format.
     pub schema: String,
     /// Every figure.
     pub figures: Vec<Figure>,
@@ -105,7 +105,7 @@ pub fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
     for round in 0..args.rounds {
         for (name, shape) in SHAPES {
             for turn in 0..2 {
-                // Each goes first as often as the other.
+                // Alternate which driver goes first.
                 let which = (turn + round as usize) % 2;
                 let (side, server) = (sides[which], &mut servers[which]);
                 server.skip_told()?;

@@ -19,11 +19,11 @@ const BULK_WARM_UP: Duration = Duration::from_millis(500);
 pub enum Shape {
     /// One stream, as fast as it goes.
     Bulk,
-    /// Messages of this size come back, so many outstanding.
+    /// Messages that the server echoes.
     Echo {
         /// Bytes of a message.
         bytes: usize,
-        /// Outstanding at most.
+        /// The most messages in flight.
         outstanding: usize,
     },
     /// Connect and close.

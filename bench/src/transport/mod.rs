@@ -1,4 +1,4 @@
-//! The transport alone: our QUIC driver beside tokio and quinn, in the same run and on the same CPUs.
+//! The transport alone: our QUIC driver compared with tokio and quinn, in the same run and on the same CPUs.
 
 mod command;
 mod measure;

@@ -50,7 +50,7 @@ pub struct ServerArgs {
     /// CPU to run on
     #[arg(long)]
     pub cpu: usize,
-    /// Look for input this long before waiting, in us
+    /// Microseconds that our driver polls for input before it sleeps
     #[arg(long, default_value_t = 0)]
     pub spin_us: u64,
     /// Directory for the address and the certificate
@@ -58,14 +58,14 @@ pub struct ServerArgs {
     pub dir: PathBuf,
 }
 
-/// What the server tells of one connection.
+/// The server's statistics of one connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServedConnection {
-    /// Payload bytes taken in.
+    /// Payload bytes received.
     pub bytes: u64,
     /// CPU seconds of the process in the connection's life.
     pub cpu_s: f64,
-    /// Its length.
+    /// The connection's lifetime.
     pub seconds: f64,
     /// Packets declared lost.
     pub lost_packets: u64,
@@ -87,20 +87,21 @@ pub fn run_server(args: ServerArgs) -> Result<()> {
             let spin = Duration::from_micros(args.spin_us);
             let served = rt::spawn_core(core, move || async move {
                 let io = UdpIo::new(socket)?;
-                probe::serve(io, &identity, &settings, spin, &NEVER, |r| tell(&r)).await?;
+                probe::serve(io, &identity, &settings, spin, &NEVER, |r| print_report(&r)).await?;
                 anyhow::Ok(())
             })?;
             served.join()?
         }
         Side::Tokio => {
             pin_current_thread(&[args.cpu])?;
-            let serve = tokio_side::serve(socket, &identity, &settings, &NEVER, |r| tell(&r));
+            let serve =
+                tokio_side::serve(socket, &identity, &settings, &NEVER, |r| print_report(&r));
             tokio_side::block_on(serve)
         }
     }
 }
 
-fn tell(report: &ProbeReport) {
+fn print_report(report: &ProbeReport) {
     let served = ServedConnection {
         bytes: report.bytes,
         cpu_s: report.cpu_s,
@@ -108,7 +109,7 @@ fn tell(report: &ProbeReport) {
         lost_packets: report.stats.lost_packets,
     };
     if let Ok(line) = serde_json::to_string(&served) {
-        // Nobody is left to tell when the parent has gone.
+        // Fails only if the parent process has exited.
         let _ = writeln!(std::io::stdout(), "{line}");
     }
 }
@@ -125,11 +126,11 @@ pub struct ServerProcess {
 }
 
 impl ServerProcess {
-    /// Starts one, with its files under `dir`.
+    /// Starts a server, with its files under `dir`.
     pub fn start(dir: &Path, side: Side, cpu: usize, spin_us: u64) -> Result<Self> {
         let home = dir.join(format!("quic-{}", side.name()));
         std::fs::create_dir_all(&home)?;
-        // A server that ran here before has left its address; nothing listens there any more.
+        // Remove the stale address that an earlier server may have left here.
         match std::fs::remove_file(home.join("ready")) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
@@ -175,7 +176,7 @@ impl ServerProcess {
         })
     }
 
-    /// What it told of the connection that ended last; waits for it.
+    /// Waits for the statistics of the connection that ended last.
     pub fn last_connection(&mut self) -> Result<ServedConnection> {
         let give_up = Instant::now() + START_PATIENCE;
         loop {
@@ -195,7 +196,7 @@ impl ServerProcess {
         }
     }
 
-    /// Connections are told of that nobody asked about.
+    /// Discards the statistics of all connections so far.
     pub fn skip_told(&mut self) -> Result<()> {
         let text = std::fs::read_to_string(&self.log)?;
         self.lines_seen = text.lines().filter(|l| l.starts_with('{')).count();

@@ -1,4 +1,4 @@
-//! Holding what is in the log against what the run was told.
+//! Checks the records in a log against the outcomes in the ledger.
 //!
 //! Every acknowledged record must be there exactly once, unchanged, and in the order its writer sent
 //! it; a record whose outcome is not known may be there or not, but also once and in order; a record
@@ -13,7 +13,7 @@ use super::ledger::{placement, Ledger};
 use super::ranges::RangeSet;
 use crate::record::parse_record;
 
-/// Faults kept with their place, for the report.
+/// The most failures that the report describes individually.
 const MAX_FINDINGS: usize = 8;
 
 /// The outcome of a verification.
@@ -23,25 +23,25 @@ pub struct VerifyCounts {
     pub checked: u64,
     /// Acknowledged and not found.
     pub missing: u64,
-    /// Found again.
+    /// Found more than once.
     pub duplicated: u64,
-    /// Found behind a later record of the same writer.
+    /// Found after a later record of the same writer.
     pub reordered: u64,
     /// Changed, or in the wrong shard.
     pub corrupt: u64,
-    /// Refused and found all the same.
+    /// Refused, but found.
     #[serde(default)]
     pub refused_present: u64,
     /// Shards in which a batch does not lie at the offset its answer named.
     #[serde(default)]
     pub misplaced: u64,
-    /// Of unknown outcome and found; no fault.
+    /// Of unknown outcome and found, which is allowed.
     #[serde(default)]
     pub unknown_present: u64,
-    /// Of other runs; no fault.
+    /// Records of other runs, which are allowed.
     #[serde(default)]
     pub foreign: u64,
-    /// The first faults, in words.
+    /// Descriptions of the first verification failures.
     #[serde(default)]
     pub findings: Vec<String>,
 }
@@ -83,7 +83,7 @@ impl VerifyCounts {
 #[derive(Default)]
 struct Seen {
     sequences: RangeSet,
-    /// One above the largest.
+    /// One above the highest sequence seen.
     next: u64,
 }
 
@@ -91,7 +91,7 @@ struct Seen {
 pub struct ShardCheck<L> {
     ledger: L,
     shard: u32,
-    /// Records of other runs are expected; damage cannot be told from them then, but shows as missing.
+    /// Whether records of other runs are expected. A damaged record then looks like one of them, and counts as missing.
     shared: bool,
     counts: VerifyCounts,
     seen: HashMap<u32, Seen>,
@@ -111,7 +111,7 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
         }
     }
 
-    /// The next record of the log.
+    /// Checks the next record of the log.
     pub fn on_record(&mut self, offset: u64, payload: &[u8]) {
         let shard = self.shard;
         let ledger: &Ledger = self.ledger.borrow();
@@ -174,14 +174,16 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
                 return;
             }
             self.counts.reordered += 1;
-            self.counts
-                .find(place(&format!("stands behind sequence {}", seen.next - 1)));
+            self.counts.find(place(&format!(
+                "is stored after sequence {}",
+                seen.next - 1
+            )));
         }
         seen.sequences.insert(sequence, sequence + 1);
         seen.next = seen.next.max(sequence + 1);
     }
 
-    /// The end of the log.
+    /// Counts the missing records at the end of the log, and returns the result.
     pub fn finish(mut self) -> VerifyCounts {
         let none = RangeSet::default();
         let ledger: &Ledger = self.ledger.borrow();
@@ -201,7 +203,7 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
             k.placed_batches * u64::from(ledger.batch()) == k.acked_records
                 && k.placement_sum != self.placement_sum
         });
-        // With records missing or doubled the sum cannot match and says nothing more.
+        // Missing or duplicated records also change the placement sum, so report it only if it is the sole failure.
         if moved && self.counts.is_clean() {
             self.counts.misplaced += 1;
             self.counts.find(format!(
@@ -300,7 +302,7 @@ mod tests {
         log[5][40] ^= 1;
         let counts = check(&ledger, &log);
         assert_eq!((counts.corrupt, counts.missing), (1, 1));
-        // A good record of another shard is no better.
+        // An intact record of another shard counts as corrupt too.
         let (ledger, mut log) = run();
         let mut stranger = BytesMut::new();
         RecordMaker::new(77, 64).put(&mut stranger, 0, 1, 0);
@@ -339,7 +341,7 @@ mod tests {
         log.insert(0, b"hello".to_vec());
         let mut check = ShardCheck::new(&ledger, 0, true);
         for (offset, payload) in log.iter().enumerate() {
-            // Offsets moved by the two, so the answers named others.
+            // Subtract the two inserted records, so that the offsets match the acknowledged ones.
             check.on_record((offset as u64).wrapping_sub(2), payload);
         }
         let counts = check.finish();

@@ -1,4 +1,4 @@
-//! What a run was told about its records: written where, refused, or not known.
+//! The outcome of each record of a run: acknowledged at an offset, refused, or unknown.
 //!
 //! Invariant: a sequence number is used for one record only, so a record that was refused must never
 //! be found, and one that was acknowledged must be found once.
@@ -12,25 +12,25 @@ use super::ranges::RangeSet;
 pub struct WriterLedger {
     /// Sequences from 0 to here were sent.
     pub sent_to: u64,
-    /// Answered as written.
+    /// Sequences that were acknowledged.
     pub acked: RangeSet,
-    /// Answered in a way that promises nothing was written.
+    /// Sequences that were refused, and so must not be in the log.
     pub refused: RangeSet,
 }
 
 /// What is known of one shard.
 #[derive(Debug, Clone, Default)]
 pub struct ShardLedger {
-    /// Smallest offset answered.
+    /// The lowest acknowledged offset.
     pub first_offset: Option<u64>,
-    /// Behind the largest offset answered.
+    /// The offset after the highest acknowledged one.
     pub end_offset: u64,
-    /// Records answered as written.
+    /// Records acknowledged.
     pub acked_records: u64,
     /// Batches whose answer carried an offset.
     pub placed_batches: u64,
-    /// Sum over those of `placement`: tells whether every batch lies where its answer said,
-    /// without keeping every answer.
+    /// The sum of `placement` over those batches. It shows whether each lies at its acknowledged offset, without
+    /// keeping every answer.
     pub placement_sum: u64,
 }
 
@@ -54,7 +54,7 @@ impl Ledger {
         }
     }
 
-    /// The run.
+    /// The run id.
     pub fn run(&self) -> u64 {
         self.run
     }
@@ -81,14 +81,14 @@ impl Ledger {
         self.writers.get(&(shard, writer))
     }
 
-    /// A batch goes out.
+    /// Records that a batch was sent.
     pub fn on_sent(&mut self, writer: u32, shard: u32, first: u64) {
         let end = first + u64::from(self.batch);
         let entry = self.writers.entry((shard, writer)).or_default();
         entry.sent_to = entry.sent_to.max(end);
     }
 
-    /// A batch is answered as written.
+    /// Records that a batch was acknowledged.
     pub fn on_acked(&mut self, writer: u32, shard: u32, first: u64, offset: Option<u64>) {
         let records = u64::from(self.batch);
         let entry = self.writers.entry((shard, writer)).or_default();
@@ -107,13 +107,13 @@ impl Ledger {
         }
     }
 
-    /// A batch is refused for sure.
+    /// Records that a batch was refused, with the guarantee that nothing was written.
     pub fn on_refused(&mut self, writer: u32, shard: u32, first: u64) {
         let entry = self.writers.entry((shard, writer)).or_default();
         entry.refused.insert(first, first + u64::from(self.batch));
     }
 
-    /// Records whose outcome nobody told.
+    /// Records of unknown outcome.
     pub fn unknown_records(&self) -> u64 {
         self.writers
             .values()
@@ -121,7 +121,7 @@ impl Ledger {
             .sum()
     }
 
-    /// Records answered as written.
+    /// Records acknowledged.
     pub fn acked_records(&self) -> u64 {
         self.shards.iter().map(|s| s.acked_records).sum()
     }
@@ -142,7 +142,7 @@ impl Ledger {
     }
 }
 
-/// A number that stands for "this writer's batch lies at this offset".
+/// A hash of a batch's writer, first sequence and offset.
 pub fn placement(writer: u32, first_sequence: u64, offset: u64) -> u64 {
     let mut hash = u64::from(writer).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     for word in [first_sequence, offset] {

@@ -1,4 +1,4 @@
-//! What comes back to the load generator: connections, answers, ends.
+//! The load generator's receiving side: new connections, answers and closed connections.
 
 use std::time::Instant;
 
@@ -7,10 +7,10 @@ use felix_uring::wire::client::{ErrorCode, Refusal, WireCode};
 
 use super::lanes::{Lane, Pending, Phase, Slot};
 use super::load::{Load, Retry};
-use super::speak::{verdict, Heard, Verdict};
+use super::protocol::{verdict, Heard, Verdict};
 use super::spec::LoadError;
 
-/// Attempts of one operation.
+/// The most attempts of one operation.
 const MAX_ATTEMPTS: u32 = 8;
 
 impl Load {
@@ -102,8 +102,8 @@ impl Load {
         let end = self
             .pump
             .read_each(id, stream, usize::MAX, |chunk| speaker.push(chunk));
-        while let Some(heard) = self.next_heard(index, lane) {
-            self.on_heard(index, lane, heard, now);
+        while let Some(heard) = self.next_answer(index, lane) {
+            self.on_answer(index, lane, heard, now);
         }
         match end {
             ReadEnd::Blocked | ReadEnd::Limit => {}
@@ -113,12 +113,12 @@ impl Load {
         }
     }
 
-    /// Handling what was heard may end the connection and its lanes.
-    pub(super) fn next_heard(&mut self, index: usize, lane: usize) -> Option<Heard> {
+    /// The next answer on a stream, if the stream still exists: handling an answer can close the connection.
+    pub(super) fn next_answer(&mut self, index: usize, lane: usize) -> Option<Heard> {
         self.conns[index].lanes.get_mut(lane)?.speaker.hear()
     }
 
-    pub(super) fn on_heard(&mut self, index: usize, lane: usize, heard: Heard, now: Instant) {
+    pub(super) fn on_answer(&mut self, index: usize, lane: usize, heard: Heard, now: Instant) {
         match heard {
             Heard::Ready => {
                 self.conns[index].lanes[lane].is_ready = true;
@@ -273,7 +273,7 @@ impl Load {
     }
 }
 
-/// Refusals that no later batch would escape.
+/// Whether every later batch would be refused for the same reason.
 fn is_hopeless(refusal: &Refusal) -> bool {
     matches!(
         refusal.code,

@@ -1,4 +1,4 @@
-//! One subscriber's half of the protocol: a broker's event stream, or the frames of the bare fan-out.
+//! Decodes what a subscriber receives: a broker's event stream, or the frames of the fan-out probe.
 //!
 //! Sans-IO, so that both cost the load loop the same.
 
@@ -8,37 +8,37 @@ use felix_uring::wire::client::{FrameReader, Payloads, ReadEvent, ReadLimits, To
 
 use crate::relay::frames::HEADER_BYTES;
 
-/// What came in for a subscriber.
+/// A decoded message for a subscriber.
 #[derive(Debug)]
-pub enum Told {
-    /// From now on it gets everything published.
+pub enum Delivery {
+    /// The subscription is active: it gets everything published from now on.
     Ready,
-    /// Records that follow one another.
+    /// Consecutive records.
     Records {
-        /// Of the first, if told.
+        /// The first record's offset, if the server sent it.
         offset: Option<u64>,
-        /// All of them.
+        /// The records.
         payloads: Vec<Bytes>,
     },
-    /// Nothing more is to be had.
+    /// The subscription has failed, for this reason.
     Broken(String),
 }
 
-/// A subscriber's stream.
-pub enum Listener {
-    /// Of a broker.
+/// The decoder of a subscriber's stream.
+pub enum EventDecoder {
+    /// For a broker's events.
     Felix(FrameReader),
-    /// Of the bare fan-out.
+    /// For the fan-out probe's frames.
     Bare(BytesMut),
 }
 
-impl Listener {
+impl EventDecoder {
     /// An event stream of a broker.
     pub fn felix() -> Self {
         Self::Felix(FrameReader::new(ReadLimits::AUTHENTICATED))
     }
 
-    /// Bytes came in.
+    /// Buffers received bytes.
     pub fn push(&mut self, chunk: Bytes) {
         match self {
             Self::Felix(reader) => reader.push(chunk),
@@ -46,22 +46,22 @@ impl Listener {
         }
     }
 
-    /// The next thing told.
-    pub fn hear(&mut self) -> Option<Told> {
+    /// Decodes the next complete message.
+    pub fn hear(&mut self) -> Option<Delivery> {
         match self {
             Self::Felix(reader) => Some(match reader.next()? {
                 ReadEvent::Frame(frame) => match ToClient::decode(frame) {
-                    Ok(ToClient::Events(batch)) => Told::Records {
+                    Ok(ToClient::Events(batch)) => Delivery::Records {
                         offset: batch.base_offset,
                         payloads: batch.payloads,
                     },
-                    Ok(ToClient::Answer(Answer::EventStreamHello(_))) => Told::Ready,
-                    Ok(ToClient::Answer(other)) => Told::Broken(other.type_name().to_owned()),
-                    Ok(ToClient::Ack(_)) => Told::Broken("an ack".into()),
-                    Err(error) => Told::Broken(error.to_string()),
+                    Ok(ToClient::Answer(Answer::EventStreamHello(_))) => Delivery::Ready,
+                    Ok(ToClient::Answer(other)) => Delivery::Broken(other.type_name().to_owned()),
+                    Ok(ToClient::Ack(_)) => Delivery::Broken("an ack".into()),
+                    Err(error) => Delivery::Broken(error.to_string()),
                 },
-                ReadEvent::Oversize(_) => Told::Broken("an oversized frame".into()),
-                ReadEvent::Fatal(reason) => Told::Broken(reason.to_string()),
+                ReadEvent::Oversize(_) => Delivery::Broken("an oversized frame".into()),
+                ReadEvent::Fatal(reason) => Delivery::Broken(reason.to_string()),
             }),
             Self::Bare(buffer) => {
                 let body_bytes = u32::from_be_bytes(*buffer.first_chunk::<4>()?) as usize;
@@ -70,15 +70,15 @@ impl Listener {
                 }
                 buffer.advance(HEADER_BYTES);
                 if body_bytes == 0 {
-                    return Some(Told::Ready);
+                    return Some(Delivery::Ready);
                 }
                 let section = buffer.split_to(body_bytes).freeze();
                 Some(match Payloads::from_wire_section(section) {
-                    Ok(payloads) => Told::Records {
+                    Ok(payloads) => Delivery::Records {
                         offset: None,
                         payloads: payloads.iter_bytes().collect(),
                     },
-                    Err(error) => Told::Broken(error.to_string()),
+                    Err(error) => Delivery::Broken(error.to_string()),
                 })
             }
         }
@@ -93,15 +93,15 @@ mod tests {
     use felix_uring::wire::client::messages::EventStreamHello;
     use felix_uring::wire::client::{encode_message, EventBatch};
 
-    fn heard(mut listener: Listener, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
+    fn heard(mut listener: EventDecoder, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
         let mut heard = Vec::new();
         for byte in bytes {
             listener.push(Bytes::copy_from_slice(&[*byte]));
-            while let Some(told) = listener.hear() {
-                heard.push(match told {
-                    Told::Ready => (None, 0),
-                    Told::Records { offset, payloads } => (offset, payloads.len()),
-                    Told::Broken(why) => panic!("{why}"),
+            while let Some(delivery) = listener.hear() {
+                heard.push(match delivery {
+                    Delivery::Ready => (None, 0),
+                    Delivery::Records { offset, payloads } => (offset, payloads.len()),
+                    Delivery::Broken(why) => panic!("{why}"),
                 });
             }
         }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_heard_whatever_pieces_they_come_in() {
+    fn both_protocols_are_decoded_however_they_are_split() {
         let mut felix = encode_message(&EventStreamHello { subscription_id: 3 })
             .unwrap()
             .to_vec();
@@ -119,7 +119,10 @@ mod tests {
             ..EventBatch::default()
         };
         felix.extend_from_slice(&batch.encode().unwrap());
-        assert_eq!(heard(Listener::felix(), &felix), [(None, 0), (Some(40), 2)]);
+        assert_eq!(
+            heard(EventDecoder::felix(), &felix),
+            [(None, 0), (Some(40), 2)]
+        );
 
         let section = RecordMaker::new(1, 30).section(0, 0, 0, 3);
         let mut bare = vec![0; HEADER_BYTES];
@@ -127,7 +130,7 @@ mod tests {
         bare.put_u64(1);
         bare.extend_from_slice(&section);
         assert_eq!(
-            heard(Listener::Bare(BytesMut::new()), &bare),
+            heard(EventDecoder::Bare(BytesMut::new()), &bare),
             [(None, 0), (None, 3)]
         );
     }

@@ -1,4 +1,4 @@
-//! The copies of a shard beside each other: waiting until they are level, and comparing them byte for byte.
+//! Waits for followers to catch up, and compares their logs with the leader's byte for byte.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ use crate::report::CopyCounts;
 const POLL: Duration = Duration::from_millis(50);
 
 impl Destination {
-    /// Waits until every leader says that its followers lack nothing. A gauge is up to a second old, so
-    /// what is seen has to hold for longer than that.
+    /// Waits until every leader reports no replication lag. The gauge can be a second old, so it must stay zero for
+    /// longer than that.
     pub fn wait_level(&self, patience: Duration) -> Result<()> {
         let Some(own) = &self.own else {
             return Ok(());
@@ -43,14 +43,14 @@ impl Destination {
                 }
             }
             if Instant::now() > give_up {
-                bail!("the followers are not level: {}", behind.join("; "));
+                bail!("the followers have not caught up: {}", behind.join("; "));
             }
             std::thread::sleep(POLL);
         }
     }
 }
 
-/// Compares every copy of every shard with its leader's log. The brokers must be stopped.
+/// Compares every replica of every shard with its leader's log. The brokers must be stopped.
 pub fn compare_copies(destination: &Destination) -> Result<CopyCounts> {
     compare(destination, false)
 }
@@ -69,7 +69,7 @@ pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<
         let name = log_name(destination, shard);
         let leader = destination.owner_of[shard as usize];
         for follower in (0..readers.len()).filter(|node| *node != leader) {
-            // A broker that holds no copy of the shard has no such log.
+            // A broker that holds no replica of the shard has no such log.
             if readers[follower].1.log(&name).is_none() {
                 continue;
             }
@@ -93,7 +93,7 @@ pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<
     Ok(counts)
 }
 
-/// The first difference of two copies of a log, in words.
+/// Describes the first difference between two replicas of a log.
 fn difference(
     leader: &mut Reader,
     follower: &mut Reader,

@@ -1,4 +1,4 @@
-//! What the load generator sends, and when it may.
+//! The load generator's sending side: which batches go out, and when.
 
 use std::time::Instant;
 

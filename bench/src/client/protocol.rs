@@ -1,5 +1,4 @@
-//! What a stream of the load generator says and hears: the client protocol, or the frames of the relay
-//! probe.
+//! Encodes the load generator's requests and decodes the answers, in the client protocol or that of the relay probe.
 //!
 //! Sans-IO. The load loop does not know which of the two it drives, so that both cost it the same.
 
@@ -14,13 +13,12 @@ use felix_uring::wire::client::{
 use crate::record::parse_record;
 use crate::relay::frames::{self, ACK_BYTES};
 
-/// Whom the load generator talks to.
+/// The kind of server and request that the load uses.
 #[derive(Debug, Clone)]
 pub enum Protocol {
     /// Brokers, with publishes.
     Felix(FelixNames),
-    /// Brokers, with a put of each record into the cache that the names call a stream; a batch is one
-    /// record.
+    /// Brokers, with one cache put per record. [`FelixNames::stream`] names the cache, and a batch is one record.
     Puts(FelixNames),
     /// Brokers that own the shards, with each stream an idempotent producer.
     Idempotent(FelixNames),
@@ -30,7 +28,7 @@ pub enum Protocol {
     Relay,
 }
 
-/// What a publish names.
+/// The stream to publish to, and the credentials.
 #[derive(Debug, Clone)]
 pub struct FelixNames {
     /// Tenant of the token.
@@ -43,47 +41,47 @@ pub struct FelixNames {
     pub token: String,
 }
 
-/// What came in on a stream.
+/// A decoded answer.
 #[derive(Debug)]
 pub enum Heard {
     /// The stream may be used.
     Ready,
-    /// A batch is written.
+    /// A batch was acknowledged.
     Accepted {
-        /// Which.
+        /// The batch's request id.
         request_id: u64,
-        /// Where, if told.
+        /// The batch's offset, if the answer has one.
         offset: Option<u64>,
     },
-    /// A batch is not accepted, or not known to be.
+    /// A batch was refused, or its outcome is unknown.
     Refused {
-        /// Which.
+        /// The batch's request id.
         request_id: u64,
-        /// Why, and what may be done.
+        /// The reason, and whether a retry is safe.
         refusal: Box<Refusal>,
     },
-    /// The stream is of no use any more.
+    /// The stream has failed, for this reason.
     Broken(String),
 }
 
-/// One stream's half of the protocol.
+/// The decoder of one stream's answers.
 pub enum Speaker {
     /// To a broker.
     Felix {
-        /// Cuts frames.
+        /// Splits the received bytes into frames.
         reader: FrameReader,
         /// Whether `auth` was answered.
         authenticated: bool,
     },
     /// To the relay probe.
     Relay {
-        /// An answer that has not come whole.
+        /// The bytes of an incomplete answer.
         partial: BytesMut,
     },
 }
 
 impl Protocol {
-    /// A fresh stream and what it says first.
+    /// Returns the decoder for a new stream, and the first message to send on it, if any.
     pub fn open(&self) -> Result<(Speaker, Option<Bytes>), String> {
         match self {
             Self::Felix(names)
@@ -107,7 +105,7 @@ impl Protocol {
         }
     }
 
-    /// A batch as it goes out: what comes before the payload section, and the section.
+    /// Encodes a batch as two parts: the header and the payload section.
     pub fn publish(
         &self,
         request_id: u64,
@@ -135,7 +133,7 @@ impl Protocol {
                 batch.encode_parts().map_err(|e| e.to_string())
             }
             Self::Puts(names) | Self::PutsIf(names) => {
-                // A count of one, a length, the record.
+                // The section is a count of one, a length and the record.
                 let value = section.slice(SECTION_HEAD_BYTES.min(section.len())..);
                 let record = parse_record(&value).map_err(|error| error.to_string())?;
                 let put = CachePut {
@@ -180,20 +178,19 @@ pub(super) fn put_if(
     encode_message(&put).map_err(|error| error.to_string())
 }
 
-/// Keys of one writer; it goes through them round and round.
+/// The number of keys that each writer cycles through.
 pub const KEYS_OF_A_WRITER: u64 = 256;
-/// Before the record in a section that has one.
+/// The count and the length that precede the first record of a payload section.
 const SECTION_HEAD_BYTES: usize = 8;
 
-/// Where a writer puts a record.
+/// The key under which a writer puts a record.
 pub fn key_of_put(writer: u32, sequence: u64) -> String {
     format!("w{writer}-{}", sequence % KEYS_OF_A_WRITER)
 }
 
 /// The first message of a stream.
 pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
-    // Everything the published client reads, but for the owner on each answer: this tool stays with
-    // the broker it was told to use.
+    // Offer the published client's flags, except ACK_OWNER: this tool does not switch to a shard's owner.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
     Auth {
         tenant_id: names.tenant.clone(),
@@ -205,7 +202,7 @@ pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
 }
 
 impl Speaker {
-    /// Bytes came in.
+    /// Buffers received bytes.
     pub fn push(&mut self, chunk: Bytes) {
         match self {
             Self::Felix { reader, .. } => reader.push(chunk),
@@ -213,12 +210,12 @@ impl Speaker {
         }
     }
 
-    /// Whether the stream may be used from the start.
+    /// Whether the stream is usable without authentication.
     pub fn is_ready_at_once(&self) -> bool {
         matches!(self, Self::Relay { .. })
     }
 
-    /// The next thing heard.
+    /// Decodes the next complete answer.
     pub fn hear(&mut self) -> Option<Heard> {
         match self {
             Self::Relay { partial } => {
@@ -259,7 +256,9 @@ impl Speaker {
                             return Some(heard);
                         }
                     }
-                    Ok(ToClient::Events(_)) => return Some(broken("events nobody asked for")),
+                    Ok(ToClient::Events(_)) => {
+                        return Some(broken("events without a subscription"))
+                    }
                     Err(error) => return Some(broken(error)),
                 }
             },
@@ -310,7 +309,7 @@ fn judge(answer: Answer, authenticated: &mut bool) -> Option<Heard> {
             let code = error.code.as_ref().map_or("no code", |code| code.name());
             Some(broken(format!("{code}: {}", error.message)))
         }
-        // Later versions may say more; none of it is about a publish.
+        // Later protocol versions may add messages; none of them answers a publish.
         Answer::Unknown { .. } => None,
         other => Some(broken(format!("an unexpected {}", other.type_name()))),
     }
@@ -321,7 +320,7 @@ fn judge(answer: Answer, authenticated: &mut bool) -> Option<Heard> {
 pub enum Verdict {
     /// Nothing was written; worth another attempt.
     Retry {
-        /// Not before.
+        /// The least delay before the retry.
         after_ms: u64,
     },
     /// Nothing was written, and trying again is no use.
@@ -330,7 +329,7 @@ pub enum Verdict {
     Unknown,
 }
 
-/// Reads a refusal; what gives no class promises nothing.
+/// Classifies a refusal. Without a retry class, the outcome is unknown.
 pub fn verdict(refusal: &Refusal) -> Verdict {
     let asked_ms = refusal.detail.as_ref().and_then(|d| d.retry_after_ms);
     match refusal.class() {
@@ -400,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_heard_whatever_pieces_they_come_in() {
+    fn answers_are_decoded_however_they_are_split() {
         let (mut speaker, hello) = Protocol::Felix(names()).open().unwrap();
         assert!(hello.is_some() && !speaker.is_ready_at_once());
         let mut bytes = encode_message(&felix_uring::wire::client::messages::AuthOk {

@@ -1,0 +1,247 @@
+//! The kinds of requests with which the noisy tenant does its worst.
+
+use base64::prelude::{Engine, BASE64_STANDARD};
+use bytes::Bytes;
+use felix_uring::cluster::{NAMESPACE, TENANT};
+use felix_uring::wire::client::{AckGranularity, AckRequest, PublishBatch};
+use felix_uring::wire::internal::Payloads;
+use serde_json::{json, Value};
+
+/// The stream and the cache that are filled before the run, and those that are written during it.
+pub(super) const STORED: &str = "stored";
+pub(super) const FLOODED: &str = "flooded";
+/// Large values and records that are stored.
+pub(super) const LARGE_COUNT: u64 = 32;
+const SMALL: [u8; 100] = [7; 100];
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Kind {
+    pub name: &'static str,
+    /// Whether a broker that does not lead the shard forwards it.
+    pub is_forwardable: bool,
+    /// Whether a stream carries only one, as with the published clients.
+    pub is_one_shot: bool,
+    /// The request with a number.
+    pub frame: fn(&Data, u64) -> Bytes,
+}
+
+/// What requests are made of.
+pub(super) struct Data {
+    pub keys: u64,
+    large: Vec<u8>,
+    large_text: String,
+}
+
+impl Data {
+    pub fn new(keys: u64, large_bytes: usize) -> Self {
+        let large = vec![7; large_bytes];
+        let large_text = BASE64_STANDARD.encode(&large);
+        Self {
+            keys,
+            large,
+            large_text,
+        }
+    }
+
+    /// What is stored before the run.
+    pub fn stored(&self) -> impl Iterator<Item = Bytes> + '_ {
+        let put = |key: String, value: &str| {
+            request("cache_put", STORED, json!({"key": key, "value": value}))
+        };
+        let large = (0..LARGE_COUNT).flat_map(move |n| {
+            let change =
+                json!({"op": "put", "key": format!("large-{n}"), "value": self.large_text});
+            let commit = json!({"entity_key": "", "event": "", "changes": [change]});
+            [
+                put(format!("large-{n}"), &self.large_text),
+                publish(STORED, n, &self.large),
+                request("commit", STORED, commit),
+            ]
+        });
+        large.chain((0..self.keys).map(move |n| put(format!("key-{n:09}"), "eA==")))
+    }
+}
+
+pub(super) fn json_frame(message: &Value) -> Bytes {
+    let body = message.to_string();
+    let length = (body.len() as u32).to_be_bytes();
+    [b"FLX1\0\x01\0\0", &length[..], body.as_bytes()]
+        .concat()
+        .into()
+}
+
+fn request(kind: &str, name: &str, mut fields: Value) -> Bytes {
+    let is_for_cache = kind.starts_with("cache_") || kind.starts_with("counter_");
+    let of = if is_for_cache { "cache" } else { "stream" };
+    for (field, text) in [
+        ("type", kind),
+        ("tenant_id", TENANT),
+        ("namespace", NAMESPACE),
+        (of, name),
+    ] {
+        fields[field] = text.into();
+    }
+    fields["request_id"] = 1.into();
+    json_frame(&fields)
+}
+
+fn publish(stream: &str, request_id: u64, payload: &[u8]) -> Bytes {
+    let granularity = AckGranularity::PerBatch;
+    let batch = PublishBatch {
+        ack: Some(AckRequest {
+            request_id,
+            granularity,
+        }),
+        producer: None,
+        key: None,
+        tenant_id: TENANT.into(),
+        namespace: NAMESPACE.into(),
+        stream: stream.into(),
+        payloads: Payloads::from_slices([payload]).expect("the flag's range fits a record"),
+    };
+    batch.encode().expect("the flag's range fits a frame")
+}
+
+const fn forwardable(name: &'static str, frame: fn(&Data, u64) -> Bytes) -> Kind {
+    Kind {
+        is_forwardable: true,
+        ..at_leader(name, frame)
+    }
+}
+
+const fn at_leader(name: &'static str, frame: fn(&Data, u64) -> Bytes) -> Kind {
+    Kind {
+        name,
+        is_forwardable: false,
+        is_one_shot: false,
+        frame,
+    }
+}
+
+const fn one_shot(name: &'static str, frame: fn(&Data, u64) -> Bytes) -> Kind {
+    Kind {
+        is_one_shot: true,
+        ..at_leader(name, frame)
+    }
+}
+
+/// Those that leave work behind for the brokers, such as compaction, come last.
+pub(super) const KINDS: [Kind; 18] = [
+    forwardable("get", |data, n| {
+        request(
+            "cache_get",
+            STORED,
+            json!({"key": format!("key-{:09}", n % data.keys)}),
+        )
+    }),
+    forwardable("get-large", |_, n| {
+        request(
+            "cache_get",
+            STORED,
+            json!({"key": format!("large-{}", n % LARGE_COUNT)}),
+        )
+    }),
+    at_leader("state-get", |_, n| {
+        request(
+            "state_get",
+            STORED,
+            json!({"entity_key": "", "key": format!("large-{}", n % LARGE_COUNT)}),
+        )
+    }),
+    at_leader("read", |_, n| {
+        request(
+            "stream_read",
+            STORED,
+            json!({"shard": 0, "from": n % LARGE_COUNT}),
+        )
+    }),
+    at_leader("offset-for-time", |_, n| {
+        request(
+            "offset_for_time",
+            STORED,
+            json!({"shard": 0, "at_micros": n}),
+        )
+    }),
+    one_shot("subscribe", |_, _| {
+        request("subscribe", STORED, json!({"start": "earliest"}))
+    }),
+    one_shot("watch", |data, n| {
+        // Ten keys, and every so often all of them.
+        let prefix = match n % 64 {
+            0 => "key-".to_owned(),
+            _ => format!("key-{:08}", n % data.keys.div_ceil(10)),
+        };
+        request(
+            "cache_watch",
+            STORED,
+            json!({"prefix": prefix, "retained": true}),
+        )
+    }),
+    at_leader("metadata", |_, _| {
+        request(
+            "shard_owners",
+            STORED,
+            json!({"name": STORED, "kind": "stream"}),
+        )
+    }),
+    one_shot("poll", |_, n| {
+        request(
+            "group_poll",
+            STORED,
+            json!({"shard": 0, "group": format!("poll-{}", n % 1000), "max_records": 1000}),
+        )
+    }),
+    one_shot("new-groups", |_, n| {
+        request(
+            "group_dead_letters",
+            STORED,
+            json!({"shard": 0, "group": format!("group-{n}")}),
+        )
+    }),
+    forwardable("publish", |_, n| publish(FLOODED, n, &SMALL)),
+    forwardable("publish-large", |data, n| publish(FLOODED, n, &data.large)),
+    at_leader("new-producers", |_, n| {
+        request(
+            "publish_idempotent",
+            FLOODED,
+            json!({"payloads": ["eA=="], "producer_id": n, "sequence": 0}),
+        )
+    }),
+    at_leader("commit", |_, n| {
+        let change = json!({"op": "put", "key": format!("key-{}", n % 100_000), "value": "eA=="});
+        request(
+            "commit",
+            FLOODED,
+            json!({"entity_key": "", "event": "", "changes": [change]}),
+        )
+    }),
+    forwardable("counter-add", |_, n| {
+        request(
+            "counter_add",
+            FLOODED,
+            json!({"key": format!("key-{n}"), "delta": 1}),
+        )
+    }),
+    forwardable("put", |_, n| {
+        request(
+            "cache_put",
+            FLOODED,
+            json!({"key": format!("key-{n}"), "value": "eA=="}),
+        )
+    }),
+    at_leader("put-if", |_, n| match n % 2 {
+        0 => request(
+            "cache_put_if",
+            FLOODED,
+            json!({"key": "lock", "value": "eA==", "condition": "absent"}),
+        ),
+        _ => request("cache_delete", FLOODED, json!({"key": "lock"})),
+    }),
+    forwardable("put-large", |data, n| {
+        request(
+            "cache_put",
+            FLOODED,
+            json!({"key": format!("large-{n}"), "value": data.large_text}),
+        )
+    }),
+];

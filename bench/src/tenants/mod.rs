@@ -1,0 +1,302 @@
+//! `tenants`: one tenant does its worst with each kind of request, while another publishes at a fixed rate.
+
+mod kinds;
+mod noise;
+mod scene;
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, Context, Result};
+use clap::builder::PossibleValuesParser;
+use clap::{value_parser, Args};
+use felix_uring::cli::{CommandError, Exit};
+use felix_uring::cluster::Cluster;
+use serde::Serialize;
+
+use crate::cache::session::CachePlan;
+use crate::client::{run_load, LoadSpec, Tally};
+use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
+use crate::forward::Destination;
+use crate::meter::Spread;
+use crate::place::random_u64;
+use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::schedule::Pace;
+use crate::units::{parse_bytes, parse_duration, parse_rate};
+use kinds::{Data, Kind, KINDS};
+use noise::Achieved;
+use scene::{BROKERS, LEADER};
+
+/// The noise runs this long before the measurement, and the brokers get as long to finish it afterwards.
+const LEAD: Duration = Duration::from_millis(300);
+/// The longest wait for the noisy tenant's first answer. Until then it may only be filling its send buffers.
+const FIRST_ANSWER: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    # Every kind; needs etcd on the PATH\n  \
+    felix-bench tenants --mtu 1500\n\n  \
+    # Large values alone\n  \
+    felix-bench tenants --kinds get-large,put-large --large-bytes 4MiB\n\n\
+    Three brokers on etcd hold both tenants. The quiet one publishes single records to a quorum stream\n\
+    with a shard on each. The noisy one sends without waiting on 4 connections, one of which reads nothing,\n\
+    to its leader and, where requests are forwarded, to another broker. The exit status is 1 if the quiet\n\
+    tenant sees an error or too high a p99, a leader changes, or memory exceeds the documented bound.")]
+pub(crate) struct TenantsArgs {
+    /// Kinds of requests of the noisy tenant [default: all]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PossibleValuesParser::new(KINDS.map(|it| it.name)))]
+    kinds: Vec<String>,
+    /// Records of 100 bytes a second of the quiet tenant
+    #[arg(long, default_value = "1k", value_name = "R/s", value_parser = parse_rate)]
+    rate: f64,
+    /// Length of each measurement, alone and beside the noise
+    #[arg(long, default_value = "1s", value_name = "TIME", value_parser = parse_duration)]
+    duration: Duration,
+    /// Measurements of each kind; their median counts
+    #[arg(long, default_value_t = 3, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Size of the noisy tenant's large values and records
+    #[arg(long, default_value = "1MiB", value_name = "BYTES", value_parser = parse_large_bytes)]
+    large_bytes: u64,
+    /// Keys in the noisy tenant's cache
+    #[arg(long, default_value_t = 300_000, value_name = "N", value_parser = value_parser!(u64).range(1..=3_000_000))]
+    keys: u64,
+    /// Highest p99 of the quiet tenant that passes, as a multiple of its p99 alone
+    #[arg(long, default_value_t = 3.0, value_name = "RATIO")]
+    max_ratio: f64,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+fn parse_large_bytes(text: &str) -> Result<u64, String> {
+    let bytes = parse_bytes(text)?;
+    (bytes <= 10 << 20)
+        .then_some(bytes)
+        .ok_or_else(|| "at most 10MiB".into())
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    kind: &'static str,
+    forwarded: bool,
+    p99_alone_us: Spread,
+    p99_us: Spread,
+    /// Of the two medians.
+    p99_ratio: f64,
+    /// Of the quiet tenant: refusals, unknown outcomes and lost connections, with their reasons.
+    errors: u64,
+    reasons: BTreeMap<String, u64>,
+    leader_changes: usize,
+    /// Of the largest broker, since its start.
+    peak_memory_bytes: u64,
+    noise: Achieved,
+}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    schema: &'static str,
+    rate: f64,
+    large_bytes: u64,
+    keys: u64,
+    max_ratio: f64,
+    memory_bound_bytes: u64,
+    kinds: Vec<Row>,
+    passed: bool,
+}
+
+struct Run<'a> {
+    args: &'a TenantsArgs,
+    quiet: Destination,
+    plan: CpuPlan,
+    data: Arc<Data>,
+    /// Keeps the requests of one round apart from those of the others.
+    rounds_run: u64,
+}
+
+pub(crate) fn run_tenants(args: &TenantsArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let dir = args.output.work_dir(1)?;
+    let report = measure(args, dir.path(), out).map_err(failed)?;
+    args.output.save(&report).map_err(failed)?;
+    Ok(if report.passed {
+        Exit::Done
+    } else {
+        Exit::Failed
+    })
+}
+
+fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Result<Report> {
+    let cpus = usable_cpus();
+    let mut plan = plan_cpus(&cpus, BROKERS, 1);
+    // The leader of the noisy tenant's shards has most to do, so it is the last to share a CPU.
+    let others = || cpus.iter().skip(usize::from(cpus.len() > 1)).cycle();
+    plan.brokers = cpus
+        .iter()
+        .take(1)
+        .chain(others())
+        .take(BROKERS)
+        .map(|cpu| vec![*cpu])
+        .collect();
+    let mut run = Run {
+        args,
+        quiet: scene::start(dir, &plan, &args.serve.serve_flags)?,
+        plan,
+        data: Arc::new(Data::new(args.keys, args.large_bytes as usize)),
+        rounds_run: 0,
+    };
+    let bound = scene::memory_bound_bytes();
+    scene::cap_memory(run.cluster()?, bound)?;
+    noise::fill(&CachePlan::of(run.cluster()?, LEADER)?, &run.data)?;
+    run.publish(&mut Tally::default())?;
+    writeln!(
+        out,
+        "{:<26} {:>9} {:>9} {:>6} {:>7} {:>8} {:>8} {:>9} {:>8}",
+        "noise",
+        "alone ms",
+        "p99 ms",
+        "ratio",
+        "errors",
+        "leaders",
+        "peak MiB",
+        "answers",
+        "refused"
+    )?;
+    let mut rows = Vec::new();
+    for kind in KINDS
+        .into_iter()
+        .filter(|it| args.kinds.is_empty() || args.kinds.iter().any(|name| name == it.name))
+    {
+        for forwarded in [false, true]
+            .into_iter()
+            .filter(|it| !it || kind.is_forwardable)
+        {
+            let row = run.measure_kind(kind, forwarded)?;
+            print(&row, out)?;
+            rows.push(row);
+        }
+    }
+    run.quiet.stop()?;
+    let count = |is_bad: &dyn Fn(&Row) -> bool| rows.iter().filter(|it| is_bad(it)).count();
+    let slow = count(&|it| it.p99_ratio > args.max_ratio);
+    let harmed = count(&|it| it.errors > 0 || it.leader_changes > 0);
+    let silent = count(&|it| it.noise.answers == 0);
+    if silent > 0 {
+        writeln!(out, "{silent} kinds got no answer and prove nothing: the noisy client runs only on idle CPUs, so stop other work")?;
+    }
+    let peak = rows
+        .iter()
+        .map(|it| it.peak_memory_bytes)
+        .max()
+        .unwrap_or(0);
+    writeln!(out, "of {} kinds, {slow} raised the p99 more than {} times and {harmed} caused errors or leader changes; peak memory {} MiB of a bound of {} MiB", rows.len(), args.max_ratio, peak >> 20, bound >> 20)?;
+    Ok(Report {
+        schema: "felix-bench-tenants/1",
+        rate: args.rate,
+        large_bytes: args.large_bytes,
+        keys: args.keys,
+        max_ratio: args.max_ratio,
+        memory_bound_bytes: bound,
+        passed: slow + harmed + silent == 0 && peak <= bound,
+        kinds: rows,
+    })
+}
+
+impl Run<'_> {
+    fn cluster(&self) -> Result<&Cluster> {
+        self.quiet.own.as_ref().context("no cluster of our own")
+    }
+
+    /// One measurement of the quiet tenant. Returns its p99 in microseconds.
+    fn publish(&self, tally: &mut Tally) -> Result<f64> {
+        let spec = LoadSpec {
+            in_flight: 1024,
+            payload_bytes: 100,
+            pace: Pace::Open {
+                batches_per_s: self.args.rate,
+            },
+            warmup: LEAD / 3,
+            duration: self.args.duration,
+            cpu: None,
+            share: CpuShare::ComesSoon,
+            ..self.quiet.load_spec(random_u64(), &self.plan)
+        };
+        let load = run_load(spec, Arc::default(), Arc::default())?;
+        tally.absorb(&load.tally);
+        Ok(load.meter.latency().summary().p99)
+    }
+
+    fn measure_kind(&mut self, kind: Kind, forwarded: bool) -> Result<Row> {
+        let leaders = scene::leaders(self.cluster()?)?;
+        let plan = CachePlan::of(self.cluster()?, (LEADER + usize::from(forwarded)) % BROKERS)?;
+        let (mut tally, mut achieved) = (Tally::default(), Achieved::default());
+        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        for _ in 0..self.args.rounds {
+            alone.push(self.publish(&mut tally)?);
+            self.rounds_run += 1;
+            let (is_over, data, first) = (
+                AtomicBool::new(false),
+                Arc::clone(&self.data),
+                self.rounds_run << 32,
+            );
+            let (p99, noise) = std::thread::scope(|scope| {
+                let (answered, first_answer) = std::sync::mpsc::sync_channel(1);
+                let noise =
+                    scope.spawn(|| noise::make(&plan, kind, data, first, &is_over, answered));
+                // A kind that gets no answer is reported as such.
+                let _ = first_answer.recv_timeout(FIRST_ANSWER);
+                std::thread::sleep(LEAD);
+                let p99 = self.publish(&mut tally);
+                is_over.store(true, Ordering::Relaxed);
+                (p99, noise.join())
+            });
+            self.quiet.check_alive()?;
+            beside.push(p99?);
+            achieved.absorb(noise.map_err(|_| anyhow!("the noisy client panicked"))??);
+            std::thread::sleep(LEAD / 3);
+        }
+        let now = scene::leaders(self.cluster()?)?;
+        let (alone, beside) = (Spread::of(alone), Spread::of(beside));
+        Ok(Row {
+            kind: kind.name,
+            forwarded,
+            p99_ratio: beside.median / alone.median,
+            p99_alone_us: alone,
+            p99_us: beside,
+            errors: tally.refusals + tally.unknown + tally.connections_lost,
+            reasons: tally.reasons,
+            leader_changes: leaders
+                .iter()
+                .filter(|(shard, node)| now.get(*shard) != Some(node))
+                .count(),
+            peak_memory_bytes: scene::peak_bytes(self.cluster()?),
+            noise: achieved,
+        })
+    }
+}
+
+fn print(row: &Row, out: &mut dyn Write) -> std::io::Result<()> {
+    let name = format!(
+        "{}{}",
+        row.kind,
+        if row.forwarded { ", forwarded" } else { "" }
+    );
+    writeln!(
+        out,
+        "{name:<26} {:>9.2} {:>9.2} {:>6.1} {:>7} {:>8} {:>8} {:>9} {:>8}",
+        row.p99_alone_us.median / 1e3,
+        row.p99_us.median / 1e3,
+        row.p99_ratio,
+        row.errors,
+        row.leader_changes,
+        row.peak_memory_bytes >> 20,
+        row.noise.answers,
+        row.noise.refused
+    )?;
+    row.reasons
+        .iter()
+        .try_for_each(|(reason, count)| writeln!(out, "    {count} times: {reason}"))
+}

@@ -1,0 +1,219 @@
+//! The noisy tenant's client: it sends without waiting for answers, and one of its connections never reads any.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{ensure, Result};
+use bytes::Bytes;
+use felix_uring::wire::client::{FrameReader, ReadEvent, ReadLimits};
+use serde::Serialize;
+use serde_json::json;
+use tokio::task::{spawn_local, LocalSet};
+
+use super::kinds::{json_frame, Data, Kind};
+use crate::cache::session::{connect, CachePlan};
+use crate::cpu::CpuShare;
+
+pub(super) const CONNECTIONS: usize = 4;
+const STREAMS: usize = 16;
+/// Small requests are written in runs of about this size.
+const RUN_BYTES: usize = 16 << 10;
+/// Requests of the fill that are unanswered at most.
+const FILL_WINDOW: usize = 1000;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// What the noisy tenant achieved, which shows that its requests were real.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Achieved {
+    pub answers: u64,
+    pub refused: u64,
+    pub received_bytes: u64,
+    pub first_refusal: Option<String>,
+}
+
+impl Achieved {
+    pub fn absorb(&mut self, other: Self) {
+        self.answers += other.answers;
+        self.refused += other.refused;
+        self.received_bytes += other.received_bytes;
+        self.first_refusal = self.first_refusal.take().or(other.first_refusal);
+    }
+
+    fn count(&mut self, body: &[u8]) {
+        self.answers += 1;
+        let head = String::from_utf8_lossy(&body[..body.len().min(300)]);
+        if head.starts_with(r#"{"type":"error""#)
+            || head.starts_with(r#"{"type":"not_leader""#)
+            || head.starts_with(r#"{"type":"publish_error""#)
+        {
+            self.refused += 1;
+            self.first_refusal.get_or_insert_with(|| head.into_owned());
+        }
+    }
+}
+
+struct Noise {
+    auth: Bytes,
+    kind: Kind,
+    data: Arc<Data>,
+    next: Cell<u64>,
+    achieved: RefCell<Achieved>,
+}
+
+fn auth_frame(plan: &CachePlan) -> Bytes {
+    json_frame(
+        &json!({"type": "auth", "tenant_id": plan.names.tenant, "token": plan.names.token,
+        "client_flags": 0x1fff, "client_features": u32::MAX, "client_features_hi": 15}),
+    )
+}
+
+fn block_on<T>(work: impl std::future::Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    LocalSet::new().block_on(&runtime, work)
+}
+
+/// Stores the data that the requests read.
+pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
+    block_on(async {
+        let (_endpoint, connection) = connect(plan).await?;
+        let (mut send, recv) = connection.open_bi().await?;
+        let achieved = Rc::new(RefCell::new(Achieved::default()));
+        let counted = Rc::clone(&achieved);
+        spawn_local(async move { drain(recv, &counted).await });
+        send.write_chunk(auth_frame(plan)).await?;
+        let (mut frames, mut sent) = (data.stored().peekable(), 0);
+        while let Some(first) = frames.peek() {
+            let count = (RUN_BYTES * 8 / first.len()).clamp(1, FILL_WINDOW);
+            for frame in frames.by_ref().take(count) {
+                send.write_chunk(frame).await?;
+                sent += 1;
+            }
+            let deadline = tokio::time::Instant::now() + PATIENCE;
+            while achieved.borrow().answers < sent {
+                let refusal = achieved.borrow().first_refusal.clone();
+                ensure!(
+                    refusal.is_none() && tokio::time::Instant::now() < deadline,
+                    "the data cannot be stored: {refusal:?}"
+                );
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        let refusal = achieved.take().first_refusal;
+        ensure!(refusal.is_none(), "the data cannot be stored: {refusal:?}");
+        Ok(())
+    })
+}
+
+/// Sends requests numbered from `first` until `is_over`, and signals `answered` once it has an answer. The thread runs
+/// only while nothing else wants its CPU, so that it delays the other tenant through the brokers alone.
+pub(super) fn make(
+    plan: &CachePlan,
+    kind: Kind,
+    data: Arc<Data>,
+    first: u64,
+    is_over: &AtomicBool,
+    answered: SyncSender<()>,
+) -> Result<Achieved> {
+    CpuShare::GivesWay.apply()?;
+    let noise = Rc::new(Noise {
+        auth: auth_frame(plan),
+        kind,
+        data,
+        next: Cell::new(first),
+        achieved: RefCell::default(),
+    });
+    block_on(async {
+        let mut connections = Vec::new();
+        for _ in 0..CONNECTIONS {
+            connections.push(connect(plan).await?);
+        }
+        for (index, (_, connection)) in connections.iter().enumerate() {
+            // A second one would take the tenant's whole share, and so stop its noise.
+            let reads = index > 0;
+            for _ in 0..STREAMS {
+                spawn_local(Rc::clone(&noise).send(connection.clone(), reads));
+            }
+            if reads {
+                spawn_local(Rc::clone(&noise).read_events(connection.clone()));
+            }
+        }
+        while !is_over.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            if noise.achieved.borrow().answers > 0 {
+                // Only the first signal is waited for.
+                let _ = answered.try_send(());
+            }
+        }
+        for (_, connection) in &connections {
+            connection.close(0u32.into(), b"");
+        }
+        for (endpoint, _) in &connections {
+            // A close that is lost only leaves the connection to its idle timeout.
+            let _ = tokio::time::timeout(Duration::from_millis(100), endpoint.wait_idle()).await;
+        }
+        Ok(noise.achieved.take())
+    })
+}
+
+impl Noise {
+    fn frame(&self) -> Bytes {
+        (self.kind.frame)(&self.data, self.next.replace(self.next.get() + 1))
+    }
+
+    /// Opens stream after stream, until the connection ends or allows no more.
+    async fn send(self: Rc<Self>, connection: quinn::Connection, reads: bool) {
+        let mut unread = Vec::new();
+        while let Ok((mut send, recv)) = connection.open_bi().await {
+            let noise = Rc::clone(&self);
+            match reads {
+                true => drop(spawn_local(
+                    async move { drain(recv, &noise.achieved).await },
+                )),
+                false => unread.push(recv),
+            }
+            let mut run = [self.auth.clone(), self.frame()].concat();
+            while send
+                .write_chunk(std::mem::take(&mut run).into())
+                .await
+                .is_ok()
+                && !self.kind.is_one_shot
+            {
+                while run.len() < RUN_BYTES {
+                    run.extend_from_slice(&self.frame());
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Reads each subscription for a while, and then drops it to make room for a new one.
+    async fn read_events(self: Rc<Self>, connection: quinn::Connection) {
+        while let Ok(events) = connection.accept_uni().await {
+            let noise = Rc::clone(&self);
+            spawn_local(async move {
+                tokio::time::timeout(Duration::from_secs(1), drain(events, &noise.achieved)).await
+            });
+        }
+    }
+}
+
+async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
+    let (mut reader, mut is_greeted) = (FrameReader::new(ReadLimits::AUTHENTICATED), false);
+    while let Ok(Some(chunk)) = recv.read_chunk(1 << 20, true).await {
+        let mut achieved = achieved.borrow_mut();
+        achieved.received_bytes += chunk.bytes.len() as u64;
+        reader.push(chunk.bytes);
+        while let Some(ReadEvent::Frame(frame)) = reader.next() {
+            // The first frame only accepts the token, or names the subscription.
+            if std::mem::replace(&mut is_greeted, true) {
+                achieved.count(&frame.body);
+            }
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Three brokers on etcd with two tenants, and their memory.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{ensure, Context, Result};
+use felix_uring::auth::{mint, MintRequest};
+use felix_uring::cluster::{
+    open_or_create_signing_key, Cluster, EtcdSpec, ShardedSpec, KEY_ID, NAMESPACE,
+};
+use felix_uring::wire::routing::Routing;
+
+use super::kinds::{FLOODED, STORED};
+use super::noise::CONNECTIONS;
+use crate::client::{trust, FelixNames, Target};
+use crate::cpu::CpuPlan;
+use crate::forward::{keys_for, spec_of_own, Destination};
+
+pub(super) const BROKERS: usize = 3;
+/// The broker that leads the noisy tenant's shards.
+pub(super) const LEADER: usize = 0;
+const QUIET_TENANT: &str = "quiet";
+const QUIET_STREAM: &str = "steady";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// `client-queued-bytes` and `client-buffered-bytes`: low enough for the noisy tenant to reach.
+const CLIENT_MIB: u64 = 64;
+/// Allowed for the noisy tenant's keys, producers and groups.
+const DATA_MIB: u64 = 256;
+
+/// The bound of `docs/tuning.md` for one broker of this cluster, whose other settings are the defaults.
+pub(super) fn memory_bound_bytes() -> u64 {
+    let full_buffers = 43 + 40 + 64 + 64 + CLIENT_MIB + CLIENT_MIB;
+    let requests = CLIENT_MIB + CLIENT_MIB.max(128) + 32 * 11 + 64;
+    let (peers, connections) = (BROKERS as u64 - 1, CONNECTIONS as u64 + 1);
+    (full_buffers + requests + peers * (64 + 136) + connections * (32 + 32 + 11) + DATA_MIB) << 20
+}
+
+/// Starts the cluster. The destination is the quiet tenant's stream, with a shard on every broker.
+pub(super) fn start(dir: &Path, plan: &CpuPlan, serve_flags: &[String]) -> Result<Destination> {
+    let (mut spec, _) = spec_of_own(dir, plan, BROKERS)?;
+    let noisy = |name, retention_bytes| ShardedSpec {
+        replicas: BROKERS as u16,
+        consistency: Some("quorum".into()),
+        retention_bytes,
+        ..ShardedSpec::new(name, 1).led_by(&[LEADER])
+    };
+    spec.streams = vec![noisy(STORED, None), noisy(FLOODED, Some(64 << 20))];
+    spec.caches = vec![noisy(STORED, None), noisy(FLOODED, None)];
+    spec.etcd = Some(EtcdSpec::new(1));
+    spec.extra_args = serve_flags.to_vec();
+    let limits = ["FELIX_CLIENT_QUEUED_BYTES", "FELIX_CLIENT_BUFFERED_BYTES"];
+    spec.env
+        .extend(limits.map(|name| (name.into(), format!("{CLIENT_MIB}MiB"))));
+    let cluster = Cluster::start(&spec)?;
+    let names = add_quiet_tenant(&cluster)?;
+    cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?;
+    let shards = BROKERS as u32;
+    Ok(Destination {
+        tls: trust(cluster.ca())?,
+        server_name: "localhost".into(),
+        names,
+        targets: vec![Target {
+            addr: cluster.node(LEADER).client_addr(),
+            shards: (0..shards).collect(),
+        }],
+        shards,
+        keys: keys_for(shards, Routing::Modulo),
+        owner_of: Vec::new(),
+        admins: Vec::new(),
+        own: Some(cluster),
+    })
+}
+
+fn add_quiet_tenant(cluster: &Cluster) -> Result<FelixNames> {
+    let url = cluster.etcd().context("no etcd")?.url();
+    let create = |name: &str, flags: &[&str]| {
+        let output = Command::new(std::env::current_exe()?)
+            .args(["broker-cluster", "create", name, "--yes", "--catalog", &url])
+            .args(flags)
+            .output()?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot create {name}: {said}");
+        Ok(())
+    };
+    let keys = cluster.dir().join(format!("{KEY_ID}.jwks.json"));
+    create(
+        &format!("tenant/{QUIET_TENANT}"),
+        &["--jwks-file", &keys.to_string_lossy()],
+    )?;
+    let (stream, brokers) = (
+        format!("{QUIET_TENANT}/{NAMESPACE}/{QUIET_STREAM}"),
+        BROKERS.to_string(),
+    );
+    let flags = [
+        "--shards",
+        &brokers,
+        "--replicas",
+        &brokers,
+        "--consistency=quorum",
+        "--wait",
+    ];
+    create(&format!("stream/{stream}"), &flags)?;
+    let iat = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+    let request = MintRequest {
+        tenant: QUIET_TENANT.into(),
+        sub: "felix-bench".into(),
+        iat,
+        exp: iat + 24 * 3600,
+        nbf: None,
+        kid: Some(KEY_ID.into()),
+        perms: vec![format!("stream.publish:stream:{stream}")],
+    };
+    Ok(FelixNames {
+        tenant: QUIET_TENANT.into(),
+        namespace: NAMESPACE.into(),
+        stream: QUIET_STREAM.into(),
+        token: mint(
+            &request,
+            &open_or_create_signing_key(cluster.signing_key())?,
+        )?,
+    })
+}
+
+/// By shard, its leader.
+pub(super) fn leaders(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
+    let keys = cluster.etcd().context("no etcd")?.keys()?.into_iter();
+    let shards = keys.filter(|(key, _)| key.starts_with("shard/"));
+    Ok(shards
+        .map(|(key, state)| (key, state["leader"]["node"].to_string()))
+        .collect())
+}
+
+fn pids(cluster: &Cluster) -> impl Iterator<Item = i32> + '_ {
+    cluster
+        .nodes()
+        .iter()
+        .filter_map(|node| node.pid()?.try_into().ok())
+}
+
+/// A broker that allocates more than `bytes` fails, and the run with it.
+pub(super) fn cap_memory(cluster: &Cluster, bytes: u64) -> Result<()> {
+    let limit = libc::rlimit {
+        rlim_cur: bytes,
+        rlim_max: bytes,
+    };
+    for pid in pids(cluster) {
+        // SAFETY: the call reads one `rlimit`, and is asked to write none.
+        let status = unsafe { libc::prlimit(pid, libc::RLIMIT_DATA, &limit, std::ptr::null_mut()) };
+        ensure!(
+            status == 0,
+            "cannot limit a broker's memory: {}",
+            std::io::Error::last_os_error()
+        );
+    }
+    Ok(())
+}
+
+/// The most that any broker has had resident since it started.
+pub(super) fn peak_bytes(cluster: &Cluster) -> u64 {
+    let peak = |pid| {
+        procfs::process::Process::new(pid)
+            .ok()?
+            .status()
+            .ok()?
+            .vmhwm
+    };
+    pids(cluster).filter_map(peak).max().unwrap_or(0) << 10
+}
