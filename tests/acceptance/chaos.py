@@ -384,6 +384,8 @@ def main():
         isolate = ["unshare", "--net", "--mount", "--pid", "--kill-child"] + ["--map-root-user"] * bool(os.getuid())
         with tempfile.TemporaryDirectory() as work:
             return subprocess.call([*isolate, "--mount-proc", sys.executable, *sys.argv, "--work", work])
+    if args.logs:
+        args.logs.mkdir(parents=True, exist_ok=True)
     os.chdir(args.work)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True, env={"PATH": f"{os.environ['PATH']}:/usr/sbin"})
     status = 1

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Drives a local cluster with the published command line, felixctl 0.6.2, as its users would.
+# Drives a local cluster with the published command line, felixctl 0.6.2 or newer, as its users would.
 #
 #   tests/acceptance/felixctl.sh [--binary FILE] [--felixctl FILE] [--nodes N]
 #

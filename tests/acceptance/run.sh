@@ -32,6 +32,7 @@ for client in "${clients[@]}"; do
 done
 
 "$python" "$here/sharded.py" "$dir/up.json" || failed=1
+"$python" "$here/renewal.py" "$dir/up.json" || failed=1
 sed -n '/^```python$/,/^```$/{/^```/d;p}' "$root/docs/clients.md" >"$dir/first.py"
 if [ -s "$dir/first.py" ] && FELIX_CLUSTER="$dir/up.json" "$python" "$dir/first.py"; then
     echo "ok docs/clients.md"

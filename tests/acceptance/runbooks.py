@@ -128,7 +128,7 @@ def connect(numbers=(1, 2, 3), ca="clients/ca.pem"):
 
 
 class Publisher(threading.Thread):
-    """Publishes all the time. It connects anew twice a second, so that it meets every certificate."""
+    """Publishes all the time. It reconnects twice a second, so that it meets every certificate."""
 
     def __init__(self):
         super().__init__(daemon=True)

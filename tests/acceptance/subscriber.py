@@ -78,7 +78,7 @@ class Broker:
             return None
 
     def shard(self, name):
-        """What it says of its copy of a shard, None while it says nothing."""
+        """A broker's status of its replica of a shard, or None while it lists none."""
         status = json.loads(self.get("/status") or "{}")
         shards = [s for core in status.get("cores", []) for s in core.get("shards", [])]
         # A follower names the logs of a shard one by one.
@@ -125,7 +125,7 @@ class Cluster:
             time.sleep(0.1)
 
     def move(self, to):
-        """Gives the shard another leader at the next generation, the old one staying a holder."""
+        """Gives the shard another leader at the next generation, the old one staying a replica."""
         self.generation += 1
         holders = [to] + [b.node_id for b in self.brokers if b.node_id != to]
         tenant, namespace, stream = self.scope()
@@ -149,7 +149,7 @@ class Cluster:
             time.sleep(0.1)
 
     def wait_level(self):
-        """Until every holder has what the leader has."""
+        """Waits until every follower has caught up."""
         deadline = time.monotonic() + STREAM_WAIT_S
         while True:
             copies = [b.shard(self.shard) for b in self.brokers]

@@ -7,10 +7,10 @@ use anyhow::{bail, Context, Result};
 use felix_client::CacheCondition::{Absent, Version};
 use felix_client::CacheWatchFilter::{Key, Prefix};
 use felix_client::{
-    CacheChange, CacheWatchItem, ClusterClient, ShardKind, ShardedCacheWatch, ShardedCacheWatchItem,
+    CacheChange, CacheWatchItem, ShardKind, ShardedCacheWatch, ShardedCacheWatchItem,
 };
 
-use crate::{Site, WIDE};
+use crate::{ClusterClient, Site, WIDE};
 
 fn change(item: Option<CacheWatchItem>) -> Result<CacheChange> {
     match item {

@@ -3,11 +3,9 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use felix_client::{
-    Client, ClusterClient, RefreshingToken, Seed, ShardKind, SubscriptionFilter, TokenProvider,
-};
+use felix_client::{RefreshingToken, Seed, ShardKind, SubscriptionFilter, TokenProvider};
 
-use crate::{text, Site, PRINCIPAL, SERVER, TENANT, WIDE};
+use crate::{text, Client, ClusterClient, Site, PRINCIPAL, SERVER, TENANT, WIDE};
 
 pub async fn run(site: &Site) -> Result<()> {
     let (seed, token) = (site.seed, text(&site.facts["token"]));

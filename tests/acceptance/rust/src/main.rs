@@ -19,6 +19,8 @@ mod caches;
 mod connections;
 mod failover;
 mod groups;
+#[cfg(feature = "preview")]
+mod preview;
 mod streams;
 
 use std::future::Future;
@@ -27,9 +29,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use felix_client::{
-    quic_client_config, root_store_from_pem_file, Client, ClientConfig, ClusterClient, ShardKind,
-};
+use felix_client::{quic_client_config, root_store_from_pem_file, ClientConfig, ShardKind};
+#[cfg(not(feature = "preview"))]
+use felix_client::{Client, ClusterClient};
+#[cfg(feature = "preview")]
+use preview::{Client, ClusterClient};
 use serde_json::Value;
 
 const TENANT: &str = "t1";
@@ -114,6 +118,8 @@ async fn main() -> Result<()> {
         soon(streams::run(site)).await??;
         soon(caches::run(site)).await??;
         soon(groups::run(site)).await??;
+        #[cfg(feature = "preview")]
+        soon(preview::run(site)).await??;
         println!("ok every method of the Rust client by way of {}", site.seed);
     }
     match site {

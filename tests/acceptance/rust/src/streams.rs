@@ -9,11 +9,9 @@ use bytes::Bytes;
 use felix_client::AckMode::{PerBatch, PerMessage};
 use felix_client::ConditionalWrite::{Refused, Written};
 use felix_client::StartPosition::{Earliest, Offset};
-use felix_client::{
-    Client, ClusterClient, CommitOp, IdempotentProducer, PublishRefused, ShardEvent, ShardKind,
-};
+use felix_client::{CommitOp, IdempotentProducer, PublishRefused, ShardEvent, ShardKind};
 
-use crate::{now_us, records, Site, NAMESPACE, PRINCIPAL, TENANT, WIDE};
+use crate::{now_us, records, Client, ClusterClient, Site, NAMESPACE, PRINCIPAL, TENANT, WIDE};
 
 const KEY: Bytes = Bytes::from_static(b"key");
 
