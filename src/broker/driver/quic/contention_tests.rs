@@ -1,4 +1,4 @@
-//! A link that several tenants are using, between two pumps on loopback. Time advances only by turns.
+//! Links and sockets that several tenants are using, between two pumps on loopback. Time advances only by turns.
 
 use std::time::{Duration, Instant};
 
@@ -36,8 +36,8 @@ fn turn_until(
     panic!("the event did not come");
 }
 
-#[test]
-fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
+/// The pump that has dialled, the one that listens, their connection and the time.
+fn connect() -> (Pump, Pump, ConnId, Instant) {
     let identity = ProbeIdentity::generate().unwrap();
     let transport = TransportSettings::peer_link().build().unwrap();
     let config = client_config(
@@ -45,15 +45,45 @@ fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
         transport.clone(),
     );
     let tls = ServerTls::Strict(identity.server_tls().unwrap());
-    let (mut follower, listener) = pump(Some(ServerSetup { tls, transport }));
-    let ((mut leader, endpoint), mut now) = (pump(None), Instant::now());
-    let addr = follower.local_addr(listener).unwrap();
-    let link = leader
+    let (mut server, listener) = pump(Some(ServerSetup { tls, transport }));
+    let ((mut client, endpoint), mut now) = (pump(None), Instant::now());
+    let addr = server.local_addr(listener).unwrap();
+    let link = client
         .connect(endpoint, addr, "localhost", config.unwrap(), now)
         .unwrap();
-    turn_until([&mut leader, &mut follower], &mut now, |it| {
+    turn_until([&mut client, &mut server], &mut now, |it| {
         matches!(it, PumpEvent::Connected { .. })
     });
+    (client, server, link, now)
+}
+
+#[test]
+fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
+    for is_contended in [true, false] {
+        let (mut client, mut broker, conn, mut now) = connect();
+        broker.client_endpoint = Some(EndpointId(0));
+        broker.has_short_turns = is_contended;
+        // Stands for earlier packets: the default socket buffers of a host may be too small for so many.
+        broker.endpoints[0].backlog_bytes = 1 << 20;
+        let stream = client.open_bi(conn).unwrap();
+        client.send(conn, stream, vec![7; 8000].into()).unwrap();
+        for _ in 0..100 {
+            now += Duration::from_micros(10);
+            for pump in [&mut client, &mut broker] {
+                pump.poll_io(now);
+                pump.flush(now);
+            }
+        }
+        let stats = client.conn_stats(conn).unwrap();
+        assert_eq!(stats.congestion_events > 0, is_contended);
+        assert_eq!(stats.lost_packets, 0);
+        assert_eq!(broker.endpoints[0].backlog_bytes, 0);
+    }
+}
+
+#[test]
+fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
+    let (mut leader, mut follower, link, mut now) = connect();
     // Returns the bytes that wait at the sender.
     let send = |pump: &mut Pump, now, bytes| {
         let stream = pump.open_bi(link).unwrap();

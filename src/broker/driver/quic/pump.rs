@@ -94,6 +94,8 @@ pub(super) struct Endpoint {
     pub(super) more_to_receive: bool,
     /// The last receive call brought large batches.
     pub(super) is_bulk: bool,
+    /// Bytes received since the socket was last found empty.
+    pub(super) backlog_bytes: usize,
 }
 
 impl Endpoint {
@@ -194,6 +196,7 @@ impl Pump {
             waiting: Vec::new(),
             more_to_receive: false,
             is_bulk: false,
+            backlog_bytes: 0,
         });
         Ok(EndpointId(id))
     }

@@ -22,6 +22,10 @@ use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
+/// A socket that yields this much without becoming empty has a standing queue.
+const STANDING_QUEUE_BYTES: usize = 128 << 10;
+/// Packets of this size come from a sender that has more to send: every path carries at least 1,200 bytes.
+const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {
     pub(super) fn receive(&mut self, index: usize, now: Instant) -> bool {
@@ -49,7 +53,8 @@ impl Pump {
                 }
             };
             self.counters.receive_calls += 1;
-            for (slot, meta) in meta.iter().enumerate().take(batches) {
+            for (slot, meta) in meta.iter_mut().enumerate().take(batches) {
+                self.mark_congestion(index, meta);
                 let bytes = self.buffers.take(slot, meta.len);
                 self.split_batch(EndpointId(index as u8), now, meta, bytes);
             }
@@ -63,7 +68,24 @@ impl Pump {
             self.buffers.grow();
         }
         self.endpoints[index].more_to_receive = full;
+        if !full {
+            self.endpoints[index].backlog_bytes = 0;
+        }
         full
+    }
+
+    /// Active queue management for a socket that several tenants are using. Without it, a fast sender fills the
+    /// socket's buffer with megabytes, behind which every other tenant's request waits. An ECN mark makes the sender
+    /// shrink its congestion window, and loses nothing.
+    fn mark_congestion(&mut self, index: usize, meta: &mut RecvMeta) {
+        if !self.has_short_turns || self.client_endpoint != Some(EndpointId(index as u8)) {
+            return;
+        }
+        let backlog = &mut self.endpoints[index].backlog_bytes;
+        if *backlog >= STANDING_QUEUE_BYTES && meta.stride >= FULL_PACKET_BYTES {
+            meta.ecn = meta.ecn.and(Some(quinn_udp::EcnCodepoint::Ce));
+        }
+        *backlog += meta.len;
     }
 
     fn split_batch(
