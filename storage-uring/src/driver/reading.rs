@@ -201,6 +201,10 @@ impl Reading {
         if self.writer.room() < len {
             let full = std::mem::replace(&mut self.writer, self.buffers.take());
             self.buffers.retire(full);
+            // Slow readers keep their buffers, and the core would stall on the page fault of each new one.
+            while let Some(slab) = self.buffers.poll_unfaulted() {
+                self.opener.request(Request::FaultIn(slab));
+            }
         }
         self.writer.split(len)
     }

@@ -21,7 +21,7 @@ const LEAST_POOL_BYTES: usize = 8 << 20;
 /// Large answers that are being read or fetched from other brokers at once.
 const FETCHING_BYTES: usize = 64 << 20;
 /// The same for one tenant while others use the core, whose requests wait behind these bytes.
-const CONTENDED_FETCHING_BYTES: usize = 2 << 20;
+const CONTENDED_FETCHING_BYTES: usize = 1 << 20;
 
 /// A reservation, which [`Context::release_room`] must end.
 #[derive(Debug, Default)]

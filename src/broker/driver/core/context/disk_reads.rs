@@ -23,6 +23,35 @@ struct DiskRead {
     max_bytes: usize,
     reader: Reader,
     tenant: Tenant,
+    /// What [`ReadBytes`] has counted for it.
+    charged: usize,
+}
+
+/// The bytes that each tenant is reading. A read returns at least one record, however little it asks for, so it counts
+/// for as much as the tenant's recent reads have returned beyond their request.
+#[derive(Default)]
+struct ReadBytes {
+    in_flight: Pool,
+    excess: Pool,
+}
+
+impl ReadBytes {
+    fn is_full(&self, tenant: Tenant) -> bool {
+        self.in_flight.held_by(tenant) >= CONTENDED_READ_BYTES
+    }
+
+    /// Returns the bytes charged.
+    fn on_start(&mut self, tenant: Tenant, max_bytes: usize) -> usize {
+        let charged = max_bytes + self.excess.held_by(tenant);
+        self.in_flight.take(tenant, charged);
+        charged
+    }
+
+    fn on_end(&mut self, tenant: Tenant, charged: usize, excess: usize) {
+        self.in_flight.release(tenant, charged);
+        let old = self.excess.held_by(tenant);
+        self.excess.replace(tenant, old, excess.max(old / 8 * 7));
+    }
 }
 
 #[derive(Default)]
@@ -32,7 +61,7 @@ pub(super) struct DiskReads {
     /// Reads for clients that wait for a slice. They keep their places meanwhile.
     finished: Queues<(DiskRead, ReadResult)>,
     places: Pool,
-    bytes: Pool,
+    bytes: ReadBytes,
 }
 
 impl<H: Host> Context<H> {
@@ -59,6 +88,7 @@ impl<H: Host> Context<H> {
             max_bytes,
             reader,
             tenant,
+            charged: 0,
         };
         self.disk_reads.queued.push(tenant, read);
         self.start_disk_reads();
@@ -68,14 +98,13 @@ impl<H: Host> Context<H> {
         // The rest of the ring is for commits and for reading ahead.
         let cap = self.cap((self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS));
         let (is_contended, reads) = (self.is_contended(), &mut self.disk_reads);
-        while let Some(read) = reads.queued.pop(|tenant| {
+        while let Some(mut read) = reads.queued.pop(|tenant| {
             let is_paced = is_contended && tenant != Tenant::NONE;
-            reads.places.has_room(tenant, cap)
-                && !(is_paced && reads.bytes.held_by(tenant) >= CONTENDED_READ_BYTES)
+            reads.places.has_room(tenant, cap) && !(is_paced && reads.bytes.is_full(tenant))
         }) {
             let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
             reads.places.take(read.tenant, 1);
-            reads.bytes.take(read.tenant, max_bytes);
+            read.charged = reads.bytes.on_start(read.tenant, max_bytes);
             let token = reads.started.insert(read);
             self.storage.start_read(log, from, max_bytes, token);
         }
@@ -105,7 +134,11 @@ impl<H: Host> Context<H> {
     pub fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
         let (read, result) = self.poll_finished_read()?;
         self.disk_reads.places.release(read.tenant, 1);
-        self.disk_reads.bytes.release(read.tenant, read.max_bytes);
+        let first = result.as_ref().ok().and_then(|it| it.records.first());
+        let excess = first.map_or(0, |it| it.len().saturating_sub(read.max_bytes));
+        self.disk_reads
+            .bytes
+            .on_end(read.tenant, read.charged, excess);
         self.start_disk_reads();
         match &result {
             Ok(_) | Err(ReadError::Trimmed { .. }) => {}
@@ -115,5 +148,27 @@ impl<H: Host> Context<H> {
         }
         let end = self.storage.durable_tail(read.log);
         Some((read.reader, result.map(|batch| clip(batch, end))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_of_one_record_count_for_what_recent_ones_returned() {
+        let (mut bytes, tenant, other) = (ReadBytes::default(), Tenant(1), Tenant(2));
+        // Returns whether the read kept the tenant's further reads waiting.
+        let mut read = |tenant, excess| {
+            let charged = bytes.on_start(tenant, 1);
+            let is_full = bytes.is_full(tenant);
+            bytes.on_end(tenant, charged, excess);
+            is_full
+        };
+        assert!(!read(tenant, 4 << 20));
+        assert!(!read(other, 0));
+        assert!(read(tenant, 0));
+        assert!(read(tenant, 0), "one small record ended the pacing");
+        assert!((0..20).any(|_| !read(tenant, 0)));
     }
 }
