@@ -157,9 +157,12 @@ fn fetch(
             Some(tls) => rustls::Stream::new(tls, &mut stream).read(&mut chunk),
             None => stream.read(&mut chunk),
         };
-        match read.map_err(failed)? {
-            0 => break,
-            n => answer.extend_from_slice(&chunk[..n]),
+        match read {
+            Ok(0) => break,
+            Ok(n) => answer.extend_from_slice(&chunk[..n]),
+            // A read with a timeout is interrupted when the process is stopped and continued.
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(failed(error)),
         }
         if answer.len() > MAX_ANSWER_BYTES {
             return Err(HttpError::NotHttp {
