@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{ensure, Result};
 use bytes::Bytes;
@@ -163,6 +163,7 @@ pub(super) fn make(
 
 impl Noise {
     fn frame(&self) -> Bytes {
+        give_way();
         (self.kind.frame)(&self.data, self.next.replace(self.next.get() + 1))
     }
 
@@ -203,9 +204,20 @@ impl Noise {
     }
 }
 
+/// Yields the CPU at most every 50 us. Linux also schedules an idle-priority thread now and then, and leaves it running
+/// until the next tick: a broker on the same CPU would wait milliseconds for this client.
+fn give_way() {
+    thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
+    if LAST.get().elapsed() >= Duration::from_micros(50) {
+        std::thread::yield_now();
+        LAST.set(Instant::now());
+    }
+}
+
 async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
     let (mut reader, mut is_greeted) = (FrameReader::new(ReadLimits::AUTHENTICATED), false);
     while let Ok(Some(chunk)) = recv.read_chunk(1 << 20, true).await {
+        give_way();
         let mut achieved = achieved.borrow_mut();
         achieved.received_bytes += chunk.bytes.len() as u64;
         reader.push(chunk.bytes);
