@@ -112,6 +112,9 @@ fn matches_general(pattern: &[u8], resource: &[u8]) -> bool {
     let mut last_star: Option<(usize, usize)> = None;
     while r < resource.len() {
         if p < pattern.len() && pattern[p] == b'*' {
+            if p + 1 == pattern.len() {
+                return true;
+            }
             last_star = Some((p, r));
             p += 1;
         } else if p < pattern.len() && pattern[p] == resource[r] {

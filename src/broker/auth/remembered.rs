@@ -1,10 +1,10 @@
 //! The tokens that verified recently, so that the next stream of a connection costs no
 //! signature check.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 use super::verify::Verified;
+use crate::catalog::NameMap;
 
 /// Two generations of entries. New and used entries go into the young one; when it is full it
 /// becomes the old one and the previous old one is dropped. So a token in use stays, one that
@@ -20,7 +20,8 @@ pub(super) struct Remembered {
 
 #[derive(Debug, Default)]
 struct Half {
-    entries: HashMap<u64, Entry>,
+    /// The keys are keyed hashes already.
+    entries: NameMap<u64, Entry>,
     bytes: usize,
 }
 

@@ -4,7 +4,7 @@
 //! are narrower than a general JWT library's: whole-number times, `aud` as one string, no
 //! algorithm but one, no duplicate claims.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,7 +12,7 @@ use base64::Engine;
 use ring::signature::{UnparsedPublicKey, ED25519};
 use serde::Deserialize;
 
-use crate::catalog::{Catalog, Tenant, TenantKey};
+use crate::catalog::{Catalog, NameMap, Tenant, TenantKey};
 use crate::ids::TenantId;
 use crate::limits::MAX_CREDENTIAL_BYTES;
 
@@ -41,7 +41,7 @@ pub struct VerifierStats {
 /// Checks tokens on one core.
 #[derive(Debug)]
 pub struct Verifier {
-    tenants: HashMap<TenantId, TenantAccess>,
+    tenants: NameMap<TenantId, TenantAccess>,
     /// Rises when a token that was valid may no longer be.
     version: u64,
     /// The setting `streams-outlive-tokens`.
@@ -93,7 +93,7 @@ struct Claims {
     perms: Vec<String>,
 }
 
-fn tenants_of(catalog: &Catalog) -> HashMap<TenantId, TenantAccess> {
+fn tenants_of(catalog: &Catalog) -> NameMap<TenantId, TenantAccess> {
     let entry = |tenant: &Tenant| {
         let policy = catalog.policy(tenant.id.as_str());
         let access = TenantAccess {

@@ -114,6 +114,7 @@ impl<H: Host> EventLoop<H> {
         self.account_for_tenants();
         self.check_isolation();
         self.cx.log_trims();
+        self.cx.prune_answers();
         self.follower.housekeep(&self.cx);
         self.delete_unassigned();
         self.peers.housekeep(&mut self.cx);

@@ -10,7 +10,7 @@ pub mod ack;
 pub mod answers;
 pub mod blob;
 pub mod body;
-mod cache_value;
+mod cache_get;
 pub mod event;
 pub mod features;
 pub mod flags;
@@ -74,7 +74,7 @@ impl ToBroker {
     /// Reads a frame of a client.
     pub fn decode(frame: Frame) -> Result<ToBroker, FrameError> {
         match frame.flags.layout()? {
-            Layout::Json => Ok(ToBroker::Request(Request::decode(&frame.body)?)),
+            Layout::Json => Ok(ToBroker::Request(cache_get::decode_request(&frame.body)?)),
             Layout::Publish(shape) => {
                 let batch = PublishBatch::decode(shape, frame.body)?;
                 Ok(ToBroker::Publish(batch))

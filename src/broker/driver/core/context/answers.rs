@@ -51,7 +51,7 @@ impl Room {
 pub(super) struct Answers {
     held: Pool,
     fetching: Pool,
-    /// Only connections that hold something.
+    /// Connections that have held something since the last housekeeping.
     by_conn: NameMap<ConnId, Held>,
     /// Streams whose unread bytes are counted again after the flush.
     changed: Vec<(ConnId, StreamId)>,
@@ -92,9 +92,6 @@ impl Answers {
         let (old, new) = change(held);
         held.bytes = held.bytes - old + new;
         self.held.replace(held.tenant, old, new);
-        if held.bytes == 0 && held.unread.is_empty() {
-            self.by_conn.remove(&conn);
-        }
     }
 }
 
@@ -183,6 +180,12 @@ impl<H: Host> Context<H> {
                 Some(_) | None => (held.unread.remove(&stream).unwrap_or(0), 0),
             });
         Some(id)
+    }
+
+    /// Drops the entries of connections that hold nothing. Doing so at once would cost allocations in every turn.
+    pub fn prune_answers(&mut self) {
+        let by_conn = &mut self.answers.by_conn;
+        by_conn.retain(|_, it| it.bytes > 0 || !it.unread.is_empty());
     }
 
     /// The connection has ended. Its reservations last until their requests have.
