@@ -2,6 +2,7 @@
 
 mod launch;
 mod network;
+mod shared_cpu;
 mod storage;
 
 use std::future::poll_fn;
@@ -138,6 +139,7 @@ impl Core {
         self.inner.cx.pump.pump.client_endpoint = Some(super::host::CLIENT_ENDPOINT);
         self.inner.start();
         let mut alarm = Alarm::new();
+        let mut cpu = shared_cpu::SharedCpu::of_this_thread(self.inner.cx.now);
         loop {
             let is_busy = self.inner.turn();
             if self.inner.is_finished() {
@@ -154,7 +156,7 @@ impl Core {
                 rt::yield_now().await;
                 continue;
             }
-            if self.finds_work_soon() {
+            if self.finds_work_soon(cpu.is_shared(self.inner.cx.now)) {
                 rt::yield_if_needed().await;
                 continue;
             }
@@ -165,9 +167,13 @@ impl Core {
 
     /// Looks for work for as long as the operator allows before the core sleeps: being woken costs
     /// more than a short look, when there is something to come.
-    fn finds_work_soon(&mut self) -> bool {
+    fn finds_work_soon(&mut self, is_cpu_shared: bool) -> bool {
         let cx = &mut self.inner.cx;
-        let found = cx.pump.pump.spin(cx.settings.spin, || {
+        let budget = match is_cpu_shared {
+            true => Duration::ZERO,
+            false => cx.settings.spin,
+        };
+        let found = cx.pump.pump.spin(budget, || {
             cx.storage.logs.kick();
             self.signal.is_set() || cx.port.is_readable()
         });
