@@ -94,6 +94,8 @@ pub struct CacheIndex {
     /// The keys that expire, ordered by expiry time and offset.
     expiries: BTreeMap<(u64, u64), Key>,
     expiry_bytes: usize,
+    /// The size of the largest value that the index has ever had.
+    largest_value_bytes: usize,
     scan: Option<Scan>,
     /// The keys by consumer group; only for a dead-letter log.
     letters: Option<Letters>,
@@ -259,6 +261,11 @@ impl CacheIndex {
         let scanned = scan.sort();
         self.scan.take_if(|it| it.is_over());
         scanned
+    }
+
+    /// Whether any value may be larger than `bytes`. It saves most gets a second lookup of their key.
+    pub(crate) fn may_exceed(&self, bytes: usize) -> bool {
+        self.largest_value_bytes > bytes
     }
 
     /// The size of the value that a get or a delete would answer with.
@@ -487,6 +494,7 @@ impl CacheIndex {
     }
 
     fn insert(&mut self, key: &str, (version, offset): Held, expires_at_ms: u64, value: Bytes) {
+        self.largest_value_bytes = self.largest_value_bytes.max(value.len());
         let entry = Entry {
             offset,
             version,

@@ -128,7 +128,8 @@ impl Caches {
             self.list_chores(log);
             return Ok(());
         }
-        if let Some(values) = cache.index.values().filter(|_| request.returns_value()) {
+        let values = cache.index.values().filter(|it| it.may_exceed(room));
+        if let Some(values) = values.filter(|_| request.returns_value()) {
             Failure::check_room(values.value_bytes(&request.key), room)?;
         }
         let is_versioned = request.is_versioned();
