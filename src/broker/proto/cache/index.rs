@@ -18,6 +18,8 @@ use crate::wire::client::messages::CacheCondition;
 
 /// The state of one log.
 #[derive(Debug)]
+// There is one for each log, and boxing would change a public variant.
+#[allow(clippy::large_enum_variant)]
 pub enum LogIndex {
     Values(CacheIndex),
     Counters(CounterIndex),
