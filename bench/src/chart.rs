@@ -12,7 +12,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use crate::meter::Spread;
 use crate::report::{count, micros};
 
-pub type Panel<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+pub(crate) type Panel<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 const WIDTH: u32 = 960;
 const TEXT: (&str, u32) = ("sans-serif", 15);
@@ -28,7 +28,7 @@ fn color(index: usize) -> RGBColor {
 }
 
 /// An SVG with rows and columns of panels.
-pub fn figure(
+pub(crate) fn figure(
     title: &str,
     grid: (usize, usize),
     row_height: u32,
@@ -50,13 +50,13 @@ pub fn figure(
     Ok(svg)
 }
 
-pub fn save(path: &Path, svg: Result<String>) -> Result<(), CommandError> {
+pub(crate) fn save(path: &Path, svg: Result<String>) -> Result<(), CommandError> {
     svg.and_then(|svg| Ok(std::fs::write(path, svg)?))
         .map_err(|error| CommandError::failed(format!("{}: {error}", path.display())))
 }
 
 /// Labelled horizontal bars from zero to the median, with a line over the range. Those marked `true` stand out.
-pub fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Result<()> {
+pub(crate) fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Result<()> {
     let end = bars
         .iter()
         .map(|(_, value, _)| value.max)
@@ -87,7 +87,7 @@ pub fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Resu
     Ok(())
 }
 
-pub struct Line {
+pub(crate) struct Line {
     pub name: String,
     pub points: Vec<(f64, f64)>,
     /// A point to circle.
@@ -95,7 +95,7 @@ pub struct Line {
 }
 
 /// Lines over a horizontal axis that starts at zero.
-pub struct Lines<'a> {
+pub(crate) struct Lines<'a> {
     pub caption: &'a str,
     pub x_label: fn(f64) -> String,
     pub x_ticks: usize,
@@ -111,12 +111,12 @@ impl Lines<'_> {
         self.points().map(|point| point.1).fold(1.0, f64::max)
     }
 
-    pub fn draw_rates(&self, panel: &Panel) -> Result<()> {
+    pub(crate) fn draw_rates(&self, panel: &Panel) -> Result<()> {
         self.draw(panel, 0.0..self.top() * 1.1, count)
     }
 
     /// Microseconds, on a logarithmic scale of whole decades.
-    pub fn draw_latencies(&self, panel: &Panel) -> Result<()> {
+    pub(crate) fn draw_latencies(&self, panel: &Panel) -> Result<()> {
         let bottom = self
             .points()
             .map(|point| point.1)

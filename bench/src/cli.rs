@@ -21,7 +21,7 @@ use crate::loopback::{self, ETHERNET_MTU};
 use crate::lose::{run_lose, LoseArgs};
 use crate::peers::{run_peers, PeersArgs};
 use crate::plot::{run_overlay, PlotArgs};
-use crate::relay::{run_ingress, run_owner, Facing, IngressArgs, OwnerArgs};
+use crate::relay::{run_ingress, run_owner, IngressArgs, ListenerArgs, OwnerArgs};
 use crate::remote::RemoteArgs;
 use crate::replicate::{run_replicate, ReplicateArgs};
 use crate::run_args::failed;
@@ -127,7 +127,7 @@ enum Command {
     #[command(hide = true)]
     RelayIngress(IngressArgs),
     #[command(hide = true)]
-    FanoutProbe(Facing),
+    FanoutProbe(ListenerArgs),
     #[command(hide = true)]
     QuicServer(ServerArgs),
 }

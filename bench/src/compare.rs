@@ -62,28 +62,17 @@ pub fn fields(a: &Value, b: &Value) -> Vec<Field> {
     let (mut left, mut right) = (Vec::new(), Vec::new());
     leaves("", a, &mut left);
     leaves("", b, &mut right);
-    let find = |list: &[(String, Value)], path: &str| {
-        list.iter()
-            .find(|(p, _)| p == path)
-            .map(|(_, value)| value.clone())
-    };
-    let mut all: Vec<Field> = left
-        .iter()
-        .map(|(path, value)| Field {
-            path: path.clone(),
-            a: Some(value.clone()),
-            b: find(&right, path),
-        })
-        .collect();
-    for (path, value) in &right {
-        if find(&left, path).is_none() {
-            all.push(Field {
-                path: path.clone(),
-                a: None,
-                b: Some(value.clone()),
-            });
-        }
+    let mut all = Vec::new();
+    for (path, a) in left {
+        let twin = right.iter().position(|(other, _)| *other == path);
+        let (a, b) = (Some(a), twin.map(|at| right.remove(at).1));
+        all.push(Field { path, a, b });
     }
+    all.extend(right.into_iter().map(|(path, b)| Field {
+        path,
+        a: None,
+        b: Some(b),
+    }));
     all
 }
 
@@ -210,7 +199,6 @@ fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result
     writeln!(out)
 }
 
-/// Runs the command.
 pub fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let (a, b) = (read(&args.a)?, read(&args.b)?);
     for (what, key) in [("forms", "schema"), ("workloads", "workload")] {
@@ -228,26 +216,16 @@ pub fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), Comman
         Some(Value::Number(n)) if n.is_f64() => format!("{:.3}", n.as_f64().unwrap_or(0.0)),
         Some(other) => other.to_string(),
     };
-    writeln!(
-        out,
-        "{:<42} {:>18} {:>18} {:>8}",
-        "field", "first", "second", "ratio"
-    )
-    .map_err(CommandError::failed)?;
+    let mut line = |path: &str, a: &str, b: &str, ratio: &str| {
+        writeln!(out, "{path:<42} {a:>18} {b:>18} {ratio:>8}").map_err(CommandError::failed)
+    };
+    line("field", "first", "second", "ratio")?;
     for field in fields(&a, &b) {
         if !args.all && (is_detail(&field.path) || !field.differs()) {
             continue;
         }
         let ratio = field.ratio().map_or(String::new(), |r| format!("{r:.3}"));
-        writeln!(
-            out,
-            "{:<42} {:>18} {:>18} {:>8}",
-            field.path,
-            text(&field.a),
-            text(&field.b),
-            ratio
-        )
-        .map_err(CommandError::failed)?;
+        line(&field.path, &text(&field.a), &text(&field.b), &ratio)?;
     }
     Ok(())
 }
@@ -258,7 +236,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fields_meet_by_path() {
+    fn fields_are_matched_by_path() {
         let a = json!({"result": {"rate": 100.0, "p": {"p50": 2}}, "brokers": [{"cpu": 1.0}], "old": 1});
         let b = json!({"result": {"rate": 150.0, "p": {"p50": 2}}, "brokers": [{"cpu": 0.5}], "new": "x"});
         let all = fields(&a, &b);

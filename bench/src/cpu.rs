@@ -1,6 +1,11 @@
 //! CPU time of threads and processes, and where the processes of a run are placed.
 
+use std::collections::BTreeSet;
+
 use procfs::process::Process;
+use shard_executor::rt;
+
+use crate::sys::os_result;
 
 /// CPU seconds the calling thread has used.
 pub fn thread_cpu_seconds() -> f64 {
@@ -32,7 +37,7 @@ impl CpuShare {
     pub fn apply(self) -> std::io::Result<()> {
         match self {
             Self::Usual => Ok(()),
-            Self::GivesWay => give_way(),
+            Self::GivesWay => run_at_idle_priority(),
             Self::ComesSoon => run_in_short_slices(),
         }
     }
@@ -48,19 +53,13 @@ fn run_in_short_slices() -> std::io::Result<()> {
     attr.sched_policy = libc::SCHED_OTHER as u32;
     attr.sched_runtime = SHORTEST_SLICE_NS;
     // SAFETY: the call reads as many bytes as the structure says it has; it lives until the call returns.
-    match unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &attr, 0) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
-    }
+    os_result(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &attr, 0) })
 }
 
-fn give_way() -> std::io::Result<()> {
+fn run_at_idle_priority() -> std::io::Result<()> {
     let param = libc::sched_param { sched_priority: 0 };
     // SAFETY: the call reads the structure, which lives until it returns.
-    match unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &param) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
-    }
+    os_result(unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &param) })
 }
 
 /// The CPU seconds of another process, from the scheduler's statistics; `None` if it has exited.
@@ -81,6 +80,28 @@ pub fn resident_bytes_of(pid: u32) -> Option<u64> {
     Some(process(pid)?.status().ok()?.vmrss? * 1024)
 }
 
+/// The CPU seconds of a server; 0 if its process is unknown or has exited.
+pub(crate) fn cpu_seconds(pid: Option<u32>) -> f64 {
+    pid.and_then(process_cpu_seconds_of).unwrap_or(0.0)
+}
+
+/// The resident bytes of a server; 0 if its process is unknown or has exited.
+pub(crate) fn resident_bytes(pid: Option<u32>) -> u64 {
+    pid.and_then(resident_bytes_of).unwrap_or(0)
+}
+
+/// Runs `work` on a new executor, pinned to `cpu` if one is given, and waits for its result.
+pub(crate) fn on_executor<T: Send + 'static>(
+    name: &str,
+    cpu: Option<usize>,
+    work: impl AsyncFnOnce() -> T + Send + 'static,
+) -> anyhow::Result<T> {
+    let mut core = rt::CoreSpec::new(0);
+    core.cpu = cpu;
+    core.name = name.into();
+    Ok(rt::spawn_core(core, || async { work().await })?.join()?)
+}
+
 /// The CPUs on which the processes of a run are placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuPlan {
@@ -93,7 +114,7 @@ pub struct CpuPlan {
 }
 
 impl CpuPlan {
-    /// For a cluster that runs elsewhere.
+    /// The plan for a cluster that is already running, which places only the load generator.
     pub(crate) fn without_brokers() -> Self {
         Self {
             brokers: Vec::new(),
@@ -104,8 +125,8 @@ impl CpuPlan {
 }
 
 /// Places brokers and the load generator on CPUs, best first. When there are too few, the forwarding
-/// broker keeps a CPU of its own and the load generator shares one with an owner: the two lighter ends
-/// of the path together cost about what the middle costs.
+/// broker keeps a CPU of its own and the load generator shares one with an owner: those two together
+/// use about as much CPU as the forwarding broker.
 pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> CpuPlan {
     let cpus = if cpus.is_empty() { &[0][..] } else { cpus };
     let count = cpus.len();
@@ -129,9 +150,7 @@ pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> Cpu
     };
     let mut all: Vec<Vec<usize>> = vec![first];
     all.extend(owners);
-    let mut distinct: Vec<usize> = all.iter().flatten().copied().chain([client]).collect();
-    distinct.sort_unstable();
-    distinct.dedup();
+    let distinct: BTreeSet<usize> = all.iter().flatten().copied().chain([client]).collect();
     CpuPlan {
         brokers: all,
         client,

@@ -84,12 +84,9 @@ pub struct IdleReport {
     pub host: Host,
 }
 
-/// Runs the command.
 pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     if args.replicas > u16::from(args.brokers) {
-        return Err(CommandError::usage(
-            "--replicas cannot exceed --brokers".to_string(),
-        ));
+        return Err(CommandError::usage("--replicas cannot exceed --brokers"));
     }
     let dir = args.output.work_dir(1)?;
     let report = measure(args, &dir).map_err(failed)?;
@@ -108,9 +105,7 @@ pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandErr
             broker.resident_bytes as f64 / f64::from(1 << 20),
         );
     }
-    write!(out, "{text}").map_err(CommandError::failed)?;
-    args.output.save(&report).map_err(failed)?;
-    Ok(Exit::Done)
+    args.output.finish(out, &text, &report, true)
 }
 
 fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {

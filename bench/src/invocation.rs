@@ -44,12 +44,12 @@ const IGNORED: [(&str, bool, &str); 10] = [
 ];
 
 /// Every flag that has an effect, defaults included and the token left out.
-pub fn settings() -> Option<&'static Map<String, Value>> {
+pub(crate) fn settings() -> Option<&'static Map<String, Value>> {
     SETTINGS.get()
 }
 
 /// Records the settings of a command, and warns of given flags that have no effect.
-pub fn record(command: &Command, matches: &ArgMatches) {
+pub(crate) fn record(command: &Command, matches: &ArgMatches) {
     let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let exists = |id: &str| command.get_arguments().any(|arg| arg.get_id() == id);
     let mut settings = Map::new();

@@ -3,12 +3,9 @@
 //! It publishes as a client does, measures latency without hiding stalls, verifies every acknowledged record, and
 //! compares the results with *probes*: the same disk and network work without a broker.
 //!
-//! * [`schedule`], [`meter`], [`record`], [`verify`]: pure; when a batch is due, what is measured, what a
-//!   record is, and whether the log holds what was acknowledged.
-//! * [`client`]: the load loop on one core, and the reader.
-//! * [`relay`], [`transport`], [`disk`]: the machine without a broker.
-//! * [`forward`], [`lose`], [`replicate`], [`idle`], [`cache`], [`subscribe`], [`limits`], [`append`], [`compare`],
-//!   [`plot`]: the commands.
+//! * [`schedule`], [`meter`], [`record`] and [`verify`] do no I/O. They decide when a batch is due, measure latency,
+//!   make checkable records, and check that the log holds what was acknowledged.
+//! * [`client`] publishes and reads records back, [`report`] describes a run, and [`cli`] runs the program.
 //!
 //! # Example
 //!
@@ -30,41 +27,61 @@
 //! assert_eq!(check.finish().missing, 1);
 //! ```
 
+#![warn(unreachable_pub, missing_docs)]
+
+#[doc(hidden)]
 pub mod append;
+#[doc(hidden)]
 pub mod cache;
 mod chart;
 pub mod cli;
 pub mod client;
+#[doc(hidden)]
 pub mod compare;
+#[doc(hidden)]
 pub mod cpu;
+#[doc(hidden)]
 pub mod disk;
 mod failover;
+#[doc(hidden)]
 pub mod forward;
+#[doc(hidden)]
 pub mod idle;
 mod invocation;
+#[doc(hidden)]
 pub mod limits;
 mod loopback;
+#[doc(hidden)]
 pub mod lose;
 pub mod meter;
 mod peers;
+#[doc(hidden)]
 pub mod place;
+#[doc(hidden)]
 pub mod plot;
-mod poll;
 pub mod record;
+#[doc(hidden)]
 pub mod relay;
 mod remote;
+#[doc(hidden)]
 pub mod replicate;
 pub mod report;
+#[doc(hidden)]
 pub mod run_args;
 pub mod schedule;
+#[doc(hidden)]
 pub mod subscribe;
 mod sweep;
+mod sys;
 mod tenants;
+#[doc(hidden)]
 pub mod transport;
+#[doc(hidden)]
 pub mod units;
 pub mod verify;
 
 /// The transport measurements over another QUIC driver.
+#[doc(hidden)]
 pub mod quic {
     pub mod tokio_side;
 }

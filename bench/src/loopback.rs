@@ -11,6 +11,8 @@ use std::process::Stdio;
 
 use clap::{value_parser, Arg, ArgMatches, Command};
 
+use crate::sys::os_result;
+
 /// The MTU of Ethernet.
 pub(crate) const ETHERNET_MTU: u16 = 1500;
 
@@ -58,7 +60,7 @@ fn unshare(mtu: u16) -> io::Result<()> {
     // SAFETY: as above.
     if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
         // SAFETY: as above.
-        check(unsafe { libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNET) })?;
+        os_result(unsafe { libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNET) })?;
         // The same ids inside as outside, so that files keep their owner.
         std::fs::write("/proc/self/setgroups", "deny")?;
         std::fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
@@ -74,15 +76,8 @@ fn raise_loopback(mtu: u16) -> io::Result<()> {
     request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
     request.ifr_ifru.ifru_mtu = mtu.into();
     // SAFETY: the call reads one `ifreq`.
-    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFMTU as _, &request) })?;
+    os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFMTU as _, &request) })?;
     request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
     // SAFETY: as above.
-    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS as _, &request) })
-}
-
-fn check(status: libc::c_int) -> io::Result<()> {
-    match status {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    os_result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS as _, &request) })
 }

@@ -11,11 +11,12 @@ use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{run_load, LoadReport, LoadSpec, Progress};
+use crate::client::{run_load, LoadSpec, Progress};
 use crate::cpu::{plan_cpus, usable_cpus};
 use crate::forward::{metric, read_back_shard, Destination, ForwardArgs};
 use crate::meter::Spread;
 use crate::place::random_u64;
+use crate::report::checked;
 use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration};
 use crate::verify::Ledger;
@@ -27,7 +28,7 @@ const OWNER: usize = 1;
 const LEAD: Duration = Duration::from_secs(1);
 /// How often the ingress's metrics are polled for the loss.
 const STEP: Duration = Duration::from_millis(2);
-/// Longer than any idle timeout worth measuring.
+/// The timeout of [`wait_until`], which must exceed the brokers' idle timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Connections to the owner declared lost, and the seconds until their last waiter was answered.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
@@ -83,7 +84,6 @@ pub struct Loss {
     pub back_ms: f64,
 }
 
-/// The report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoseReport {
     /// The name and version of the report's format.
@@ -104,15 +104,10 @@ pub struct LoseReport {
     pub findings: Vec<String>,
 }
 
-/// Runs the command.
 pub fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
-    print(&report, out).map_err(CommandError::failed)?;
-    args.output.save(&report).map_err(failed)?;
-    Ok(match report.clean {
-        true => Exit::Done,
-        false => Exit::Damaged,
-    })
+    let text = render(&report);
+    args.output.finish(out, &text, &report, report.clean)
 }
 
 fn measure(args: &LoseArgs) -> Result<LoseReport> {
@@ -136,8 +131,15 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
             first_writer: next_writer,
             ..destination.load_spec(run, &plan)
         };
-        let (loss, load) = lose_once(spec, args.after, &mut destination)?;
-        losses.push(loss);
+        let (cluster, progress) = (destination.cluster()?, Arc::new(Progress::default()));
+        let (loss, load) = std::thread::scope(|scope| {
+            let load = scope.spawn(|| run_load(spec, progress.clone(), Arc::default()));
+            let loss = lose_once(cluster, &progress, args.after, || load.is_finished());
+            progress.end_soon();
+            (loss, load.join())
+        });
+        let load = load.ok().context("the load generator panicked")??;
+        losses.push(loss?);
         unknown += load.tally.unknown;
         next_writer = load.next_writer;
         ledger.absorb(load.ledger);
@@ -158,25 +160,6 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
 
 /// Kills and restarts the owner under load, and measures how the ingress reacts.
 fn lose_once(
-    spec: LoadSpec,
-    after: Duration,
-    destination: &mut Destination,
-) -> Result<(Loss, LoadReport)> {
-    let cluster = destination.own.as_mut().context("no cluster of our own")?;
-    let progress = Arc::new(Progress::default());
-    let load = {
-        let progress = Arc::clone(&progress);
-        std::thread::spawn(move || run_load(spec, progress, Arc::default()))
-    };
-    let result = watch(cluster, &progress, after, || load.is_finished());
-    progress.end_soon();
-    let load = load
-        .join()
-        .map_err(|_| anyhow::anyhow!("the load generator panicked"))??;
-    Ok((result?, load))
-}
-
-fn watch(
     cluster: &mut Cluster,
     progress: &Progress,
     after: Duration,
@@ -229,32 +212,23 @@ pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) ->
     Ok(())
 }
 
-fn print(report: &LoseReport, out: &mut dyn Write) -> std::io::Result<()> {
+fn render(report: &LoseReport) -> String {
+    let mut text = String::new();
     for loss in &report.losses {
-        writeln!(
-            out,
-            "lost      after {:.0} ms   {} requests released in {:.3} ms   publishes resumed {:.0} ms after the owner was ready",
+        text += &format!(
+            "lost      after {:.0} ms   {} requests released in {:.3} ms   publishes resumed {:.0} ms after the owner was ready\n",
             loss.detected_ms, loss.released, loss.release_ms, loss.back_ms
-        )?;
+        );
     }
     let (release, detected) = (&report.release_ms, &report.detected_ms);
-    writeln!(
-        out,
-        "release   {:.3} ms ({:.3} to {:.3})   detection {:.0} ms ({:.0} to {:.0})",
+    text += &format!(
+        "release   {:.3} ms ({:.3} to {:.3})   detection {:.0} ms ({:.0} to {:.0})\n",
         release.median, release.min, release.max, detected.median, detected.min, detected.max
-    )?;
-    writeln!(
-        out,
-        "outcomes  {} batches unknown; {} records checked, {}",
-        report.unknown,
-        report.checked,
-        match report.clean {
-            true => "all as acknowledged",
-            false => "NOT as acknowledged",
-        }
-    )?;
+    );
+    let checked = checked(report.checked, report.clean);
+    text += &format!("outcomes  {} batches unknown; {checked}\n", report.unknown);
     for finding in &report.findings {
-        writeln!(out, "          {finding}")?;
+        text += &format!("          {finding}\n");
     }
-    Ok(())
+    text
 }

@@ -55,12 +55,7 @@ impl Latency {
         if self.0.is_empty() {
             return 0.0;
         }
-        let ns = if quantile >= 1.0 {
-            self.0.max()
-        } else {
-            self.0.value_at_quantile(quantile)
-        };
-        ns as f64 / 1e3
+        self.0.value_at_quantile(quantile) as f64 / 1e3
     }
 
     /// The number of samples.
@@ -282,6 +277,17 @@ impl Spread {
         };
         Self { median, min, max }
     }
+
+    /// The form for a sentence: `1.50 (1.20 to 1.70)`.
+    pub(crate) fn text(self, decimals: usize) -> String {
+        let Self { median, min, max } = self;
+        format!("{median:.decimals$} ({min:.decimals$} to {max:.decimals$})")
+    }
+
+    /// The form for a table: `1.50 (1.20-1.70)`.
+    pub(crate) fn cell(self, decimals: usize) -> String {
+        self.text(decimals).replace(" to ", "-")
+    }
 }
 
 #[cfg(test)]
@@ -302,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_and_its_bounds() {
+    fn a_spread_has_the_median_minimum_and_maximum() {
         assert_eq!(Spread::of([3.0, 1.0, 2.0]).median, 2.0);
         let even = Spread::of([4.0, 1.0, 2.0, 3.0]);
         assert_eq!((even.median, even.min, even.max), (2.5, 1.0, 4.0));

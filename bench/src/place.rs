@@ -121,24 +121,15 @@ impl WorkDir {
         use std::os::fd::AsRawFd;
         let dir = std::fs::File::open(&self.path)?;
         // SAFETY: the descriptor stays open during the call.
-        match unsafe { libc::syncfs(dir.as_raw_fd()) } {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error().into()),
-        }
+        Ok(crate::sys::os_result(unsafe {
+            libc::syncfs(dir.as_raw_fd())
+        })?)
     }
 
     /// Free bytes of its file system.
     pub fn free_bytes(&self) -> Result<u64> {
-        use std::os::unix::ffi::OsStrExt;
-        let path = std::ffi::CString::new(self.path.as_os_str().as_bytes())?;
-        // SAFETY: an all-zero `statvfs` is a valid value, the path ends with a zero, and the call only
-        // writes into the buffer.
-        let found = unsafe {
-            let mut found: libc::statvfs = std::mem::zeroed();
-            (libc::statvfs(path.as_ptr(), &mut found) == 0).then_some(found)
-        };
-        let found = found.context("the file system does not tell its free space")?;
-        Ok(found.f_bavail * found.f_frsize)
+        storage_uring::segment_pool::free_bytes(&self.path)
+            .context("the file system does not report its free space")
     }
 }
 

@@ -27,7 +27,7 @@ pub struct PlotArgs {
     pub out: Option<PathBuf>,
 }
 
-/// Runs the command.
+#[deprecated(since = "0.2.0", note = "use `cli::run`")]
 pub fn run_plot(args: &PlotArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     run_overlay(args, &[], out)
 }
@@ -169,7 +169,7 @@ fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
     })
 }
 
-/// Each step to the right is ten times rarer; the maximum stands at the last percentile.
+/// Latency by the percentile's number of nines: x is 1 for p90 and 2 for p99. The maximum is drawn at the last x.
 fn percentiles(run: &RunReport) -> Vec<(f64, f64)> {
     let mut nines = 0.0;
     let points = run.latency_curve.iter().map(|&(quantile, us)| {

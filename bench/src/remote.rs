@@ -10,11 +10,11 @@ use felix_uring::admin;
 use felix_uring::wire::client::messages::OwnedKind;
 use serde_json::Value;
 
-use crate::client::{ask_layout, trust, FelixNames, LoadError, ReadPlan, Target};
+use crate::client::{fetch_layout, trust, FelixNames, LoadError, ReadPlan, Target};
 use crate::report::{BrokerFacts, Described};
 
 /// `HOST:PORT`. Of several addresses IPv4 is preferred, which brokers listen on by default.
-pub fn resolve(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
     let found = text
         .trim()
         .to_socket_addrs()
@@ -25,7 +25,7 @@ pub fn resolve(text: &str) -> Result<SocketAddr, String> {
 }
 
 #[derive(Debug, Clone, Default, Args)]
-pub struct RemoteArgs {
+pub(crate) struct RemoteArgs {
     /// Client addresses of a running cluster, separated by commas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve, requires_all = ["ca", "token"])]
     pub addr: Vec<SocketAddr>,
@@ -53,7 +53,7 @@ pub struct RemoteArgs {
 }
 
 /// Where the shards of a stream or cache are.
-pub struct Layout {
+pub(crate) struct Layout {
     /// The client address that each node advertises.
     pub brokers: BTreeMap<String, Option<SocketAddr>>,
     /// The node id of each shard's owner.
@@ -61,7 +61,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn owner_addrs(&self) -> impl Iterator<Item = Option<SocketAddr>> + '_ {
+    pub(crate) fn owner_addrs(&self) -> impl Iterator<Item = Option<SocketAddr>> + '_ {
         self.owners
             .iter()
             .map(|owner| *self.brokers.get(owner.as_ref()?)?)
@@ -86,7 +86,7 @@ impl Layout {
         Some(paths)
     }
 
-    pub fn mode(&self, targets: &[Target]) -> &'static str {
+    pub(crate) fn mode(&self, targets: &[Target]) -> &'static str {
         match self.paths(targets) {
             None => "unknown",
             Some(paths) if paths.iter().all(|(_, forwards)| *forwards) => "forward",
@@ -95,7 +95,7 @@ impl Layout {
         }
     }
 
-    pub fn role(&self, node: &str, targets: &[Target]) -> &'static str {
+    pub(crate) fn role(&self, node: &str, targets: &[Target]) -> &'static str {
         let owns = self.owners.iter().flatten().any(|owner| owner == node);
         match (
             owns,
@@ -111,7 +111,7 @@ impl Layout {
     }
 }
 
-pub struct Remote {
+pub(crate) struct Remote {
     pub plan: ReadPlan,
     pub layout: Layout,
     /// The given addresses that answered.
@@ -120,7 +120,7 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub fn connect(args: &RemoteArgs, kind: OwnedKind) -> Result<Self, LoadError> {
+    pub(crate) fn connect(args: &RemoteArgs, kind: OwnedKind) -> Result<Self, LoadError> {
         let (Some(&addr), Some(ca), Some(token)) = (args.addr.first(), &args.ca, &args.token)
         else {
             return Err(LoadError::setup("--addr needs --ca and --token"));
@@ -141,7 +141,7 @@ impl Remote {
         let (mut addrs, mut layout) = (Vec::new(), None);
         for &addr in &args.addr {
             plan.addr = addr;
-            match ask_layout(&plan, kind) {
+            match fetch_layout(&plan, kind) {
                 Err(error @ LoadError::Unreachable { .. })
                     if layout.is_some() || args.addr.last() != Some(&addr) =>
                 {
@@ -180,7 +180,7 @@ impl Remote {
     }
 
     /// With `direct`, each owner with its own shards; otherwise each given address with all shards.
-    pub fn targets(&self, direct: bool) -> Result<Vec<Target>, LoadError> {
+    pub(crate) fn targets(&self, direct: bool) -> Result<Vec<Target>, LoadError> {
         if !direct {
             let shards = 0..self.layout.owners.len() as u32;
             return Ok(self
@@ -192,30 +192,21 @@ impl Remote {
                 })
                 .collect());
         }
-        let mut targets: Vec<Target> = Vec::new();
-        for (shard, owner) in (0..).zip(self.layout.owner_addrs()) {
-            let addr = owner.ok_or_else(|| {
-                LoadError::Refused(format!("shard {shard} has no owner with an address"))
-            })?;
-            match targets.iter_mut().find(|target| target.addr == addr) {
-                Some(target) => target.shards.push(shard),
-                None => targets.push(Target {
-                    addr,
-                    shards: vec![shard],
-                }),
-            }
+        if let Some(shard) = self.layout.owner_addrs().position(|addr| addr.is_none()) {
+            let why = format!("shard {shard} has no owner with an address");
+            return Err(LoadError::Refused(why));
         }
-        Ok(targets)
+        Ok(direct_targets(self.layout.owner_addrs().flatten()))
     }
 
     /// 0 unless all brokers that were asked have the same number.
-    pub fn cores_per_broker(&self) -> u64 {
+    pub(crate) fn cores_per_broker(&self) -> u64 {
         let cores = self.admins.iter().map(|(facts, _)| facts.cores);
         cores.reduce(|a, b| if a == b { a } else { 0 }).unwrap_or(0)
     }
 
     /// The stream's replicas and consistency, from a broker that holds a log of it.
-    pub fn replication(&self) -> Option<(u64, String)> {
+    pub(crate) fn replication(&self) -> Option<(u64, String)> {
         let FelixNames {
             tenant,
             namespace,
@@ -248,7 +239,7 @@ impl Remote {
         })
     }
 
-    pub fn describe<R>(&self, report: R, unknown: &[&'static str]) -> Described<R> {
+    pub(crate) fn describe<R>(&self, report: R, unknown: &[&'static str]) -> Described<R> {
         let mut described = Described::new(
             report,
             self.admins.iter().map(|(facts, _)| facts.clone()).collect(),
@@ -273,11 +264,26 @@ fn escape(name: &str) -> String {
 }
 
 /// The targets that get a connection, with a warning if that is not all of them.
-pub fn connected(targets: &[Target], connections: usize) -> &[Target] {
+pub(crate) fn connected(targets: &[Target], connections: usize) -> &[Target] {
     if connections < targets.len() {
         eprintln!("felix-bench: warning: --connections {connections} reaches only that many of {} brokers", targets.len());
     }
     &targets[..connections.min(targets.len())]
+}
+
+/// One target for each owner, with its shards. `owners` has the owner's address for each shard.
+pub(crate) fn direct_targets(owners: impl IntoIterator<Item = SocketAddr>) -> Vec<Target> {
+    let mut targets: Vec<Target> = Vec::new();
+    for (shard, addr) in (0..).zip(owners) {
+        match targets.iter_mut().find(|target| target.addr == addr) {
+            Some(target) => target.shards.push(shard),
+            None => targets.push(Target {
+                addr,
+                shards: vec![shard],
+            }),
+        }
+    }
+    targets
 }
 
 #[cfg(test)]

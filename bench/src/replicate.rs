@@ -10,22 +10,21 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, Context, Result};
 use clap::Args;
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::BrokerNode;
 use serde::Serialize;
 
 use crate::client::LoadSpec;
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{compare_copies, drive, Destination, ForwardArgs};
+use crate::forward::{compare_replicas, drive, status, Destination, ForwardArgs};
 use crate::limits;
 use crate::meter::{LatencySummary, Spread};
 use crate::place::{random_u64, WorkDir};
-use crate::report::{describe_host, CopyCounts, Host};
+use crate::report::{describe_host, Host, ReplicaCounts};
 use crate::run_args::{failed, OutputArgs};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
 /// The follower that is stopped; the shard is led by node 1.
-const AWAY: usize = 2;
+const FOLLOWER: usize = 2;
 /// How long it may take to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
@@ -84,7 +83,7 @@ pub struct ReplicateReport {
     /// Latency of a batch without a catch-up, and during one; null without `--rate`.
     pub latency_us: Option<[LatencySummary; 2]>,
     /// The comparison of the replicas at the end.
-    pub copies: CopyCounts,
+    pub copies: ReplicaCounts,
     /// The host on which the run was measured.
     pub host: Host,
 }
@@ -99,7 +98,6 @@ impl ReplicateReport {
     }
 }
 
-/// Runs the command.
 pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let plan = plan_cpus(&usable_cpus(), 3, 1);
     let mut rounds = Vec::new();
@@ -139,16 +137,12 @@ pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, 
             before.p99, beside.p99
         );
     }
-    write!(out, "{text}").map_err(CommandError::failed)?;
-    args.output.save(&report).map_err(failed)?;
-    Ok(match report.is_whole() {
-        true => Exit::Done,
-        false => Exit::Damaged,
-    })
+    args.output.finish(out, &text, &report, report.is_whole())
 }
 
 fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<ReplicateReport> {
-    let mut destination = Destination::start(&cluster_args(args)?, dir.path(), plan)?;
+    let cluster = ForwardArgs::of(&["--brokers=3", "--replicas=3", "--direct"])?;
+    let mut destination = Destination::start(&cluster, dir.path(), plan)?;
     let mut next_writer = 0;
     let run = random_u64();
     let mut load = |destination: &mut Destination, pace: Pace, duration: Duration| {
@@ -174,7 +168,7 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,
     };
-    follower(&mut destination)?.stop()?;
+    destination.cluster()?.node_mut(FOLLOWER).stop()?;
     let mut behind_bytes = 0;
     while behind_bytes < args.behind {
         let report = load(&mut destination, Pace::Closed, Duration::from_secs(1))?;
@@ -185,22 +179,22 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         }
     }
     wait_until_idle(destination.admins[0].1)?;
-    follower(&mut destination)?.restart()?;
+    destination.cluster()?.node_mut(FOLLOWER).restart()?;
     let ready = Instant::now();
-    let (leader, away) = (destination.admins[1].1, destination.admins[AWAY].1);
+    let (leader, follower) = (destination.admins[1].1, destination.admins[FOLLOWER].1);
     let thread = std::thread::Builder::new().name("catch-up".into());
-    let lacking = behind_bytes / args.payload_bytes;
-    let watch = thread.spawn(move || watch(leader, away, ready, lacking))?;
+    let missing = behind_bytes / args.payload_bytes;
+    let watch = thread.spawn(move || watch(leader, follower, ready, missing))?;
     let beside = match open {
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,
     };
     let watched = watch.join().ok();
     let (catch_up, records_per_s) = watched.context("the watch of the catch-up panicked")??;
-    destination.wait_level(PATIENCE)?;
+    destination.wait_caught_up(PATIENCE)?;
     destination.stop()?;
-    let copies = compare_copies(&destination)?;
-    let [from, to] = [1, AWAY].map(|node| plan.brokers[node][0]);
+    let copies = compare_replicas(&destination)?;
+    let [from, to] = [1, FOLLOWER].map(|node| plan.brokers[node][0]);
     Ok(ReplicateReport {
         schema: "felix-bench/replicate-1".to_string(),
         behind_bytes,
@@ -215,24 +209,6 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         copies,
         host: describe_host(dir.path(), plan),
     })
-}
-
-/// The cluster of `forward --brokers 3 --replicas 3 --direct`.
-fn cluster_args(args: &ReplicateArgs) -> Result<ForwardArgs> {
-    let payload = format!("--payload-bytes={}", args.payload_bytes);
-    let batch = format!("--batch={}", args.batch);
-    let flags = ["--brokers=3", "--replicas=3", "--direct", &payload, &batch];
-    Ok(ForwardArgs::of(&flags)?)
-}
-
-fn follower(destination: &mut Destination) -> Result<&mut BrokerNode> {
-    let own = destination.own.as_mut().context("no cluster of our own")?;
-    Ok(own.node_mut(AWAY))
-}
-
-fn status(admin: SocketAddr) -> Result<serde_json::Value> {
-    let answer = felix_uring::admin::get(admin, "/status", Duration::from_secs(5))?;
-    Ok(serde_json::from_str(&answer.body)?)
 }
 
 fn records_taken(follower: SocketAddr) -> Result<u64> {
@@ -251,23 +227,23 @@ fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     }
 }
 
-/// The time until the leader sees no lag, and the records a second at which the follower received the `lacking`
+/// The time until the leader sees no lag, and the records a second at which the follower received the `missing`
 /// records.
 fn watch(
     leader: SocketAddr,
-    away: SocketAddr,
+    follower: SocketAddr,
     ready: Instant,
-    lacking: u64,
+    missing: u64,
 ) -> Result<(Duration, Option<f64>)> {
     let mut samples: Vec<(Instant, u64)> = Vec::new();
     let mut caught_up_at = None;
     loop {
-        let taken = records_taken(away)?;
-        if (1..lacking).contains(&taken) {
+        let taken = records_taken(follower)?;
+        if (1..missing).contains(&taken) {
             samples.push((Instant::now(), taken));
         }
         let has_no_lag = |core: &serde_json::Value| core["replication"]["lag_records"] == 0;
-        let is_caught_up = taken >= lacking
+        let is_caught_up = taken >= missing
             && status(leader)?["cores"]
                 .as_array()
                 .is_some_and(|it| it.iter().all(has_no_lag));

@@ -1,13 +1,14 @@
 //! Flags that several commands share.
 
+use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring::cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::place::WorkDir;
 use crate::report::write_json;
-use felix_uring::cli::CommandError;
 
 /// A core needs at least one segment, by default of this size.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
@@ -29,6 +30,21 @@ impl OutputArgs {
         let dir = WorkDir::for_logs(self.data_dir.as_deref(), cores, 128)?;
         dir.require_space(cores as u64 * SEGMENT_BYTES)?;
         Ok(dir)
+    }
+
+    /// Ends a command: prints `text`, saves the report, and exits by whether the verification was clean.
+    pub(crate) fn finish(
+        &self,
+        out: &mut dyn Write,
+        text: &str,
+        report: &impl Serialize,
+        is_clean: bool,
+    ) -> Result<Exit, CommandError> {
+        // A closed pipe must not cost the report of a long run.
+        let saved = self.save(report);
+        write!(out, "{text}").map_err(CommandError::failed)?;
+        saved.map_err(failed)?;
+        Ok(if is_clean { Exit::Done } else { Exit::Damaged })
     }
 
     /// Writes the report if a file was named for it.

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_would_have_hidden_it() {
+    fn a_closed_loop_hides_a_stall() {
         let (meter, _) = run(Pace::Closed, 1, MS, 5 * S..6 * S);
         assert!(meter.latency().at(0.99) < 5_000.0);
     }

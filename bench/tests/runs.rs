@@ -206,9 +206,9 @@ fn keys_spread_records_evenly_over_shards() {
     assert_eq!(per_shard.len(), 8);
     let least = *per_shard.iter().min().unwrap();
     let most = *per_shard.iter().max().unwrap();
-    // Each of the four connections takes its shards in turn; with sixteen batches of four unanswered
-    // the edges of the window cut off up to two batches a shard and connection, at both ends. The
-    // outstanding batches also show whether a stream that feeds several owners stays in order.
+    // Each of the four connections publishes to the shards in turn, with sixteen batches in flight. The start and the
+    // end of the measured time can each cut off up to two batches per shard and connection. That many batches in flight
+    // also test that a stream which feeds several owners stays in order.
     assert!(most - least <= 4 * 4 * 4 && least > 0, "{per_shard:?}");
     let owners = report["brokers"].as_array().unwrap();
     for owner in &owners[1..] {
@@ -223,14 +223,14 @@ fn a_fixed_schedule_reports_what_was_offered() {
     let report = run_to_json(dir.path(), more);
     let result = &report["result"];
     assert_eq!(result["offered_per_s"].as_f64(), Some(2000.0));
-    // A machine that is busy with other things sends less; nothing makes it send more than what was due.
+    // A busy machine may send fewer records than were scheduled, but never more.
     let achieved = result["records_per_s"].as_f64().unwrap();
     assert!(achieved > 0.0 && achieved <= 2300.0, "{achieved}");
     let batches = result["latency_us"]["count"].as_u64().unwrap();
     assert!((1..=2000).contains(&batches), "{batches}");
     assert_eq!(report["workload"]["mode"], "direct");
     assert_eq!(report["verify"]["missing"].as_u64(), Some(0));
-    // Read back over the network, the warm-up as well.
+    // Verification by subscribing also reads the records of the warm-up.
     assert!(report["verify"]["checked"].as_u64().unwrap() > 2 * batches);
 }
 
@@ -283,7 +283,7 @@ fn a_fan_out_checks_every_delivery_beside_a_bare_one() {
 #[test]
 fn idle_connections_and_subscriptions_are_counted_and_still_there_at_the_end() {
     let report = subscribe_to_json("--idle-connections 21 --subscriptions 2100 --quiet 1s");
-    // Each subscription got the one record published at the end: more than are served in one turn.
+    // Each subscription got the final record, although there are more subscriptions than a core serves in one turn.
     assert_eq!(report["verify"]["checked"], 2100, "{report}");
     assert!(
         report["bytes_per_connection"].as_f64().unwrap() > 0.0,
@@ -374,7 +374,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
 fn small_publishes_run_beside_large_ones() {
     let report = command_to_json("beside --rounds 1 --duration 3s");
     assert_eq!(report["clean"], true, "{report}");
-    // Both loads moved something, and all of it was read back.
+    // Both the small and the large load had records acknowledged, and all of them were read back.
     let round = &report["rounds"][0];
     let mut measured = 0;
     for path in ["/alone_us/count", "/beside_us/count"] {
@@ -552,7 +552,7 @@ fn a_running_cluster_is_reported_as_it_is() {
     );
     assert_eq!(asked["cluster"][0]["queue_depth"], 256);
 
-    // Two at once: neither may mistake the other's records, keys or counters for its own.
+    // Two runs share the cluster. Neither may mistake the other's records, keys or counters for its own.
     for command in [
         format!("subscribe {publish} --subscribers 2 --lone-duration 100ms"),
         format!("cache {common} --keys 32 --in-flight 4"),
@@ -619,7 +619,7 @@ fn failover_reports_the_pause_of_every_operation() {
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {
         let pause = &report["kills"][0]["operation_pause_s"][name];
-        // Shorter than a failover if the victim did not lead the shard.
+        // A shorter pause would mean that the killed broker did not lead this operation's shard.
         assert!(
             pause.as_f64().is_some_and(|it| it > 0.7),
             "{name}: {report}"

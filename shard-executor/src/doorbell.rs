@@ -11,7 +11,8 @@ use std::task::Context;
 
 use atomic_waker::AtomicWaker;
 
-/// Padded so that two receivers' bells never share a cache line (128: adjacent-line prefetch).
+/// Padded so that two receivers' doorbells never share a cache line. It is 128 bytes because CPUs prefetch the adjacent
+/// line.
 #[repr(align(128))]
 #[derive(Default)]
 pub(crate) struct Doorbell {
@@ -45,7 +46,7 @@ impl Doorbell {
         fence(Ordering::SeqCst);
     }
 
-    /// Receiver side: stays awake after all.
+    /// Receiver side: withdraws the announcement of sleep.
     pub(crate) fn unpark(&self) {
         self.parked.store(false, Ordering::Relaxed);
     }
@@ -55,7 +56,7 @@ impl Doorbell {
         self.wakes.load(Ordering::Relaxed)
     }
 
-    /// Rings that found the receiver awake.
+    /// Calls of `ring` that needed no wake, because the receiver was awake.
     pub(crate) fn wakes_saved(&self) -> u64 {
         self.wakes_saved.load(Ordering::Relaxed)
     }

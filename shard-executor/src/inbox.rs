@@ -43,7 +43,7 @@ pub struct InboxCounters {
     pub wakes: u64,
 }
 
-/// Rings when dropped: the receiver may be waiting for an item that can no longer come.
+/// Wakes the receiver when dropped, since it may be waiting for an item that can no longer come.
 struct RingOnDrop(Arc<Shared>);
 
 impl Drop for RingOnDrop {
@@ -55,8 +55,8 @@ impl Drop for RingOnDrop {
 /// Sending half: cloneable, usable from any thread.
 pub struct InboxSender<T> {
     queue: Sender<T>,
-    // Declared after the queue, so dropped after it: rung earlier, the receiver could look while
-    // the queue is still open and sleep again for good.
+    // Declared after the queue, so that it is dropped after it. If woken earlier, the receiver could find the queue
+    // still open and go back to sleep for ever.
     shared: RingOnDrop,
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn lane<T>() -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T> Sender<T> {
-    pub fn push(&mut self, item: T) {
+    pub(crate) fn push(&mut self, item: T) {
         if self.0.slots() == 1 {
             let (producer, consumer) = RingBuffer::new(RING_SLOTS);
             self.fill(Slot::Link(consumer));
@@ -39,13 +39,13 @@ impl<T> Sender<T> {
     }
 
     /// Whether the receiver was dropped.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.0.is_abandoned()
     }
 }
 
 impl<T> Receiver<T> {
-    pub fn pop(&mut self) -> Option<T> {
+    pub(crate) fn pop(&mut self) -> Option<T> {
         loop {
             match self.0.pop().ok()? {
                 Slot::Item(item) => return Some(item),

@@ -39,6 +39,8 @@
 //! assert_eq!(core.unwrap().join().unwrap(), [(0, 42)]);
 //! ```
 
+#![warn(unreachable_pub, missing_docs)]
+
 mod doorbell;
 pub mod inbox;
 mod lane;

@@ -295,7 +295,7 @@ impl<T> MeshPort<T> {
         self.counters.clone()
     }
 
-    /// Wakes this core received, and rings it was spared because it was awake.
+    /// The number of wakes that this core received, and the number that were skipped because it was awake.
     pub fn wakes_received(&self) -> (u64, u64) {
         let bell = &self.arrivals[self.core].bell;
         (bell.wakes(), bell.wakes_saved())

@@ -1,7 +1,7 @@
 //! A panic anywhere ends the process: better no broker than half of one.
 //!
-//! Duty: say where it happened, then exit with status 101. It does not unwind the other cores or
-//! flush anything: what was acknowledged is durable already, the rest was never promised.
+//! The hook reports where the panic happened, then exits with status 101. It does not unwind the other cores or flush
+//! anything, because every acknowledged record is durable already.
 
 use std::cell::Cell;
 use std::io::Write;

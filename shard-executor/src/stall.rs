@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The pulse of one core.
+/// A counter that a core raises on every turn of its loop.
 #[repr(align(128))]
 #[derive(Debug, Default)]
 pub struct Heartbeat {
@@ -154,7 +154,7 @@ impl StallWatch {
         }
     }
 
-    /// Cores stalled at the last look.
+    /// The cores that were stalled at the last tick.
     pub fn stalled(&self) -> impl Iterator<Item = usize> + '_ {
         self.watched.iter().filter(|w| w.stalled).map(|w| w.core)
     }
@@ -192,8 +192,7 @@ pub struct StallMonitor {
 }
 
 impl StallMonitor {
-    /// Starts the thread; it looks four times a threshold and hands every event to `on_event`
-    /// after logging it.
+    /// Starts the thread. It checks the cores four times per `threshold`, logs every event and passes it to `on_event`.
     pub fn start(
         threshold: Duration,
         cores: Vec<(usize, Arc<Heartbeat>)>,

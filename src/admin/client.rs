@@ -23,7 +23,7 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// What the port said, if it turned the caller away.
+    /// The body of the answer, if access was denied.
     pub(crate) fn refusal(&self) -> Option<&str> {
         matches!(self.status, 401 | 403).then(|| self.body.trim())
     }
@@ -45,16 +45,10 @@ pub enum HttpError {
 
 /// Fetches `http://addr/path`.
 pub fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpResponse, HttpError> {
-    fetch(
-        &AdminClient::default(),
-        &addr.to_string(),
-        addr,
-        path,
-        timeout,
-    )
+    AdminClient::default().get(&addr.to_string(), addr, path, timeout)
 }
 
-/// How commands ask admin ports: over TLS if they know an authority, with a token if they have one.
+/// The commands' client for admin ports. It uses TLS if it has a CA, and sends a bearer token if it has one.
 #[derive(Default)]
 pub(crate) struct AdminClient {
     tls: Option<Arc<ClientConfig>>,
@@ -101,7 +95,57 @@ impl AdminClient {
         path: &str,
         timeout: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        fetch(self, host, addr, path, timeout)
+        let deadline = Instant::now() + timeout;
+        let failed = |source: std::io::Error| match source.kind() {
+            std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => HttpError::Timeout {
+                addr,
+                timeout_ms: timeout.as_millis() as u64,
+            },
+            _ => HttpError::Unreachable { addr, source },
+        };
+        let mut stream = TcpStream::connect_timeout(&addr, timeout).map_err(failed)?;
+        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
+        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
+        let tls = self.tls.as_ref().map(|config| start_tls(config, host));
+        let mut tls = tls.transpose().map_err(failed)?;
+        let token = self.token.as_ref();
+        let token = token.map_or(String::new(), |it| {
+            format!("Authorization: Bearer {it}\r\n")
+        });
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n\r\n");
+        match &mut tls {
+            Some(tls) => rustls::Stream::new(tls, &mut stream).write_all(request.as_bytes()),
+            None => stream.write_all(request.as_bytes()),
+        }
+        .map_err(failed)?;
+        let mut answer = Vec::new();
+        let mut chunk = [0u8; 8192];
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(failed(std::io::ErrorKind::TimedOut.into()));
+            }
+            stream.set_read_timeout(Some(left)).map_err(failed)?;
+            let read = match &mut tls {
+                Some(tls) => rustls::Stream::new(tls, &mut stream).read(&mut chunk),
+                None => stream.read(&mut chunk),
+            };
+            match read {
+                Ok(0) => break,
+                Ok(n) => answer.extend_from_slice(&chunk[..n]),
+                // A read with a timeout is interrupted when the process is stopped and continued.
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(failed(error)),
+            }
+            if answer.len() > MAX_ANSWER_BYTES {
+                return Err(HttpError::NotHttp {
+                    addr,
+                    why: "the answer is too long",
+                });
+            }
+        }
+        parse(&answer).map_err(|why| HttpError::NotHttp { addr, why })
     }
 }
 
@@ -112,66 +156,6 @@ fn start_tls(config: &Arc<ClientConfig>, host: &str) -> std::io::Result<ClientCo
         .trim_matches(['[', ']']);
     let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
     ClientConnection::new(Arc::clone(config), name).map_err(std::io::Error::other)
-}
-
-fn fetch(
-    client: &AdminClient,
-    host: &str,
-    addr: SocketAddr,
-    path: &str,
-    timeout: Duration,
-) -> Result<HttpResponse, HttpError> {
-    let deadline = Instant::now() + timeout;
-    let failed = |source: std::io::Error| match source.kind() {
-        std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => HttpError::Timeout {
-            addr,
-            timeout_ms: timeout.as_millis() as u64,
-        },
-        _ => HttpError::Unreachable { addr, source },
-    };
-    let mut stream = TcpStream::connect_timeout(&addr, timeout).map_err(failed)?;
-    stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-    stream.set_read_timeout(Some(timeout)).map_err(failed)?;
-    let tls = client.tls.as_ref().map(|config| start_tls(config, host));
-    let mut tls = tls.transpose().map_err(failed)?;
-    let token = client.token.as_ref();
-    let token = token.map_or(String::new(), |it| {
-        format!("Authorization: Bearer {it}\r\n")
-    });
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n\r\n");
-    match &mut tls {
-        Some(tls) => rustls::Stream::new(tls, &mut stream).write_all(request.as_bytes()),
-        None => stream.write_all(request.as_bytes()),
-    }
-    .map_err(failed)?;
-    let mut answer = Vec::new();
-    let mut chunk = [0u8; 8192];
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(failed(std::io::ErrorKind::TimedOut.into()));
-        }
-        stream.set_read_timeout(Some(left)).map_err(failed)?;
-        let read = match &mut tls {
-            Some(tls) => rustls::Stream::new(tls, &mut stream).read(&mut chunk),
-            None => stream.read(&mut chunk),
-        };
-        match read {
-            Ok(0) => break,
-            Ok(n) => answer.extend_from_slice(&chunk[..n]),
-            // A read with a timeout is interrupted when the process is stopped and continued.
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(failed(error)),
-        }
-        if answer.len() > MAX_ANSWER_BYTES {
-            return Err(HttpError::NotHttp {
-                addr,
-                why: "the answer is too long",
-            });
-        }
-    }
-    parse(&answer).map_err(|why| HttpError::NotHttp { addr, why })
 }
 
 fn parse(answer: &[u8]) -> Result<HttpResponse, &'static str> {

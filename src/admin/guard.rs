@@ -20,7 +20,7 @@ pub(crate) struct Guard {
     refusal_line: Mutex<Throttle>,
 }
 
-/// Who asks.
+/// The origin of a request.
 #[derive(Clone, Copy)]
 pub(super) struct Caller {
     pub remote: std::net::SocketAddr,

@@ -10,6 +10,7 @@ use super::{health, ProcessUsage, Readiness, SharedState};
 use crate::catalog::engine::health::CAUSES;
 use crate::catalog::engine::key::Name;
 
+const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Health checks are cheap, and must never wait behind a report.
@@ -24,10 +25,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
                 StatusCode::OK,
                 &json!({ "node_id": state.info().node_id, "log": log }),
             ),
-            None => text(
-                StatusCode::ACCEPTED,
-                "the shard's core has been asked; ask again within a second\n",
-            ),
+            None => pending("the shard's core has been asked; ask again within a second\n"),
         };
     }
     match path {
@@ -37,19 +35,10 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/sizes" => sizes(state),
         "/usage" => usage(state),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
-        "/lag" => {
-            let parts = state.lag().ask(state.info().cores, Instant::now());
-            match parts {
-                Some(parts) => json(
-                    StatusCode::OK,
-                    &super::lag::merge(&state.info().node_id, &parts),
-                ),
-                None => text(
-                    StatusCode::ACCEPTED,
-                    "the cores have been asked; ask again in a second\n",
-                ),
-            }
-        }
+        "/lag" => match state.lag().ask(state.info().cores, Instant::now()) {
+Some(parts) => json(StatusCode::OK, &super::lag::merge(&state.info().node_id, &parts)),
+None => pending(CORES_ASKED),
+},
         "/catalog" => match state.catalog_copy() {
             Some(copy) => json(StatusCode::OK, &copy),
             None => text(
@@ -67,10 +56,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
 
 fn sizes(state: &SharedState) -> Response<String> {
     let Some(parts) = state.sizes().ask(state.info().cores, Instant::now()) else {
-        return text(
-            StatusCode::ACCEPTED,
-            "the cores have been asked; ask again in a second\n",
-        );
+        return pending(CORES_ASKED);
     };
     let shards = parts.iter().flat_map(|part| part.iter());
     let shards: serde_json::Map<_, _> = shards
@@ -87,10 +73,7 @@ fn usage(state: &SharedState) -> Response<String> {
     let info = state.info();
     match state.usage.ask(&info.node_id, info.cores, Instant::now()) {
         Some(usage) => json(StatusCode::OK, &usage),
-        None => text(
-            StatusCode::ACCEPTED,
-            "the cores are taking a sample; ask again in two seconds\n",
-        ),
+        None => pending("the cores are taking a sample; ask again in two seconds\n"),
     }
 }
 
@@ -183,6 +166,10 @@ pub(super) fn method_not_allowed() -> Response<String> {
     let allowed = HeaderValue::from_static("GET, HEAD");
     answer.headers_mut().insert(ALLOW, allowed);
     answer
+}
+
+fn pending(why: &str) -> Response<String> {
+    text(StatusCode::ACCEPTED, why)
 }
 
 fn text(status: StatusCode, body: impl Into<String>) -> Response<String> {

@@ -168,32 +168,18 @@ impl Service {
         }
     }
 
-    /// One port takes both, so that health probes go on working when TLS is switched on.
+    /// One port serves both plain HTTP and TLS, so that health probes go on working when TLS is switched on.
     async fn negotiate(&self, stream: TcpStream, remote: SocketAddr) -> std::io::Result<()> {
+        let caller = |has_tls| Caller { remote, has_tls };
         if let Some(config) = &self.guard.tls {
             let mut first = [0];
             stream.peek(&mut first).await?;
             if first == [TLS_HANDSHAKE] {
                 let stream = TlsAcceptor::from(Arc::clone(config)).accept(stream).await?;
-                return self
-                    .serve_http(
-                        stream,
-                        Caller {
-                            remote,
-                            has_tls: true,
-                        },
-                    )
-                    .await;
+                return self.serve_http(stream, caller(true)).await;
             }
         }
-        self.serve_http(
-            stream,
-            Caller {
-                remote,
-                has_tls: false,
-            },
-        )
-        .await
+        self.serve_http(stream, caller(false)).await
     }
 
     async fn serve_http(

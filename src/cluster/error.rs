@@ -32,13 +32,13 @@ pub enum ClusterError {
         node: String,
         source: std::io::Error,
     },
-    #[error("{node} ended with {exit}; its last words were:\n{log}")]
+    #[error("{node} ended with {exit}; its log ends with:\n{log}")]
     Died {
         node: String,
         exit: String,
         log: String,
     },
-    #[error("{node} was not ready after {waited_s} s: {reasons}; its last words were:\n{log}")]
+    #[error("{node} was not ready after {waited_s} s: {reasons}; its log ends with:\n{log}")]
     NotReady {
         node: String,
         waited_s: u64,

@@ -273,7 +273,7 @@ fn failed(error: impl ToString) -> ClusterError {
     ClusterError::Catalog(error.to_string())
 }
 
-/// Members know each other by their ports.
+/// The members' ports. They are kept in a file, because etcd stores its peers' addresses across restarts.
 fn ports(dir: &Path, count: usize) -> std::io::Result<Vec<u16>> {
     let file = dir.join("etcd-ports.json");
     let mut ports: Vec<u16> = match file.exists() {

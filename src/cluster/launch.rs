@@ -172,7 +172,7 @@ impl Cluster {
         self.stop_unless(|| false)
     }
 
-    /// The same, but kills what is left as soon as `hurry` says so.
+    /// Like [`Self::stop`], but kills the remaining brokers as soon as `hurry` returns true.
     pub fn stop_unless(&mut self, hurry: impl Fn() -> bool) -> Result<Vec<NodeExit>, ClusterError> {
         let mut first_error = None;
         for node in &mut self.nodes {
@@ -204,7 +204,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Asked first, so that an orderly broker has its chance; the rest is killed.
+        // Try a graceful stop first, then kill the brokers that remain.
         let _ = self.stop();
         self.kill();
     }
@@ -212,7 +212,7 @@ impl Drop for Cluster {
 
 /// Everything a client may do with a tenant's streams and caches.
 pub(crate) fn data_permissions(tenant: &str) -> Vec<String> {
-    // Reading a stream includes its groups, changing a group does not come with it.
+    // `stream.subscribe` allows consuming in a group, but administering one needs `group.manage`.
     let streams = ["stream.publish", "stream.subscribe", "group.manage"]
         .map(|action| format!("{action}:stream:{tenant}/*/*"));
     let caches = ["cache.read", "cache.write"].map(|action| format!("{action}:cache:{tenant}/*/*"));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_that_dies_is_reported_with_its_last_words() {
+    fn a_broker_that_dies_is_reported_with_the_end_of_its_log() {
         let dir = tempfile::tempdir().unwrap();
         let spec = scripted(dir.path(), 2, "echo no memory for rings >&2; exit 4");
         let error = Cluster::start(&spec).unwrap_err().to_string();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_asks_all_and_kills_the_deaf() {
+    fn stopping_signals_all_brokers_and_kills_those_that_ignore_it() {
         let dir = tempfile::tempdir().unwrap();
         let script = "trap 'exit 0' TERM; case \"$*\" in *node-2*) trap '' TERM;; esac; \
                       echo up; while :; do sleep 0.02; done";

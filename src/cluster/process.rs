@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// How often a child is looked at while we wait for it.
 const WAIT_STEP: Duration = Duration::from_millis(5);
-/// A thread that waits for the disk stops only afterwards.
+/// How long SIGSTOP may take: a thread that is waiting for the disk stops only after the I/O.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// What to start.
@@ -40,7 +40,7 @@ impl ChildProcess {
         Self::start_on(spec, Vec::new())
     }
 
-    /// The same, confined to `cpus` unless that is empty.
+    /// Like [`Self::start`], confined to `cpus` unless that is empty.
     pub(super) fn start_on(spec: &ChildSpec, cpus: Vec<usize>) -> std::io::Result<Self> {
         let log = OpenOptions::new()
             .create(true)
@@ -54,7 +54,7 @@ impl ChildProcess {
             .stdout(log.try_clone()?)
             .stderr(log)
             .process_group(0);
-        // What the caller's own shell says about some other broker is not meant for this one.
+        // Inherited `FELIX_*` variables were set for some other broker, so only the logging ones are passed on.
         for (name, _) in std::env::vars_os() {
             let ours = name.as_encoded_bytes().starts_with(b"FELIX_");
             let given = spec.env.iter().any(|(k, _)| name == **k);
@@ -75,7 +75,7 @@ impl ChildProcess {
                     return Err(std::io::Error::from_raw_os_error(libc::ESRCH));
                 }
                 if !cpus.is_empty() {
-                    // The broker says it better if its CPUs cannot be used.
+                    // If the CPUs cannot be used, the broker reports that with a better message.
                     let _ = shard_executor::topology::pin_current_thread(&cpus);
                 }
                 Ok(())
@@ -162,7 +162,7 @@ impl ChildProcess {
 
 impl Drop for ChildProcess {
     fn drop(&mut self) {
-        // Nobody is left to tell; the kernel kills it at our end in any case.
+        // If this fails, the kernel kills the child when this process exits.
         let _ = self.kill();
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deaf_child_is_killed() {
+    fn a_child_that_ignores_sigterm_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = ChildProcess::start(&shell(
             dir.path(),

@@ -9,8 +9,8 @@ use crate::catalog::transition::{faults, shard_fault};
 use crate::catalog::{Catalog, CatalogDraft};
 use crate::driver::identity::{files, is_unused};
 
-/// The text for `path`. Shards stay where they are, and the generation rises if the change needs that. What
-/// is still wrong then is for the brokers to refuse.
+/// The catalog to write to `path`. Existing shards keep their replicas, and the generation rises if the change needs
+/// that. Any other invalid change is left for the brokers to refuse.
 pub(super) fn catalog_text(
     path: &Path,
     mut draft: CatalogDraft,
@@ -38,7 +38,7 @@ pub(super) fn catalog_text(
     }
 }
 
-/// Tells the brokers of a cluster without any data that they need not ask each other who has some.
+/// Marks a cluster without any data as new, so that its brokers open shards without first asking their peers for data.
 pub(super) fn mark_if_new(nodes: &[NodePlan]) -> Result<(), ClusterError> {
     if nodes.len() > 1 && nodes.iter().all(|node| is_unused(&node.data_dir)) {
         for dir in nodes.iter().map(|node| &node.data_dir) {

@@ -18,9 +18,9 @@ pub enum Resource {
 /// Soft and hard limit; `None` is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// What counts now.
+    /// The limit in force.
     pub soft: Option<u64>,
-    /// How far the process may raise it by itself.
+    /// The value up to which the process may raise the soft limit.
     pub hard: Option<u64>,
 }
 

@@ -15,9 +15,9 @@ pub const RECOMMENDED_KERNEL: KernelVersion = KernelVersion { major: 6, minor: 1
 /// Major and minor version of a kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KernelVersion {
-    /// As in 6.
+    /// The 6 of version 6.1.
     pub major: u32,
-    /// As in .1.
+    /// The 1 of version 6.1.
     pub minor: u32,
 }
 
@@ -227,7 +227,7 @@ fn sandbox_remedy() -> Remedy {
     )
 }
 
-/// The error as words with its name: numbers alone were read as something else too often.
+/// Describes an errno in words and by its symbolic name, since a bare number is easily misread.
 fn describe_errno(errno: i32) -> String {
     let name = match errno {
         libc::ENOSYS => "not implemented (ENOSYS)",

@@ -24,8 +24,8 @@ impl Owner {
         })
     }
 
-    /// The broker's user, unless that is root. The logs tell first: the directory itself may be a volume that
-    /// belongs to root and is only open to the broker's group.
+    /// The broker's user, unless that is root. The owner of the logs takes precedence, because the directory itself may
+    /// be a volume that belongs to root and is only open to the broker's group.
     pub(crate) fn of_data(dirs: &[impl AsRef<Path>]) -> Option<Self> {
         let dirs = dirs.iter().map(AsRef::as_ref);
         let logs = dirs
@@ -37,7 +37,7 @@ impl Owner {
     }
 }
 
-/// Root judges for the broker's user, since root can open anything.
+/// When run as root, this checks the access of the broker's user, since root can open anything.
 pub(super) fn check_owner(dir: &Path) -> Check {
     // SAFETY: the call has no arguments and cannot fail.
     let me = unsafe { libc::geteuid() };
@@ -60,7 +60,7 @@ pub(super) fn check_owner(dir: &Path) -> Check {
         "User= must own the directory",
         format!("on the volume: {chown}"),
     );
-    // A start cannot do without the lock, and may never need to write to any other old file.
+    // Only the lock file must be writable for a start; the broker may never write to any other existing file.
     let status = match me != 0 && closed == dir.join("lock") {
         true => Status::Fail,
         false => Status::Warn,

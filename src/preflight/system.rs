@@ -181,7 +181,7 @@ pub(super) fn limit(resource: Resource) -> Limit {
             soft: bounded(limit.rlim_cur),
             hard: bounded(limit.rlim_max),
         },
-        // Cannot happen for a known resource; claiming nothing leaves the refusal to the kernel.
+        // This cannot happen for a known resource. Reporting no limit leaves any refusal to the kernel.
         Err(_) => Limit {
             soft: None,
             hard: None,

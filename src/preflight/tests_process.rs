@@ -64,9 +64,9 @@ fn set_memlock(bytes: u64) {
     );
 }
 
-/// Root is not charged for locked memory; its absence shows what users see.
+/// Root is not charged for locked memory, so drop its privileges.
 fn become_nobody() {
-    // SAFETY: no memory is passed. Fails for other users, who are nobody enough already.
+    // SAFETY: the call takes no pointer. It fails for users other than root, who are unprivileged already.
     unsafe { libc::setuid(NOBODY) };
 }
 

@@ -24,12 +24,12 @@ pub(crate) struct BlockingCore {
 
 impl BlockingCore {
     /// Continues the core log of `core`, with segments of the smallest size.
-    pub fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
+    pub(crate) fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
         Self::open_with(recovered, core, None)
     }
 
     /// With `scrub`, the directory is indexed and scrubbed too.
-    pub fn open_with(
+    pub(crate) fn open_with(
         recovered: &RecoveredSet,
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,
@@ -58,14 +58,14 @@ impl BlockingCore {
         })
     }
 
-    /// Carries out actions until everything queued is durable. After an error it must not be used again.
-    pub fn settle(&mut self) -> Result<(), StorageError> {
+    /// Carries out actions until everything queued is durable. After an error, `self` must not be used again.
+    pub(crate) fn settle(&mut self) -> Result<(), StorageError> {
         while self.step()? {}
         Ok(())
     }
 
     /// Carries out one action or waits for one event of the segment thread. Returns false if there was nothing to do.
-    pub fn step(&mut self) -> Result<bool, StorageError> {
+    pub(crate) fn step(&mut self) -> Result<bool, StorageError> {
         if let Some(action) = self.machine.poll_action(0) {
             self.carry_out(action)?;
         } else if self.pending > 0 {

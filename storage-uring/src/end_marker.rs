@@ -25,10 +25,10 @@ pub(crate) struct EndMarker {
 
 impl EndMarker {
     /// Stands in for the marker of a directory that lost all its files.
-    pub const OF_EMPTIED: Self = Self::at_start(1, 1);
+    pub(crate) const OF_EMPTIED: Self = Self::at_start(1, 1);
 
     /// The marker of a start that has created no segment yet.
-    pub const fn at_start(first_segment: u64, durable_group: u64) -> Self {
+    pub(crate) const fn at_start(first_segment: u64, durable_group: u64) -> Self {
         Self {
             first_segment,
             next_segment: first_segment,
@@ -38,7 +38,7 @@ impl EndMarker {
     }
 
     /// The marker once segments below `next_segment` exist and the log has reached this group and segment.
-    pub fn advanced(self, next_segment: u64, group: u64, segment: u64) -> Self {
+    pub(crate) fn advanced(self, next_segment: u64, group: u64, segment: u64) -> Self {
         Self {
             next_segment,
             durable_group: self.durable_group.max(group),
@@ -78,12 +78,12 @@ impl EndMarker {
         Ok(found)
     }
 
-    pub fn read(dir: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn read(dir: &Path) -> io::Result<Option<Self>> {
         Ok(Self::list(dir)?.pop())
     }
 
     /// Makes this the only marker of `dir`. Durable with the next sync of the directory.
-    pub fn store(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn store(&self, dir: &Path) -> io::Result<()> {
         let mut older = Self::list(dir)?;
         let Some(newest) = older.pop() else {
             return File::create(dir.join(self.file_name())).map(drop);
@@ -95,7 +95,7 @@ impl EndMarker {
     }
 
     /// Like [`Self::store`], for a caller that knows the current marker, `old`.
-    pub fn replace(&self, old: &Self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn replace(&self, old: &Self, dir: &Path) -> io::Result<()> {
         std::fs::rename(dir.join(old.file_name()), dir.join(self.file_name()))
     }
 }

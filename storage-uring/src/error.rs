@@ -109,7 +109,7 @@ pub enum LogError {
     Damaged {
         /// The log.
         log: String,
-        /// Where and what.
+        /// The location and nature of the damage.
         detail: String,
     },
     /// Two names have the same 64-bit id. Rename one of them.
@@ -117,7 +117,7 @@ pub enum LogError {
     IdCollision {
         /// The refused log.
         log: String,
-        /// The one that has the id.
+        /// The log that already has this id.
         other: String,
     },
     /// Another core of this process already has the log.

@@ -267,7 +267,7 @@ mod tests {
 
     /// The same when no event records the truncation, as with an undone group.
     #[test]
-    fn an_extent_whose_pointer_leads_past_the_newest_held_is_a_beginning() {
+    fn an_extent_that_points_to_an_unindexed_one_starts_a_new_entry() {
         let mut index = LogIndex::default();
         index.on_extent(0, place(4096), Place::NONE, 100);
         index.on_extent(10, place(6000), place(5000), 100);

@@ -71,10 +71,12 @@
 //! # }
 //! ```
 
+#![warn(unreachable_pub, missing_docs)]
 // Items that only the simulated device uses.
 #![cfg_attr(all(feature = "broker-only", not(feature = "sim")), allow(dead_code))]
 
 #[cfg(feature = "runtime")]
+#[doc(hidden)]
 pub mod bench;
 mod blocking;
 pub mod config;
@@ -86,6 +88,7 @@ mod end_marker;
 pub mod error;
 pub mod faults;
 pub mod format;
+#[doc(hidden)]
 pub mod index;
 pub mod machine;
 #[cfg(test)]
@@ -93,14 +96,20 @@ mod model;
 pub mod name;
 pub mod offline;
 pub mod recovery;
+#[doc(hidden)]
 pub mod rewrite;
 mod segment_index;
+#[doc(hidden)]
 pub mod segment_pool;
 #[cfg(any(feature = "sim", not(feature = "broker-only")))]
+#[doc(hidden)]
 pub mod sim;
+#[doc(hidden)]
 pub mod slab;
 pub mod stats;
+#[doc(hidden)]
 pub mod usage;
+#[doc(hidden)]
 pub mod walk;
 
 pub use config::{SegmentZeros, StorageConfig, SyncMethod};

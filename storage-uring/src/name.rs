@@ -93,7 +93,8 @@ impl LogName {
         out.push(self.kind as u8);
         out.extend_from_slice(&self.shard.to_le_bytes());
         for part in [&self.tenant, &self.namespace, &self.name] {
-            // INV: `fits` bounds the whole encoding by MAX_NAME_BYTES before a name reaches the disk.
+            // The length fits, because `fits` bounds the whole encoding by `MAX_NAME_BYTES` before a name reaches the
+            // disk.
             out.extend_from_slice(&(part.len().min(usize::from(u16::MAX)) as u16).to_le_bytes());
             out.extend_from_slice(part.as_bytes());
         }

@@ -261,7 +261,7 @@ pub(crate) struct Unfaulted(Arc<Slab>);
 #[cfg(feature = "runtime")]
 impl Unfaulted {
     /// Faults the pages in, which blocks. A kernel before 5.14 refuses; the first write then faults them in.
-    pub fn fault_in(self) {
+    pub(crate) fn fault_in(self) {
         // SAFETY: the mapping lives as long as `self`, and the advice changes no contents, so a writer may use it meanwhile.
         unsafe {
             libc::madvise(

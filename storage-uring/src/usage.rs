@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_lower_ends_and_a_new_start_needs_nothing_old() {
+    fn truncation_lowers_end_offsets_and_an_emptied_log_needs_no_segment() {
         let (a, b) = (LogId(9), LogId(2));
         let mut table = SegmentTable::default();
         for seq in 1..=3 {

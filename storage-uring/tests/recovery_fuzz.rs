@@ -53,6 +53,6 @@ const ONLY_A_REMOVED_SEGMENT_KNEW: [u8; 98] = [
 ];
 
 #[test]
-fn what_only_a_removed_segment_knew_decides_nothing() {
+fn the_verdict_does_not_depend_on_a_segment_that_recovery_removes() {
     fuzzed::recover_damaged(&ONLY_A_REMOVED_SEGMENT_KNEW);
 }

@@ -172,7 +172,7 @@ impl AppendArgs {
     }
 
     /// Rows of the table of reads.
-    pub(super) fn read_shapes(&self) -> Vec<ReadBench> {
+    pub(super) fn read_shapes(&self, cpu: Option<usize>) -> Vec<ReadBench> {
         let shape = |shards, batch, read_bytes| ReadBench {
             shards,
             payload_bytes: 1024,
@@ -184,7 +184,7 @@ impl AppendArgs {
                 COLD_BYTES
             },
             read_bytes,
-            cpu: None,
+            cpu,
         };
         vec![
             shape(1, MATRIX_BATCH, 1 << 20),
@@ -195,12 +195,12 @@ impl AppendArgs {
     }
 
     /// The workloads of `--recovery`.
-    pub(super) fn recovery_shapes(&self) -> Vec<RecoveryBench> {
+    pub(super) fn recovery_shapes(&self, cpu: Option<usize>) -> Vec<RecoveryBench> {
         let shape = |shards, total_bytes, payload_bytes| RecoveryBench {
             shards,
             total_bytes,
             payload_bytes,
-            cpu: None,
+            cpu,
         };
         vec![
             // The fixed cost of a start, which is subtracted from the rows below.

@@ -66,7 +66,7 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    pub fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
+    pub(super) fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
         let cpu = args.cpu.or_else(|| super::usable_cpus().first().copied());
         let mut raw = RawFiles::prepare(dir, 2, FILE_BYTES, cpu)?;
         // Prepare as many files as the largest commits could fill. The raw writes cycle through them.
@@ -83,7 +83,7 @@ impl Bench {
     }
 
     /// One run of the storage.
-    pub fn run(&mut self, shape: &AppendBench, files: FileState) -> Result<AppendReport> {
+    pub(super) fn run(&mut self, shape: &AppendBench, files: FileState) -> Result<AppendReport> {
         let spares = match files {
             FileState::Ready => {
                 let size = shape.commit_max_bytes.min(1 << 20) as u32;
@@ -100,19 +100,17 @@ impl Bench {
         Ok(bench_append(&self.dir, &shape)?)
     }
 
-    pub fn measure(&mut self, shape: &AppendBench, files: FileState) -> Result<AppendCell> {
-        let (mut rates, mut ratios, mut raws) = (Vec::new(), Vec::new(), Vec::new());
-        let mut runs = Vec::new();
+    pub(super) fn measure(&mut self, shape: &AppendBench, files: FileState) -> Result<AppendCell> {
+        let (mut runs, mut ratios, mut raws) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..self.rounds {
             let run = self.run(shape, files)?;
             let depth = shape.commits_in_flight;
             let raw = self.raw.write(&run.sizes, depth, self.duration / 2)?;
-            rates.push(run.records_per_s());
             ratios.push(run.disk_mb_per_s() / raw.mb_per_s);
             raws.push(raw.mb_per_s);
             runs.push(run);
         }
-        let rates = Spread::of(rates);
+        let rates = Spread::of(runs.iter().map(AppendReport::records_per_s));
         let sum = |of: fn(&AppendReport) -> u64| runs.iter().map(of).sum::<u64>();
         let (records, commits) = (sum(|run| run.records), sum(|run| run.commits).max(1));
         let cpu_s: f64 = runs.iter().map(|run| run.cpu_s).sum();

@@ -20,7 +20,7 @@ pub use starts::StartCell;
 
 use crate::cpu::usable_cpus;
 use crate::place::WorkDir;
-use crate::report::write_json;
+use crate::report::{write_json, Row};
 use crate::run_args::failed;
 use cell::{Bench, FileState};
 
@@ -48,7 +48,6 @@ pub struct AppendReport {
     pub reads: Vec<ReadCell>,
 }
 
-/// Runs the command.
 pub fn run_append(args: &AppendArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     args.check()?;
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
@@ -66,56 +65,48 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
     };
     let mut bench = Bench::prepare(dir.path(), args)?;
     if args.has_cells() {
-        table::cell_head(out, "payload")?;
         for shape in args.shapes() {
             let cell = bench.measure(&shape, args.file_state())?;
-            table::cell(out, &cell)?;
-            report.cells.push(cell);
+            add(out, table::cell("payload", &cell), cell, &mut report.cells)?;
         }
     }
     if args.matrix {
         // Repeat the one-shard workloads while segments are zeroed concurrently.
         for shape in args.shapes().into_iter().filter(|s| s.shards == 1) {
             let cell = bench.measure(&shape, FileState::Zeroing)?;
-            table::cell(out, &cell)?;
-            report.cells.push(cell);
+            add(out, table::cell("payload", &cell), cell, &mut report.cells)?;
         }
     }
-    let groups = args.group_shapes();
-    if !groups.is_empty() {
-        table::cell_head(out, "commits of")?;
-        for shape in groups {
-            let cell = bench.measure(&shape, args.file_state())?;
-            table::cell(out, &cell)?;
-            report.groups.push(cell);
-        }
+    for shape in args.group_shapes() {
+        let cell = bench.measure(&shape, args.file_state())?;
+        let row = table::cell("commits of", &cell);
+        add(out, row, cell, &mut report.groups)?;
     }
     if args.matrix || args.tail_reads {
-        table::tail_head(out)?;
         for shape in args.tail_shapes() {
             let cell = reads::measure_tail(&mut bench, &shape)?;
-            table::tail(out, &cell)?;
-            report.tails.push(cell);
+            add(out, table::tail(&cell), cell, &mut report.tails)?;
         }
     }
     if args.matrix || args.recovery {
-        table::start_head(out)?;
-        let mut base_bytes = None;
-        for shape in args.recovery_shapes() {
+        for shape in args.recovery_shapes(bench.cpu) {
+            let base_bytes = report.starts.first().map(|first| first.grown_bytes);
             let cell = starts::measure_start(&bench, &shape, base_bytes)?;
-            base_bytes = base_bytes.or(Some(cell.grown_bytes));
-            table::start(out, &cell)?;
-            report.starts.push(cell);
+            add(out, table::start(&cell), cell, &mut report.starts)?;
         }
     }
     if args.matrix || args.cold_reads {
         reads::print_replay(&bench, out)?;
-        table::read_head(out)?;
-        for shape in args.read_shapes() {
+        for shape in args.read_shapes(bench.cpu) {
             let cell = reads::measure_cold(&bench, &shape)?;
-            table::read(out, &cell)?;
-            report.reads.push(cell);
+            add(out, table::read(&cell), cell, &mut report.reads)?;
         }
     }
     Ok(report)
+}
+
+/// Adds a result to its table in the report, and prints its row at once.
+fn add<C>(out: &mut dyn Write, row: Row, cell: C, table: &mut Vec<C>) -> std::io::Result<()> {
+    table.push(cell);
+    writeln!(out, "{}", row.render(table.len() == 1))
 }

@@ -82,12 +82,8 @@ pub(super) fn measure_tail(bench: &mut Bench, shape: &AppendBench) -> Result<Tai
 }
 
 pub(super) fn measure_cold(bench: &Bench, shape: &ReadBench) -> Result<ReadCell> {
-    let shape = ReadBench {
-        cpu: bench.cpu,
-        ..shape.clone()
-    };
     let runs = (0..bench.rounds)
-        .map(|_| bench_read(&bench.dir, &shape))
+        .map(|_| bench_read(&bench.dir, shape))
         .collect::<Result<Vec<_>, _>>()?;
     let spread = |of: fn(&ReadReport) -> f64| Spread::of(runs.iter().map(of));
     Ok(ReadCell {

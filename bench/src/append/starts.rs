@@ -33,12 +33,8 @@ pub(super) fn measure_start(
     shape: &RecoveryBench,
     base_bytes: Option<u64>,
 ) -> Result<StartCell> {
-    let shape = RecoveryBench {
-        cpu: bench.cpu,
-        ..shape.clone()
-    };
     let runs = (0..bench.rounds)
-        .map(|_| bench_recovery(&bench.dir, &shape))
+        .map(|_| bench_recovery(&bench.dir, shape))
         .collect::<Result<Vec<_>, _>>()?;
     let spread = |of: fn(&RecoveryRun) -> f64| Spread::of(runs.iter().map(of));
     let grown = spread(|run| run.grown_bytes as f64).median;

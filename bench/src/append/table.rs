@@ -1,15 +1,9 @@
-//! Prints the report of `append` as tables.
-
-use std::io::{Result, Write};
+//! The rows of the tables that `append` prints.
 
 use super::cell::FileState;
 use super::{AppendCell, ReadCell, StartCell, TailCell};
 use crate::meter::Spread;
-use crate::report::{count, micros};
-
-fn ratio(of: &Spread) -> String {
-    format!("{:.2} ({:.2}-{:.2})", of.median, of.min, of.max)
-}
+use crate::report::{count, micros, Row};
 
 fn rate(of: &Spread) -> String {
     format!(
@@ -20,28 +14,9 @@ fn rate(of: &Spread) -> String {
     )
 }
 
-pub(super) fn cell_head(out: &mut dyn Write, what: &str) -> Result<()> {
-    writeln!(
-        out,
-        "{:>6} {what:>10} {:>5} {:>8} {:>26} {:>8} {:>18} {:>8} {:>10} {:>11} {:>9} {:>9} {:>8}",
-        "shards",
-        "batch",
-        "files",
-        "records/s",
-        "MB/s",
-        "of raw writes",
-        "raw MB/s",
-        "records/c",
-        "KiB/commit",
-        "p50",
-        "p99",
-        "CPU s/M"
-    )
-}
-
-pub(super) fn cell(out: &mut dyn Write, cell: &AppendCell) -> Result<()> {
+pub(super) fn cell(size_heading: &str, cell: &AppendCell) -> Row {
     let by_size = cell.commit_max_bytes != 1 << 20 || cell.outstanding > 4096;
-    let what = match by_size {
+    let size = match by_size {
         true => cell.commit_max_bytes,
         false => cell.payload_bytes,
     };
@@ -49,106 +24,55 @@ pub(super) fn cell(out: &mut dyn Write, cell: &AppendCell) -> Result<()> {
         FileState::Ready => "ready",
         FileState::Zeroing => "zeroing",
     };
-    writeln!(
-        out,
-        "{:>6} {what:>10} {:>5} {files:>8} {:>26} {:>8.1} {:>18} {:>8.0} {:>10.1} {:>11.1} {:>9} {:>9} {:>8.3}",
-        cell.shards,
-        cell.batch,
-        rate(&cell.records_per_s),
-        cell.mb_per_s,
-        ratio(&cell.ratio_to_raw),
-        cell.raw_mb_per_s,
-        cell.group_records,
-        cell.group_bytes / 1024.0,
-        micros(cell.p50_us),
-        micros(cell.p99_us),
-        cell.cpu_s_per_million_records
-    )
+    Row::default()
+        .cell("shards", 6, cell.shards)
+        .cell(size_heading, 10, size)
+        .cell("batch", 5, cell.batch)
+        .cell("files", 8, files)
+        .cell("records/s", 26, rate(&cell.records_per_s))
+        .number("MB/s", 8, 1, cell.mb_per_s)
+        .cell("of raw writes", 18, cell.ratio_to_raw.cell(2))
+        .number("raw MB/s", 8, 0, cell.raw_mb_per_s)
+        .number("records/c", 10, 1, cell.group_records)
+        .number("KiB/commit", 11, 1, cell.group_bytes / 1024.0)
+        .cell("p50", 9, micros(cell.p50_us))
+        .cell("p99", 9, micros(cell.p99_us))
+        .number("CPU s/M", 8, 3, cell.cpu_s_per_million_records)
 }
 
-pub(super) fn tail_head(out: &mut dyn Write) -> Result<()> {
-    writeln!(
-        out,
-        "{:>6} {:>10} {:>5} {:>26} {:>26} {:>18} {:>6}",
-        "shards", "payload", "batch", "alone/s", "with tail readers/s", "ratio", "read"
-    )
+pub(super) fn tail(cell: &TailCell) -> Row {
+    Row::default()
+        .cell("shards", 6, cell.shards)
+        .cell("payload", 10, cell.payload_bytes)
+        .cell("batch", 5, cell.batch)
+        .cell("alone/s", 26, rate(&cell.alone_per_s))
+        .cell("with tail readers/s", 26, rate(&cell.with_readers_per_s))
+        .cell("ratio", 18, cell.ratio.cell(2))
+        .cell("read", 6, format!("{:.0}%", cell.read_share * 100.0))
 }
 
-pub(super) fn tail(out: &mut dyn Write, cell: &TailCell) -> Result<()> {
-    writeln!(
-        out,
-        "{:>6} {:>10} {:>5} {:>26} {:>26} {:>18} {:>5.0}%",
-        cell.shards,
-        cell.payload_bytes,
-        cell.batch,
-        rate(&cell.alone_per_s),
-        rate(&cell.with_readers_per_s),
-        ratio(&cell.ratio),
-        cell.read_share * 100.0
-    )
+pub(super) fn read(cell: &ReadCell) -> Row {
+    Row::default()
+        .cell("shards", 6, cell.shards)
+        .cell("batch", 5, cell.batch)
+        .cell("read of", 10, cell.read_bytes)
+        .cell("payload MB/s", 18, cell.payload_mb_per_s.cell(0))
+        .number("KiB/device", 12, 1, cell.device_read_bytes / 1024.0)
+        .number("x device", 8, 2, cell.amplification)
+        .cell("of raw reads", 18, cell.ratio_to_raw.cell(2))
+        .number("CPU", 6, 2, cell.cpu_share)
+        .cell("recovery s", 18, cell.recovery_s.cell(2))
+        .cell("recovery s/GiB", 18, cell.recovery_s_per_gib.cell(2))
 }
 
-pub(super) fn read_head(out: &mut dyn Write) -> Result<()> {
-    writeln!(
-        out,
-        "{:>6} {:>5} {:>10} {:>18} {:>12} {:>8} {:>18} {:>6} {:>18} {:>18}",
-        "shards",
-        "batch",
-        "read of",
-        "payload MB/s",
-        "KiB/device",
-        "x device",
-        "of raw reads",
-        "CPU",
-        "recovery s",
-        "recovery s/GiB"
-    )
-}
-
-pub(super) fn read(out: &mut dyn Write, cell: &ReadCell) -> Result<()> {
-    let rate = &cell.payload_mb_per_s;
-    let rates = format!("{:.0} ({:.0}-{:.0})", rate.median, rate.min, rate.max);
-    writeln!(
-        out,
-        "{:>6} {:>5} {:>10} {rates:>18} {:>12.1} {:>8.2} {:>18} {:>6.2} {:>18} {:>18}",
-        cell.shards,
-        cell.batch,
-        cell.read_bytes,
-        cell.device_read_bytes / 1024.0,
-        cell.amplification,
-        ratio(&cell.ratio_to_raw),
-        cell.cpu_share,
-        ratio(&cell.recovery_s),
-        ratio(&cell.recovery_s_per_gib)
-    )
-}
-
-pub(super) fn start_head(out: &mut dyn Write) -> Result<()> {
-    writeln!(
-        out,
-        "{:>6} {:>10} {:>9} {:>18} {:>18} {:>18} {:>14}",
-        "shards",
-        "records",
-        "MiB",
-        "recovery s",
-        "recovery s/GiB",
-        "whole start s",
-        "bytes a shard"
-    )
-}
-
-pub(super) fn start(out: &mut dyn Write, cell: &StartCell) -> Result<()> {
-    let memory = cell
-        .bytes_per_shard
-        .map_or_else(|| "-".to_owned(), |bytes| format!("{bytes:.0}"));
-    writeln!(
-        out,
-        "{:>6} {:>10} {:>9.1} {:>18} {:>18} {:>18} {memory:>14}",
-        cell.shards,
-        cell.records,
-        cell.bytes as f64 / f64::from(1u32 << 20),
-        ratio(&cell.recovery_s),
-        ratio(&cell.recovery_s_per_gib),
-        ratio(&cell.start_s)
-    )
+pub(super) fn start(cell: &StartCell) -> Row {
+    let memory = cell.bytes_per_shard.map(|bytes| format!("{bytes:.0}"));
+    Row::default()
+        .cell("shards", 6, cell.shards)
+        .cell("records", 10, cell.records)
+        .number("MiB", 9, 1, cell.bytes as f64 / f64::from(1u32 << 20))
+        .cell("recovery s", 18, cell.recovery_s.cell(2))
+        .cell("recovery s/GiB", 18, cell.recovery_s_per_gib.cell(2))
+        .cell("whole start s", 18, cell.start_s.cell(2))
+        .cell("bytes a shard", 14, memory.as_deref().unwrap_or("-"))
 }

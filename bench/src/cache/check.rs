@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 /// A value begins with its key, its write number and a checksum.
-pub const VALUE_HEAD_BYTES: usize = 8 + 8 + 4;
+pub(super) const VALUE_HEAD_BYTES: usize = 8 + 8 + 4;
 /// For this many of a key's latest writes, the checker remembers whether each was a delete.
 const REMEMBERED: u64 = 64;
 
@@ -37,7 +37,7 @@ impl CacheVerify {
 
 /// What is known of one key.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct KeyState {
+pub(crate) struct KeyState {
     /// Writes sent.
     issued: u64,
     /// Writes answered: `issued`, or one less.
@@ -51,7 +51,7 @@ pub struct KeyState {
 }
 
 /// The value of a key's write.
-pub fn value_of(key: u64, number: u64, bytes: usize) -> Bytes {
+pub(super) fn value_of(key: u64, number: u64, bytes: usize) -> Bytes {
     let mut out = BytesMut::with_capacity(bytes.max(VALUE_HEAD_BYTES));
     out.put_u64(key);
     out.put_u64(number);
@@ -80,24 +80,24 @@ fn read_value(value: &[u8]) -> Option<(u64, u64)> {
 
 impl KeyState {
     /// The number of the write that is about to be sent.
-    pub fn issue(&mut self, is_delete: bool) -> u64 {
+    pub(crate) fn issue(&mut self, is_delete: bool) -> u64 {
         self.issued += 1;
         self.deletes = self.deletes << 1 | u64::from(is_delete);
         self.issued
     }
 
     /// The write was answered.
-    pub fn answer(&mut self) {
+    pub(crate) fn answer(&mut self) {
         self.answered = self.issued;
     }
 
     /// The oldest write that a read beginning now may return.
-    pub fn low(&self) -> u64 {
+    pub(crate) fn low(&self) -> u64 {
         self.answered
     }
 
     /// The key's state before its newest write was sent.
-    pub fn before_newest(&self) -> Self {
+    pub(crate) fn before_newest(&self) -> Self {
         Self {
             issued: self.issued - 1,
             deletes: self.deletes >> 1,
@@ -114,7 +114,7 @@ impl KeyState {
     }
 
     /// Checks the result of a read of `key` that has just ended. `low` is [`Self::low`] from when it began.
-    pub fn judge(&self, key: u64, low: u64, value: Option<&[u8]>, verify: &mut CacheVerify) {
+    pub(crate) fn judge(&self, key: u64, low: u64, value: Option<&[u8]>, verify: &mut CacheVerify) {
         if self.is_tainted {
             verify.unjudged += 1;
             return;

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, Result};
 use rand::distr::weighted::WeightedIndex;
 use rand::RngExt;
+use tokio::task::spawn_local;
 
-use super::args::{CacheArgs, Mix};
-use super::check::{value_of, CacheVerify, KeyState};
+use super::args::CacheArgs;
+use super::check::value_of;
 use super::session::{connect, CachePlan, Reply, Session};
+use super::RunOutcome;
 use crate::meter::Latency;
 
 /// Keys read per shard after a kill: enough that some key hashes to every shard.
@@ -19,7 +21,7 @@ const KEYS_TO_MEET_A_SHARD: u64 = 16;
 const READERS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Op {
+pub(super) enum Op {
     Get,
     Put,
     Delete,
@@ -28,7 +30,7 @@ pub enum Op {
 
 /// Latencies by operation, and the count of refusals.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub(crate) struct Measured {
     pub get: Latency,
     pub put: Latency,
     pub delete: Latency,
@@ -51,40 +53,21 @@ impl Measured {
     }
 }
 
-/// What all workers of a run share.
-pub struct Shared {
-    pub keys: Vec<KeyState>,
-    pub verify: CacheVerify,
-    pub measured: Measured,
-    pub first_refusal: Option<String>,
-}
-
 /// One worker of the load. It writes the keys whose number modulo the worker count is `index`.
-pub struct Worker {
+pub(super) struct Worker {
     pub index: usize,
     pub workers: usize,
     pub value_bytes: usize,
-    pub mix: Mix,
+    /// The weights of get, put, delete and add.
+    pub mix: WeightedIndex<u64>,
     pub zipf: Rc<WeightedIndex<f64>>,
-    pub shared: Rc<RefCell<Shared>>,
+    pub shared: Rc<RefCell<RunOutcome>>,
     pub keeps_times: bool,
 }
 
 impl Worker {
     fn choose(&mut self) -> (Op, usize) {
-        let mut at = rand::random_range(0..self.mix.total()) as u32;
-        let mut op = Op::Add;
-        for (this, share) in [
-            (Op::Get, self.mix.get),
-            (Op::Put, self.mix.put),
-            (Op::Delete, self.mix.delete),
-        ] {
-            if at < share {
-                op = this;
-                break;
-            }
-            at -= share;
-        }
+        let op = [Op::Get, Op::Put, Op::Delete, Op::Add][rand::rng().sample(&self.mix)];
         let count = self.shared.borrow().keys.len();
         let key = rand::rng().sample(&*self.zipf).min(count - 1);
         let own = key - key % self.workers + self.index;
@@ -96,7 +79,7 @@ impl Worker {
     }
 
     /// Writes every key of its own once.
-    pub async fn fill(&mut self, session: &mut Session) -> Result<()> {
+    pub(super) async fn fill(&mut self, session: &mut Session) -> Result<()> {
         let count = self.shared.borrow().keys.len();
         for key in (self.index..count).step_by(self.workers) {
             self.operate(session, Op::Put, key).await?;
@@ -105,7 +88,7 @@ impl Worker {
     }
 
     /// Sends requests until `end`, and measures those sent from `measure_from` on.
-    pub async fn run(
+    pub(super) async fn run(
         &mut self,
         session: &mut Session,
         measure_from: Instant,
@@ -158,18 +141,15 @@ impl Worker {
         match reply {
             Ok(Reply::Value(value)) if op == Op::Get => {
                 state.judge(key, low, value.as_deref(), &mut shared.verify);
-                Ok(true)
             }
             Ok(Reply::Done) if op == Op::Put => {
                 state.answer();
-                Ok(true)
             }
             Ok(Reply::Value(removed)) if op == Op::Delete => {
                 // A delete returns the value that a read just before it would have seen.
                 let before = state.before_newest();
                 before.judge(key, low, removed.as_deref(), &mut shared.verify);
                 state.answer();
-                Ok(true)
             }
             Ok(Reply::Sum(Some(sum))) if op == Op::Add => {
                 state.sum += delta;
@@ -178,40 +158,39 @@ impl Worker {
                     shared.verify.checked += 1;
                     shared.verify.wrong += u64::from(sum != state.sum);
                 }
-                Ok(true)
             }
             Ok(Reply::Refused(why)) => {
                 // Treat every failed write as of unknown outcome, and stop checking its key.
                 state.is_tainted |= op != Op::Get;
                 shared.measured.refused += 1;
                 shared.first_refusal.get_or_insert(why);
-                Ok(false)
+                return Ok(false);
             }
             Ok(Reply::Done | Reply::Value(_) | Reply::Sum(_)) => {
-                bail!("the answer to something else")
+                bail!("the answer does not match the request")
             }
             Err(error) => {
                 state.is_tainted |= op != Op::Get;
-                Err(error)
+                return Err(error);
             }
         }
+        Ok(true)
     }
 }
 
 /// Reads and checks every key, or about `most` evenly spread ones, once no write is in flight.
-pub async fn read_back(
+pub(super) async fn read_back(
     plan: &CachePlan,
     connection: &quinn::Connection,
-    shared: &Rc<RefCell<Shared>>,
+    shared: &Rc<RefCell<RunOutcome>>,
     most: Option<usize>,
 ) -> Result<()> {
     let every = most.map_or(1, |most| shared.borrow().keys.len().div_ceil(most.max(1)));
-    let local = tokio::task::LocalSet::new();
     let mut readers = Vec::new();
     for reader in 0..READERS {
         let mut session = Session::open(plan, connection).await?;
         let shared = Rc::clone(shared);
-        readers.push(local.spawn_local(async move {
+        readers.push(spawn_local(async move {
             let count = shared.borrow().keys.len();
             for at in (reader * every..count).step_by(READERS * every) {
                 let value = session.get(at as u64).await?;
@@ -231,29 +210,29 @@ pub async fn read_back(
                     (Reply::Refused(why), _) | (_, Reply::Refused(why)) => {
                         bail!("a key cannot be read back: {why}")
                     }
-                    _ => bail!("the answer to something else"),
+                    _ => bail!("the answer does not match the request"),
                 }
             }
             Ok(())
         }));
     }
     for reader in readers {
-        local.run_until(reader).await??;
+        reader.await??;
     }
     Ok(())
 }
 
 /// Fills the cache, runs the load, and leaves the results in `shared`.
-pub async fn run(
+pub(super) async fn run(
     args: &CacheArgs,
     plans: &[CachePlan],
-    shared: &Rc<RefCell<Shared>>,
+    shared: &Rc<RefCell<RunOutcome>>,
 ) -> Result<()> {
     let mut connections = Vec::new();
     for plan in plans.iter().cycle().take(args.connections) {
         connections.push(connect(plan).await?);
     }
-    anyhow::ensure!(args.theta >= 0.0, "--theta must not be negative");
+    let shares = [args.mix.get, args.mix.put, args.mix.delete, args.mix.add];
     let weights = (1..=args.keys).map(|rank| (rank as f64).powf(-args.theta));
     let zipf = Rc::new(WeightedIndex::new(weights)?);
     let mut sessions = Vec::new();
@@ -261,7 +240,6 @@ pub async fn run(
         let (_, connection) = &connections[index % args.connections];
         sessions.push(Session::open(&plans[0], connection).await?);
     }
-    let local = tokio::task::LocalSet::new();
     let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight));
     let begun = Rc::new(std::cell::OnceCell::new());
     let (warmup, duration) = (args.warmup, args.duration);
@@ -271,13 +249,13 @@ pub async fn run(
             index,
             workers: args.in_flight,
             value_bytes: args.value_bytes as usize,
-            mix: args.mix,
+            mix: WeightedIndex::new(shares.map(u64::from))?,
             zipf: Rc::clone(&zipf),
             shared: Rc::clone(shared),
             keeps_times: args.compaction,
         };
         let (barrier, begun) = (Rc::clone(&barrier), Rc::clone(&begun));
-        workers.push(local.spawn_local(async move {
+        workers.push(spawn_local(async move {
             worker.fill(&mut session).await?;
             barrier.wait().await;
             let measure_from = *begun.get_or_init(Instant::now) + warmup;
@@ -287,13 +265,13 @@ pub async fn run(
         }));
     }
     for worker in workers {
-        local.run_until(worker).await??;
+        worker.await??;
     }
     Ok(())
 }
 
 /// Deletes the keys of a run.
-pub async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
+pub(super) async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
     let (_endpoint, connection) = connect(plan).await?;
     let mut workers = tokio::task::JoinSet::new();
     for first in 0..READERS {
@@ -311,7 +289,11 @@ pub async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
 }
 
 /// Measures gets one at a time, without other load.
-pub async fn lone_gets(args: &CacheArgs, plan: &CachePlan, latency: &mut Latency) -> Result<()> {
+pub(super) async fn lone_gets(
+    args: &CacheArgs,
+    plan: &CachePlan,
+    latency: &mut Latency,
+) -> Result<()> {
     let (_endpoint, connection) = connect(plan).await?;
     let mut session = Session::open(plan, &connection).await?;
     let end = Instant::now() + args.probe_duration;
@@ -321,14 +303,14 @@ pub async fn lone_gets(args: &CacheArgs, plan: &CachePlan, latency: &mut Latency
         match session.get(key).await? {
             Reply::Value(_) => latency.record(started.elapsed().as_nanos() as u64),
             Reply::Refused(why) => bail!("a get was refused: {why}"),
-            Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
+            Reply::Done | Reply::Sum(_) => bail!("the answer does not match the request"),
         }
     }
     Ok(())
 }
 
 /// Reads keys of every shard until none is refused, which means that all indexes are loaded.
-pub async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
+pub(super) async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;
     for key in 0..KEYS_TO_MEET_A_SHARD * u64::from(shards) {
@@ -336,7 +318,7 @@ pub async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
             match session.get(key).await? {
                 Reply::Value(_) => break,
                 Reply::Refused(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
+                Reply::Done | Reply::Sum(_) => bail!("the answer does not match the request"),
             }
         }
     }

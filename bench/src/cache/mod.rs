@@ -26,9 +26,9 @@ use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::{Cluster, ShardedSpec};
 use felix_uring::wire::client::messages::OwnedKind;
 
-use crate::client::Target;
-use crate::cpu::{plan_cpus, resident_bytes_of, thread_cpu_seconds, usable_cpus, CpuPlan};
-use crate::forward::{load_failed, metric, spec_of_own, OWN_STREAM};
+use crate::client::{ReadPlan, Target};
+use crate::cpu::{plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus, CpuPlan};
+use crate::forward::{load_failed, metric, spec_of_own, stop_cleanly, OWN_STREAM};
 use crate::meter::Latency;
 use crate::place::random_u64;
 use crate::quic::tokio_side::{block_on, block_on_cpu};
@@ -36,7 +36,7 @@ use crate::remote::{connected, Remote, RemoteArgs};
 use crate::report::{describe_host, BrokerFacts, Described};
 use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
-use load::{Measured, Shared};
+use load::Measured;
 use passes::{effect_of, CompactionEffect, PassWatch};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
@@ -46,7 +46,6 @@ const PROBE_ROUNDS: usize = 3;
 /// The approximate size of a request or an answer without its value.
 const MESSAGE_BYTES: usize = 200;
 
-/// Runs the command.
 pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
     let plan = plan_cpus(
@@ -57,15 +56,11 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
     let dir = args.output.work_dir(usize::from(args.cores_per_broker))?;
     if args.beside_publishes {
         let report = puts::run(args, &plan, dir.path()).map_err(failed)?;
-        write!(out, "{}", report.render()).map_err(CommandError::failed)?;
-        args.output.save(&report).map_err(failed)?;
-        return Ok(Exit::Done);
+        return args.output.finish(out, &report.render(), &report, true);
     }
     if let Some(watchers) = args.watchers {
         let report = watchers::run(args, watchers as usize, &plan, dir.path()).map_err(failed)?;
-        write!(out, "{}", report.render()).map_err(CommandError::failed)?;
-        args.output.save(&report).map_err(failed)?;
-        return Ok(Exit::Done);
+        return args.output.finish(out, &report.render(), &report, true);
     }
     finish(
         args,
@@ -91,21 +86,21 @@ pub(crate) fn run_cache_on(
     let targets = connected(&targets, args.connections.min(args.in_flight));
     let key_prefix = format!("felix-bench-{:016x}", random_u64());
     let plan_of = |target: &Target| CachePlan {
-        addr: target.addr,
-        tls: remote.plan.tls.clone(),
-        names: remote.plan.names.clone(),
-        server_name: remote.plan.server_name.clone(),
+        broker: ReadPlan {
+            addr: target.addr,
+            ..remote.plan.clone()
+        },
         key_prefix: key_prefix.clone(),
     };
     let plans: Vec<_> = targets.iter().map(plan_of).collect();
     let cpus = CpuPlan::without_brokers();
-    let driven = block_on_cpu(cpus.client, async || drive(args, &plans, &plans[0]).await);
+    let outcome = block_on_cpu(cpus.client, async || drive(args, &plans, &plans[0]).await);
     if let Err(error) = block_on(load::delete_keys(&plans[0], args.keys)) {
         eprintln!("felix-bench: warning: keys that begin with {key_prefix} may remain: {error:#}");
     }
     let mut report = report::make(
         args,
-        driven.map_err(failed)?,
+        outcome.map_err(failed)?,
         describe_host(Path::new(""), &cpus),
     );
     let workload = &mut report.workload;
@@ -135,41 +130,32 @@ fn finish(
 fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
     let mut cluster = start(args, plan, dir)?;
     let owner = cluster.nodes().len() - 1;
-    let asked = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
+    let entry = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
     let other = CachePlan::of(&cluster, owner)?;
     let rss_before_bytes = resident_bytes(cluster.node(owner).pid());
     let watch = args
         .compaction
         .then(|| PassWatch::start(cluster.node(owner).admin_addr()));
-    let mut driven = block_on_cpu(plan.client, async || {
-        drive(args, std::slice::from_ref(&asked), &other).await
+    let mut outcome = block_on_cpu(plan.client, async || {
+        drive(args, std::slice::from_ref(&entry), &other).await
     })?;
     if let Some(watch) = watch {
         let spans = watch.finish()?;
-        driven.compaction = Some(effect_of(&driven.measured.timed, &spans));
+        outcome.compaction = Some(effect_of(&outcome.measured.timed, &spans));
     }
     let facts = BrokerFacts::of_all(&cluster)?;
-    driven.memory = memory_of(&cluster, owner, rss_before_bytes)?;
+    outcome.memory = memory_of(&cluster, owner, rss_before_bytes)?;
     if !args.no_probe {
-        probe(args, plan, dir, &asked, &mut driven)?;
+        probe(args, plan, dir, &entry, &mut outcome)?;
     }
     if args.reopen {
-        driven.recovery = Some(reopen(&mut cluster, owner, other, args.shards)?);
+        outcome.recovery = Some(reopen(&mut cluster, owner, other, args.shards)?);
     }
-    for exit in cluster.stop()? {
-        if !exit.is_clean() {
-            anyhow::bail!("a broker did not stop in order: {exit}");
-        }
-    }
+    stop_cleanly(&mut cluster)?;
     Ok(Described::new(
-        report::make(args, driven, describe_host(dir, plan)),
+        report::make(args, outcome, describe_host(dir, plan)),
         facts,
     ))
-}
-
-/// Resident bytes of a process; 0 when unknown.
-fn resident_bytes(pid: Option<u32>) -> u64 {
-    pid.and_then(resident_bytes_of).unwrap_or(0)
 }
 
 fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<CacheMemory> {
@@ -220,9 +206,10 @@ fn start(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
     Ok(Cluster::start(&spec)?)
 }
 
-/// The results of a run.
+/// The state and the results of a run, which its workers share.
 #[derive(Default)]
 pub(crate) struct RunOutcome {
+    pub keys: Vec<check::KeyState>,
     pub measured: Measured,
     pub verify: CacheVerify,
     pub first_refusal: Option<String>,
@@ -236,27 +223,18 @@ pub(crate) struct RunOutcome {
     pub echo_peer: Latency,
 }
 
-async fn drive(args: &CacheArgs, asked: &[CachePlan], other: &CachePlan) -> Result<RunOutcome> {
-    let shared = Rc::new(RefCell::new(Shared {
+async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Result<RunOutcome> {
+    let shared = Rc::new(RefCell::new(RunOutcome {
         keys: vec![Default::default(); args.keys],
-        verify: CacheVerify::default(),
-        measured: Measured::default(),
-        first_refusal: None,
+        ..RunOutcome::default()
     }));
     let cpu_before = thread_cpu_seconds();
-    load::run(args, asked, &shared).await?;
-    let client_cpu_s = thread_cpu_seconds() - cpu_before;
+    load::run(args, entry, &shared).await?;
+    shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
     // Read back at the owner, whichever broker took the load: all brokers must give the same answers.
     let (_endpoint, connection) = connect(other).await?;
     load::read_back(other, &connection, &shared, args.read_back).await?;
-    let shared = &mut *shared.borrow_mut();
-    Ok(RunOutcome {
-        measured: std::mem::take(&mut shared.measured),
-        verify: shared.verify,
-        first_refusal: shared.first_refusal.take(),
-        client_cpu_s,
-        ..RunOutcome::default()
-    })
+    Ok(shared.take())
 }
 
 /// Alternates single gets with echoes over the same hops: client to ingress, and ingress to owner.
@@ -264,8 +242,8 @@ fn probe(
     args: &CacheArgs,
     plan: &CpuPlan,
     dir: &Path,
-    asked: &CachePlan,
-    driven: &mut RunOutcome,
+    entry: &CachePlan,
+    outcome: &mut RunOutcome,
 ) -> Result<()> {
     let bytes = MESSAGE_BYTES + args.value_bytes as usize;
     let shape = Shape::Echo {
@@ -279,15 +257,15 @@ fn probe(
     for _ in 0..PROBE_ROUNDS {
         let server = ServerProcess::start(dir, Side::Felix, met, 0)?;
         let echo = measure(Side::Tokio, &server, plan.client, 0, shape, duration)?;
-        driven.echo_client.record(echo.latency_ns(0.5));
+        outcome.echo_client.record(echo.latency_ns(0.5));
         drop(server);
         if !args.direct {
             let server = ServerProcess::start(dir, Side::Felix, owner, 0)?;
             let echo = measure(Side::Felix, &server, first, 0, shape, duration)?;
-            driven.echo_peer.record(echo.latency_ns(0.5));
+            outcome.echo_peer.record(echo.latency_ns(0.5));
         }
         block_on_cpu(plan.client, async || {
-            load::lone_gets(args, asked, &mut driven.lone_get).await
+            load::lone_gets(args, entry, &mut outcome.lone_get).await
         })?;
     }
     Ok(())

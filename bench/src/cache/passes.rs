@@ -28,13 +28,13 @@ pub struct CompactionEffect {
 }
 
 /// Watches the owner until it is told to stop.
-pub struct PassWatch {
+pub(super) struct PassWatch {
     is_over: Arc<AtomicBool>,
     watching: JoinHandle<Vec<(Instant, u64)>>,
 }
 
 impl PassWatch {
-    pub fn start(admin: SocketAddr) -> Self {
+    pub(super) fn start(admin: SocketAddr) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
         let stop = Arc::clone(&is_over);
         let watching = std::thread::spawn(move || {
@@ -52,7 +52,7 @@ impl PassWatch {
     }
 
     /// The spans of time in which records were copied.
-    pub fn finish(self) -> anyhow::Result<Vec<(Instant, Instant)>> {
+    pub(super) fn finish(self) -> anyhow::Result<Vec<(Instant, Instant)>> {
         self.is_over.store(true, Ordering::Relaxed);
         let seen = self
             .watching
@@ -77,7 +77,10 @@ fn spans_of(seen: &[(Instant, u64)]) -> Vec<(Instant, Instant)> {
 }
 
 /// Splits operations into those that ended within one of `spans` and the rest.
-pub fn effect_of(timed: &[(Instant, u64)], spans: &[(Instant, Instant)]) -> CompactionEffect {
+pub(super) fn effect_of(
+    timed: &[(Instant, u64)],
+    spans: &[(Instant, Instant)],
+) -> CompactionEffect {
     let (mut during, mut otherwise) = (Latency::new(), Latency::new());
     for (ended, took_ns) in timed {
         let behind = spans.partition_point(|(_, to)| to < ended);

@@ -14,22 +14,21 @@ use serde::{Deserialize, Serialize};
 use super::args::CacheArgs;
 use super::session::{connect, CachePlan, Session};
 use super::start;
-use crate::client::{key_of_put, trust, LoadSpec, Protocol, Target, KEYS_OF_A_WRITER};
-use crate::cpu::{process_cpu_seconds_of, CpuPlan, CpuShare};
-use crate::forward::{drive, own_names, Edge};
+use crate::client::{key_of_put, LoadSpec, Protocol, KEYS_OF_A_WRITER};
+use crate::cpu::{cpu_seconds, CpuPlan};
+use crate::forward::{drive, Destination, Edge};
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::place::random_u64;
 use crate::quic::tokio_side::block_on;
 use crate::record::parse_record;
 use crate::report::{count, describe_host, micros, Host};
-use crate::schedule::Pace;
 
 const SCHEMA: &str = "felix-bench-cache-puts/1";
 
 /// One kind of request over all rounds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OneKind {
-    /// Acknowledged a second, by round.
+    /// Requests acknowledged a second, over the rounds.
     pub per_s: Spread,
     pub latency_us: LatencySummary,
     /// CPU time per request of the forwarding broker.
@@ -73,19 +72,28 @@ struct Round {
 }
 
 pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsReport> {
-    let mut cluster = start(args, plan, dir)?;
-    let names = own_names(&cluster)?;
+    let mut destination = Destination::of_own(start(args, plan, dir)?, 0, 1)?;
     let run = random_u64();
     let mut kinds = [Protocol::Felix, Protocol::Puts, Protocol::PutsIf]
-        .map(|it| (it(names.clone()), Vec::new()));
+        .map(|it| (it(destination.names.clone()), Vec::new()));
     let knows_versions = (args.in_flight / args.connections) as u64 <= KEYS_OF_A_WRITER;
     let (count, mut next_writer) = (2 + usize::from(knows_versions), 0);
     for round in 0..args.rounds {
         // Alternate the order, so that a change in the host's speed favours no kind.
         for nth in 0..count {
             let (protocol, rounds) = &mut kinds[if round % 2 == 0 { nth } else { count - 1 - nth }];
-            let spec = spec_of(args, plan, &cluster, protocol.clone(), (run, next_writer))?;
-            rounds.push(one_round(&cluster, spec, &mut next_writer)?);
+            let spec = LoadSpec {
+                protocol: protocol.clone(),
+                connections: args.connections,
+                in_flight: (args.in_flight / args.connections).max(1),
+                payload_bytes: args.value_bytes as usize,
+                warmup: args.warmup,
+                duration: args.duration,
+                request_timeout: std::time::Duration::from_secs(10),
+                first_writer: next_writer,
+                ..destination.load_spec(run, plan)
+            };
+            rounds.push(one_round(destination.cluster()?, spec, &mut next_writer)?);
         }
     }
     let [publishes, puts, puts_if] = kinds.map(|(_, rounds)| rounds);
@@ -94,11 +102,9 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
         .chain(&puts_if)
         .map(|round| round.acknowledged)
         .sum();
-    let owner = CachePlan::of(&cluster, cluster.nodes().len() - 1)?;
-    let read_back = block_on(read_back(owner, (run, next_writer), put))?;
-    for exit in cluster.stop()? {
-        ensure!(exit.is_clean(), "a broker did not stop in order: {exit}");
-    }
+    let owner = CachePlan::of(destination.cluster()?, usize::from(args.brokers) - 1)?;
+    let read_back = block_on(read_back(owner, run, next_writer, put))?;
+    destination.stop()?;
     let ratio =
         |a: &[Round], b: &[Round]| Spread::of(a.iter().zip(b).map(|(a, b)| a.per_s / b.per_s));
     Ok(PutsReport {
@@ -118,52 +124,15 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
     })
 }
 
-fn spec_of(
-    args: &CacheArgs,
-    plan: &CpuPlan,
-    cluster: &Cluster,
-    protocol: Protocol,
-    (run, first_writer): (u64, u32),
-) -> Result<LoadSpec> {
-    Ok(LoadSpec {
-        run,
-        protocol,
-        targets: vec![Target {
-            addr: cluster.node(0).client_addr(),
-            shards: vec![0],
-        }],
-        server_name: "localhost".into(),
-        tls: trust(cluster.ca())?,
-        connections: args.connections,
-        streams: 1,
-        in_flight: (args.in_flight / args.connections).max(1),
-        batch: 1,
-        payload_bytes: args.value_bytes as usize,
-        shard_count: 1,
-        keys: vec![None],
-        pace: Pace::Closed,
-        warmup: args.warmup,
-        duration: args.duration,
-        request_timeout: std::time::Duration::from_secs(10),
-        sockets: 1,
-        cpu: Some(plan.client),
-        share: CpuShare::Usual,
-        first_writer,
-    })
-}
-
 fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result<Round> {
     let pids = [0, cluster.nodes().len() - 1].map(|node| cluster.node(node).pid());
-    let cpu = || pids.map(|pid| pid.and_then(process_cpu_seconds_of).unwrap_or(0.0));
-    let (mut from, mut to) = ([0.0; 2], [0.0; 2]);
+    let mut cpu = [[0.0; 2]; 2];
     let at_edge = |edge| {
-        match edge {
-            Edge::Start => from = cpu(),
-            Edge::End => to = cpu(),
-        }
+        cpu[usize::from(edge == Edge::End)] = pids.map(cpu_seconds);
         Ok(())
     };
     let report = drive("puts", spec, at_edge, || Ok(()))?;
+    let [from, to] = cpu;
     *next_writer = report.next_writer;
     let tally = &report.tally;
     if tally.failed + tally.unknown + tally.refusals > 0 {
@@ -196,8 +165,8 @@ fn kind_of(rounds: Vec<Round>) -> OneKind {
     }
 }
 
-/// Every key holds the newest of its puts, and together they account for all that were acknowledged.
-async fn read_back(plan: CachePlan, (run, writers): (u64, u32), puts: u64) -> Result<u64> {
+/// Checks that every key holds the newest of its puts, and together they account for all that were acknowledged.
+async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;
     let (mut read, mut accounted) = (0, 0);
@@ -267,16 +236,11 @@ impl PutsReport {
         }
         let _ = writeln!(
             out,
-            "ratio      {:.2} ({:.2} to {:.2}); {} keys read back, every acknowledged put accounted for",
-            self.ratio.median, self.ratio.min, self.ratio.max, self.read_back
+            "ratio      {}; {} keys read back, every acknowledged put accounted for",
+            self.ratio.text(2),
+            self.read_back
         );
-        let Spread {
-            median, min, max, ..
-        } = self.conditional_ratio;
-        let _ = writeln!(
-            out,
-            "conditional puts to puts {median:.2} ({min:.2} to {max:.2})"
-        );
-        out
+        let ratio = self.conditional_ratio.text(2);
+        out + &format!("conditional puts to puts {ratio}\n")
     }
 }

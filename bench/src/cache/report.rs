@@ -102,12 +102,12 @@ pub struct CacheRecovery {
     pub rss_bytes: u64,
 }
 
-pub(super) fn make(args: &CacheArgs, driven: RunOutcome, host: Host) -> CacheReport {
-    let measured = &driven.measured;
-    let probe = (driven.lone_get.count() > 0).then(|| {
-        let client = driven.echo_client.at(0.5);
-        let peer = (driven.echo_peer.count() > 0).then(|| driven.echo_peer.at(0.5));
-        let lone_get_us = driven.lone_get.summary();
+pub(super) fn make(args: &CacheArgs, outcome: RunOutcome, host: Host) -> CacheReport {
+    let measured = &outcome.measured;
+    let probe = (outcome.lone_get.count() > 0).then(|| {
+        let client = outcome.echo_client.at(0.5);
+        let peer = (outcome.echo_peer.count() > 0).then(|| outcome.echo_peer.at(0.5));
+        let lone_get_us = outcome.lone_get.summary();
         CacheProbe {
             lone_get_us,
             echo_client_us: client,
@@ -136,18 +136,18 @@ pub(super) fn make(args: &CacheArgs, driven: RunOutcome, host: Host) -> CacheRep
             operations: measured.operations,
             operations_per_s: measured.operations as f64 / args.duration.as_secs_f64(),
             refused: measured.refused,
-            first_refusal: driven.first_refusal.clone(),
+            first_refusal: outcome.first_refusal.clone(),
             get_us: measured.get.summary(),
             put_us: measured.put.summary(),
             delete_us: measured.delete.summary(),
             add_us: measured.add.summary(),
-            client_cpu_s: driven.client_cpu_s,
+            client_cpu_s: outcome.client_cpu_s,
         },
-        verify: driven.verify,
+        verify: outcome.verify,
         probe,
-        memory: driven.memory.clone(),
-        recovery: driven.recovery.clone(),
-        compaction: driven.compaction,
+        memory: outcome.memory.clone(),
+        recovery: outcome.recovery.clone(),
+        compaction: outcome.compaction,
         host,
     }
 }
@@ -198,7 +198,7 @@ impl CacheReport {
                 probe.ratio
             );
         }
-        self.render_keeping(&mut out);
+        self.render_memory(&mut out);
         let _ =
             writeln!(
             out,
@@ -215,7 +215,7 @@ impl CacheReport {
     }
 
     /// Formats the sections on memory, recovery and compaction.
-    fn render_keeping(&self, out: &mut String) {
+    fn render_memory(&self, out: &mut String) {
         if self.memory == CacheMemory::default() {
             return;
         }

@@ -2,7 +2,6 @@
 //!
 //! It uses quinn on one tokio thread, so that the QUIC driver under test is not at both ends.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,45 +12,37 @@ use felix_uring::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
 use felix_uring::wire::client::{
-    encode_message, Blob, Features, FrameReader, ReadEvent, ReadLimits, ToClient,
+    encode_message, Blob, Features, FrameReader, ReadLimits, ToClient,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 
-use crate::client::{any_local, auth_message, trust, FelixNames};
-use crate::forward::own_names;
+use crate::client::{any_local, auth_message, next_frame, ReadPlan};
 
 /// After this long without an answer, the request fails and the worker's stream is abandoned.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Below the streams that a broker allows a connection by default.
-pub const WATCHES_OF_A_CONNECTION: usize = 200;
+/// The most watches on one connection: fewer than the streams that a broker allows it by default.
+pub(crate) const WATCHES_OF_A_CONNECTION: usize = 200;
 
-/// The broker to connect to, and the credentials.
+/// A broker, and the keys to use there.
 #[derive(Clone)]
-pub struct CachePlan {
-    pub addr: SocketAddr,
-    pub tls: Arc<rustls::ClientConfig>,
-    pub names: FelixNames,
-    pub server_name: String,
+pub(crate) struct CachePlan {
+    pub broker: ReadPlan,
     /// Keeps this run's keys apart from those of applications and of earlier runs.
     pub key_prefix: String,
 }
 
 impl CachePlan {
-    /// The plan for one broker of a cluster that this tool started.
-    pub fn of(cluster: &Cluster, node: usize) -> Result<Self> {
+    pub(crate) fn of(cluster: &Cluster, node: usize) -> Result<Self> {
         Ok(Self {
-            addr: cluster.node(node).client_addr(),
-            tls: trust(cluster.ca())?,
-            names: own_names(cluster)?,
-            server_name: "localhost".into(),
+            broker: ReadPlan::of(cluster, node)?,
             key_prefix: "key".into(),
         })
     }
 }
 
 /// A stream of cache requests.
-pub struct Session {
+pub(crate) struct Session {
     send: quinn::SendStream,
     recv: quinn::RecvStream,
     reader: FrameReader,
@@ -60,14 +51,15 @@ pub struct Session {
 }
 
 /// The outcome of a request.
-pub enum Reply {
+pub(crate) enum Reply {
     Done,
     Value(Option<Bytes>),
     Sum(Option<i64>),
     Refused(String),
 }
 
-pub async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connection)> {
+pub(crate) async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connection)> {
+    let plan = &plan.broker;
     let crypto = QuicClientConfig::try_from(plan.tls.as_ref().clone())?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     let mut transport = quinn::TransportConfig::default();
@@ -87,9 +79,9 @@ macro_rules! request {
     ($self:ident, $name:ident, $key:expr $(, $field:ident: $value:expr)*) => {{
         $self.next_request += 1;
         let request = $name {
-            tenant_id: $self.plan.names.tenant.clone(),
-            namespace: $self.plan.names.namespace.clone(),
-            cache: $self.plan.names.stream.clone(),
+            tenant_id: $self.plan.broker.names.tenant.clone(),
+            namespace: $self.plan.broker.names.namespace.clone(),
+            cache: $self.plan.broker.names.stream.clone(),
             key: $key,
             request_id: $self.next_request.into(),
             $($field: $value,)*
@@ -99,11 +91,11 @@ macro_rules! request {
 }
 
 impl Session {
-    pub async fn open(plan: &CachePlan, connection: &quinn::Connection) -> Result<Self> {
+    pub(crate) async fn open(plan: &CachePlan, connection: &quinn::Connection) -> Result<Self> {
         Self::open_with(plan, connection, Features::ERROR_CODES).await
     }
 
-    pub async fn open_with(
+    pub(crate) async fn open_with(
         plan: &CachePlan,
         connection: &quinn::Connection,
         features: Features,
@@ -116,28 +108,32 @@ impl Session {
             plan: plan.clone(),
             next_request: 0,
         };
-        match session.ask(&auth_message(&plan.names, features)).await? {
+        match session
+            .ask(&auth_message(&plan.broker.names, features))
+            .await?
+        {
             Answer::AuthOk(_) | Answer::PlainOk(_) => Ok(session),
             other => bail!("the token was refused: {other:?}"),
         }
     }
 
-    pub async fn ask<M: Message>(&mut self, message: &M) -> Result<Answer> {
+    pub(crate) async fn ask<M: Message>(&mut self, message: &M) -> Result<Answer> {
         let frame = encode_message(message).context("a request cannot be encoded")?;
+        self.exchange(frame).await
+    }
+
+    pub(crate) async fn exchange(&mut self, frame: Bytes) -> Result<Answer> {
         self.send.write_chunk(frame).await?;
         tokio::time::timeout(PATIENCE, self.answer())
             .await
             .context("no answer in time")?
     }
 
-    pub async fn answer(&mut self) -> Result<Answer> {
+    pub(crate) async fn answer(&mut self) -> Result<Answer> {
         loop {
-            match self.reader.next() {
-                Some(ReadEvent::Frame(frame)) => match ToClient::decode(frame)? {
-                    ToClient::Answer(answer) => return Ok(answer),
-                    other => bail!("not an answer: {other:?}"),
-                },
-                Some(other) => bail!("not a frame: {other:?}"),
+            match next_frame(&mut self.reader)? {
+                Some(ToClient::Answer(answer)) => return Ok(answer),
+                Some(other) => bail!("not an answer: {other:?}"),
                 None => {}
             }
             let chunk = self.recv.read_chunk(1 << 20, true).await?;
@@ -158,41 +154,41 @@ impl Session {
         })
     }
 
-    pub async fn get(&mut self, key: u64) -> Result<Reply> {
+    pub(crate) async fn get(&mut self, key: u64) -> Result<Reply> {
         request!(self, CacheGet, self.name_of(key))
     }
 
     /// Gets a key's value. A refusal is an error.
-    pub async fn value_of(&mut self, key: &str) -> Result<Option<Bytes>> {
+    pub(crate) async fn value_of(&mut self, key: &str) -> Result<Option<Bytes>> {
         match request!(self, CacheGet, key.to_owned())? {
             Reply::Value(value) => Ok(value),
             Reply::Refused(why) => bail!("{key} cannot be read: {why}"),
-            Reply::Done | Reply::Sum(_) => bail!("the answer to something else"),
+            Reply::Done | Reply::Sum(_) => bail!("the answer does not match the request"),
         }
     }
 
-    pub async fn sum(&mut self, key: u64) -> Result<Reply> {
+    pub(crate) async fn sum(&mut self, key: u64) -> Result<Reply> {
         request!(self, CounterGet, self.name_of(key))
     }
 
-    pub async fn put(&mut self, key: u64, value: Bytes) -> Result<Reply> {
+    pub(crate) async fn put(&mut self, key: u64, value: Bytes) -> Result<Reply> {
         request!(self, CachePut, self.name_of(key), value: Blob(value), ttl_ms: None)
     }
 
-    pub async fn delete(&mut self, key: u64) -> Result<Reply> {
+    pub(crate) async fn delete(&mut self, key: u64) -> Result<Reply> {
         request!(self, CacheDelete, self.name_of(key))
     }
 
-    pub async fn add(&mut self, key: u64, delta: i64) -> Result<Reply> {
+    pub(crate) async fn add(&mut self, key: u64, delta: i64) -> Result<Reply> {
         request!(self, CounterAdd, self.name_of(key), delta: delta)
     }
 
     /// Watches a key; from then on the answers are its changes. One watch of a connection may start at a time.
-    pub async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
+    pub(crate) async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
         let request = CacheWatch {
-            tenant_id: self.plan.names.tenant.clone(),
-            namespace: self.plan.names.namespace.clone(),
-            cache: self.plan.names.stream.clone(),
+            tenant_id: self.plan.broker.names.tenant.clone(),
+            namespace: self.plan.broker.names.namespace.clone(),
+            cache: self.plan.broker.names.stream.clone(),
             key: Some(self.name_of(key)),
             prefix: None,
             shard: None,

@@ -6,15 +6,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure, Context, Result};
+use anyhow::{bail, Context, Result};
 use felix_uring::wire::client::Answer;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::args::CacheArgs;
 use super::session::{connect, CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION};
-use super::{resident_bytes, start};
-use crate::cpu::{process_cpu_seconds_of, CpuPlan};
+use super::start;
+use crate::cpu::{cpu_seconds, resident_bytes, CpuPlan};
 use crate::meter::{Latency, LatencySummary};
 use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{describe_host, micros, Host};
@@ -38,7 +38,7 @@ pub(super) struct WatchersReport {
     host: Host,
 }
 
-/// Put n is of key n modulo `keys`, and its value begins with n.
+/// When each put is due. Put number n writes key n modulo `keys`, and its value begins with n.
 #[derive(Clone, Copy)]
 struct Schedule {
     begins: Instant,
@@ -92,7 +92,6 @@ pub(super) fn run(
     let mut cluster = start(args, plan, dir)?;
     let owner = cluster.nodes().len() - 1;
     let (at, pid) = (CachePlan::of(&cluster, owner)?, cluster.node(owner).pid());
-    let cpu_s = || pid.and_then(process_cpu_seconds_of).unwrap_or(0.0);
     let report = block_on_cpu(plan.client, async || {
         let (mut connection, mut watching) = (connect(&at).await?, Vec::new());
         let (writing, bytes_before) = (connect(&at).await?, resident_bytes(pid));
@@ -123,13 +122,14 @@ pub(super) fn run(
             tasks.spawn(schedule.write(session, writer, args.value_bytes as usize));
         }
         tokio::time::sleep_until(schedule.begins.into()).await;
-        let cpu_before_s = cpu_s();
+        let cpu_before_s = cpu_seconds(pid);
         let all = tokio::time::timeout(args.duration + PATIENCE, tasks.join_all());
         let (mut delay, all) = (
             Latency::new(),
             all.await.context("not every change was seen")?,
         );
-        let owner_cpus = (cpu_s() - cpu_before_s) / schedule.begins.elapsed().as_secs_f64();
+        let owner_cpus =
+            (cpu_seconds(pid) - cpu_before_s) / schedule.begins.elapsed().as_secs_f64();
         for delays in all {
             delays?
                 .iter()
@@ -147,14 +147,12 @@ pub(super) fn run(
             host: describe_host(dir, plan),
         })
     })?;
-    for exit in cluster.stop()? {
-        ensure!(exit.is_clean(), "a broker did not stop in order: {exit}");
-    }
+    crate::forward::stop_cleanly(&mut cluster)?;
     Ok(report)
 }
 
 impl WatchersReport {
-    pub fn render(&self) -> String {
+    pub(super) fn render(&self) -> String {
         format!(
             "{} watchers of {} keys, {} puts a second: {} changes delivered, none missing\n\
              delay  p50 {}  p99 {}\n\

@@ -16,7 +16,7 @@ pub(super) struct Cores {
 }
 
 impl Cores {
-    pub fn new(count: usize) -> Arc<Self> {
+    pub(super) fn new(count: usize) -> Arc<Self> {
         Arc::new(Self {
             count: count as u32,
             connected: AtomicU32::new(0),
@@ -25,7 +25,7 @@ impl Cores {
     }
 
     /// The last core to connect sets the start, late enough for the others to see it in time.
-    pub fn on_connected(&self, now: Instant) {
+    pub(super) fn on_connected(&self, now: Instant) {
         if self.connected.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
             self.start.get_or_init(|| now + 2 * TICK);
         }

@@ -1,4 +1,4 @@
-//! Publishes written straight into a stream's buffer, behind a header that is encoded once a shard.
+//! Encodes publishes directly into a stream's buffer. The request header is encoded only once per shard.
 
 use std::collections::HashMap;
 
@@ -21,7 +21,7 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub fn new(spec: &LoadSpec) -> Result<Self, String> {
+    pub(super) fn new(spec: &LoadSpec) -> Result<Self, String> {
         let maker = RecordMaker::new(spec.run, spec.payload_bytes);
         let section = maker.section(0, 0, 0, spec.batch).freeze();
         let headers = (0..spec.shard_count as usize).map(|shard| {
@@ -40,7 +40,7 @@ impl Encoder {
         })
     }
 
-    pub fn on_acked(&mut self, writer: u32, sequence: u64, offset: Option<u64>) {
+    pub(super) fn on_acked(&mut self, writer: u32, sequence: u64, offset: Option<u64>) {
         if let (Protocol::PutsIf(_), Some(version)) = (&self.protocol, offset) {
             self.versions
                 .insert((writer, sequence % KEYS_OF_A_WRITER), version);
@@ -48,11 +48,11 @@ impl Encoder {
     }
 
     /// The buffer space that a request needs.
-    pub fn frame_bytes(&self, shard: u32) -> usize {
+    pub(super) fn frame_bytes(&self, shard: u32) -> usize {
         self.headers[shard as usize].len() + self.maker.section_bytes(self.batch)
     }
 
-    pub fn put(
+    pub(super) fn put(
         &self,
         out: &mut BytesMut,
         request: u64,

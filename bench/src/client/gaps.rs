@@ -13,21 +13,21 @@ impl Gaps {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn note(&self, shard: u32, now: Instant) {
+    pub(crate) fn note(&self, shard: u32, now: Instant) {
         let mut shards = self.lock();
         let (last, longest) = shards.entry(shard).or_insert((now, Duration::ZERO));
         (*last, *longest) = (now, (now - *last).max(*longest));
     }
 
     /// How many shards have made progress since `then`.
-    pub fn moved_since(&self, then: Instant) -> usize {
+    pub(crate) fn moved_since(&self, then: Instant) -> usize {
         self.lock()
             .values()
             .filter(|(last, _)| *last > then)
             .count()
     }
 
-    pub fn longest(&self) -> Duration {
+    pub(crate) fn longest(&self) -> Duration {
         self.lock()
             .values()
             .map(|(_, longest)| *longest)

@@ -15,25 +15,25 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use felix_uring::driver::quic::{
-    bind_udp, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, SharedKeys,
-    TransportSettings, UdpIo,
+    bind_udp, client_config, ConnId, EndpointId, Pump, TransportSettings, UdpIo,
 };
 use shard_executor::rt;
 
+use super::connection::{Conn, Op, Phase, Slot};
 use super::cores::Cores;
 use super::encode::Encoder;
-use super::lanes::{Conn, Op, Phase, Slot};
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
-use crate::cpu::thread_cpu_seconds;
+use crate::cpu::{on_executor, thread_cpu_seconds};
 use crate::meter::Meter;
-use crate::poll;
+use crate::relay::net;
 use crate::schedule::Schedule;
+use crate::sys;
 use crate::verify::Ledger;
 
 /// The interval at which timeouts and reconnects are checked.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Every connection has to be up within this time at the start.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a load on a core of its own and blocks until it is over.
 pub fn run_load(
@@ -52,7 +52,7 @@ pub(super) fn run_core(
 ) -> Result<LoadReport, LoadError> {
     on_core("load", spec.cpu, async move || {
         spec.share.apply().map_err(LoadError::setup)?;
-        poll::use_exact_timeouts();
+        sys::use_exact_timeouts();
         Load::new(spec, cores, progress)?.run(&stop)
     })
 }
@@ -63,11 +63,7 @@ pub(crate) fn on_core<T: Send + 'static>(
     cpu: Option<usize>,
     work: impl AsyncFnOnce() -> Result<T, LoadError> + Send + 'static,
 ) -> Result<T, LoadError> {
-    let mut core = rt::CoreSpec::new(0);
-    core.cpu = cpu;
-    core.name = name.into();
-    let handle = rt::spawn_core(core, || async { work().await }).map_err(LoadError::setup)?;
-    handle.join().map_err(LoadError::setup)?
+    on_executor(name, cpu, work).map_err(LoadError::setup)?
 }
 
 /// An operation that was refused and is tried again.
@@ -87,7 +83,7 @@ pub(super) struct Load {
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
     pub(super) encoder: Encoder,
-    /// Connection and lane of each buffer written in this turn.
+    /// The connection and stream index of each buffer written in this turn.
     pub(super) unflushed: Vec<(usize, usize)>,
     pub(super) cores: Arc<Cores>,
     sockets: Vec<libc::pollfd>,
@@ -199,7 +195,7 @@ impl Load {
     fn park(&mut self, until: Instant) {
         if !self.pump.has_work() {
             let until = self.pump.next_timeout().map_or(until, |at| at.min(until));
-            poll::wait(&mut self.sockets, until);
+            sys::wait(&mut self.sockets, until);
         }
     }
 
@@ -215,8 +211,8 @@ impl Load {
             return false;
         }
         let none_left = self.conns.iter().all(|c| c.outstanding() == 0);
-        let patience_ns = self.spec.request_timeout.as_nanos() as u64;
-        none_left || now_ns >= self.end_ns + patience_ns
+        let timeout_ns = self.spec.request_timeout.as_nanos() as u64;
+        none_left || now_ns >= self.end_ns + timeout_ns
     }
 
     fn wake_at(&self, tick: Instant) -> Instant {
@@ -258,7 +254,7 @@ impl Load {
                 self.is_connected = true;
                 self.cores.on_connected(now);
             }
-            Some(conn) if now > self.born + START_PATIENCE => {
+            Some(conn) if now > self.born + START_TIMEOUT => {
                 let reason = conn.last_end.clone();
                 return Err(LoadError::Unreachable {
                     addr: self.spec.targets[conn.target].addr,
@@ -324,10 +320,10 @@ impl Load {
     }
 
     fn leave(&mut self) {
-        let give_up = Instant::now() + Duration::from_secs(1);
+        let deadline = Instant::now() + Duration::from_secs(1);
         self.pump.close_all(0, b"done", Instant::now());
         self.pump.flush(Instant::now());
-        while !self.pump.is_quiet() && Instant::now() < give_up {
+        while !self.pump.is_quiet() && Instant::now() < deadline {
             self.park(Instant::now() + TICK);
             self.pump.poll_io(Instant::now());
             while self.pump.next_event().is_some() {}
@@ -365,8 +361,7 @@ pub fn load_pump(
 ) -> Result<(Pump, quinn_proto::ClientConfig, Vec<EndpointId>), LoadError> {
     let transport = transport_settings().build().map_err(LoadError::setup)?;
     let dial = client_config(Arc::clone(tls), transport).map_err(LoadError::setup)?;
-    let mut pump =
-        Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).map_err(LoadError::setup)?;
+    let mut pump = net::pump().map_err(LoadError::setup)?;
     let endpoints = is_v4
         .map(|is_v4| add_socket(&mut pump, is_v4).map(|(endpoint, _)| endpoint))
         .collect::<Result<_, _>>()?;
@@ -384,21 +379,12 @@ pub(crate) fn any_local(is_v4: bool) -> SocketAddr {
 fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<(EndpointId, libc::pollfd), LoadError> {
     let failed = |error| LoadError::Setup(format!("UDP socket: {error}"));
     let socket = bind_udp(any_local(is_v4)).map_err(failed)?;
-    let readable = poll::readable(&socket);
-    let io = UdpIo::new(socket).map_err(failed)?;
-    pump.add_endpoint(EndpointSpec {
-        role: 0,
-        io: Box::new(io),
-        server: None,
-        shared_port: false,
-        max_connections: 65_536,
-        max_handshakes: 1,
-    })
-    .map(|endpoint| (endpoint, readable))
-    .map_err(LoadError::setup)
+    let readable = sys::readable(&socket);
+    let endpoint = net::add_endpoint(pump, UdpIo::new(socket).map_err(failed)?, None);
+    Ok((endpoint.map_err(LoadError::setup)?, readable))
 }
 
 /// Waits for network input, or until `until`.
 pub async fn wait(pump: &mut Pump, alarm: &mut rt::Alarm, until: Instant) {
-    crate::relay::net::wait(pump, alarm, until, |_| Poll::Pending).await;
+    net::wait(pump, alarm, until, |_| Poll::Pending).await;
 }

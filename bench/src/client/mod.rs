@@ -1,9 +1,9 @@
 //! The load-generating client, and the reader that gets records back from a running cluster.
 
+mod connection;
 mod cores;
 mod encode;
 mod gaps;
-mod lanes;
 mod load;
 mod protocol;
 mod reader;
@@ -12,15 +12,21 @@ mod send;
 mod spec;
 mod trust;
 
+#[allow(deprecated)]
+pub use {
+    protocol::{Heard, Speaker},
+    reader::{ask_owners, ask_width},
+};
+
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
-pub(crate) use load::{any_local, on_core};
+pub(crate) use load::any_local;
 pub use load::{load_pump, run_load, transport_settings, wait};
+pub(crate) use protocol::next_frame;
 pub use protocol::{
-    auth_message, key_of_put, FelixNames, Heard, Protocol, Speaker, KEYS_OF_A_WRITER,
+    auth_message, key_of_put, FelixNames, Protocol, Response, ResponseDecoder, KEYS_OF_A_WRITER,
 };
-pub(crate) use reader::replay_shard;
-pub(crate) use reader::{ask_layout, follow_shard};
-pub use reader::{ask_owners, ask_width, read_shard, ReadPlan, StreamWidth};
+pub(crate) use reader::{fetch_layout, follow_shard, replay_shard};
+pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
 pub use trust::trust;

@@ -2,8 +2,10 @@
 //!
 //! Sans-IO. The load loop does not know which of the two it drives, so that both cost it the same.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use felix_uring::wire::client::messages::{Answer, Auth, CacheCondition, CachePut, CachePutIf};
+use bytes::{Buf, Bytes, BytesMut};
+use felix_uring::wire::client::messages::{
+    Answer, Auth, CacheCondition, CachePut, CachePutIf, StartAt, Subscribe,
+};
 use felix_uring::wire::client::{
     encode_message, AckGranularity, AckRequest, Blob, Features, Flags, FrameReader, Payloads,
     ProducerSequence, PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass,
@@ -41,9 +43,23 @@ pub struct FelixNames {
     pub token: String,
 }
 
+impl FelixNames {
+    pub(crate) fn subscribe(&self, shard: u32, start: StartAt) -> Subscribe {
+        Subscribe {
+            tenant_id: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            stream: self.stream.clone(),
+            subscription_id: None,
+            start: Some(start),
+            shard: Some(shard),
+            queue_capacity: None,
+        }
+    }
+}
+
 /// A decoded answer.
 #[derive(Debug)]
-pub enum Heard {
+pub enum Response {
     /// The stream may be used.
     Ready,
     /// A batch was acknowledged.
@@ -65,15 +81,15 @@ pub enum Heard {
 }
 
 /// The decoder of one stream's answers.
-pub enum Speaker {
-    /// To a broker.
+pub enum ResponseDecoder {
+    /// For a broker's answers.
     Felix {
         /// Splits the received bytes into frames.
         reader: FrameReader,
         /// Whether `auth` was answered.
         authenticated: bool,
     },
-    /// To the relay probe.
+    /// For the relay probe's answers.
     Relay {
         /// The bytes of an incomplete answer.
         partial: BytesMut,
@@ -82,7 +98,7 @@ pub enum Speaker {
 
 impl Protocol {
     /// Returns the decoder for a new stream, and the first message to send on it, if any.
-    pub fn open(&self) -> Result<(Speaker, Option<Bytes>), String> {
+    pub fn open(&self) -> Result<(ResponseDecoder, Option<Bytes>), String> {
         match self {
             Self::Felix(names)
             | Self::Puts(names)
@@ -90,14 +106,14 @@ impl Protocol {
             | Self::PutsIf(names) => {
                 let hello = encode_message(&auth_message(names, Features::ERROR_CODES))
                     .map_err(|error| error.to_string())?;
-                let speaker = Speaker::Felix {
+                let decoder = ResponseDecoder::Felix {
                     reader: FrameReader::new(ReadLimits::AUTHENTICATED),
                     authenticated: false,
                 };
-                Ok((speaker, Some(hello)))
+                Ok((decoder, Some(hello)))
             }
             Self::Relay => Ok((
-                Speaker::Relay {
+                ResponseDecoder::Relay {
                     partial: BytesMut::new(),
                 },
                 None,
@@ -148,12 +164,7 @@ impl Protocol {
                 let frame = encode_message(&put).map_err(|error| error.to_string())?;
                 Ok([frame, Bytes::new()])
             }
-            Self::Relay => {
-                let mut header = BytesMut::with_capacity(frames::HEADER_BYTES);
-                header.put_u32(section.len() as u32);
-                header.put_u64(request_id);
-                Ok([header.freeze(), section])
-            }
+            Self::Relay => Ok([frames::header(section.len(), request_id), section]),
         }
     }
 }
@@ -201,7 +212,7 @@ pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
     }
 }
 
-impl Speaker {
+impl ResponseDecoder {
     /// Buffers received bytes.
     pub fn push(&mut self, chunk: Bytes) {
         match self {
@@ -215,8 +226,14 @@ impl Speaker {
         matches!(self, Self::Relay { .. })
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "renamed to `decode_next`")]
+    pub fn hear(&mut self) -> Option<Response> {
+        self.decode_next()
+    }
+
     /// Decodes the next complete answer.
-    pub fn hear(&mut self) -> Option<Heard> {
+    pub fn decode_next(&mut self) -> Option<Response> {
         match self {
             Self::Relay { partial } => {
                 if partial.len() < ACK_BYTES {
@@ -224,7 +241,7 @@ impl Speaker {
                 }
                 let request_id = partial.get_u64();
                 let offset = Some(partial.get_u64());
-                Some(Heard::Accepted { request_id, offset })
+                Some(Response::Accepted { request_id, offset })
             }
             Self::Felix {
                 reader,
@@ -243,17 +260,17 @@ impl Speaker {
                         let request_id = ack.request_id;
                         return Some(match ack.outcome {
                             PublishOutcome::Accepted { offset } => {
-                                Heard::Accepted { request_id, offset }
+                                Response::Accepted { request_id, offset }
                             }
-                            PublishOutcome::Failed(refusal) => Heard::Refused {
+                            PublishOutcome::Failed(refusal) => Response::Refused {
                                 request_id,
                                 refusal: Box::new(refusal),
                             },
                         });
                     }
                     Ok(ToClient::Answer(answer)) => {
-                        if let Some(heard) = judge(answer, authenticated) {
-                            return Some(heard);
+                        if let Some(response) = classify(answer, authenticated) {
+                            return Some(response);
                         }
                     }
                     Ok(ToClient::Events(_)) => {
@@ -267,7 +284,7 @@ impl Speaker {
 }
 
 /// Idempotent publishes are answered in JSON, and a general parser would make the load the bottleneck.
-fn plain_publish_ok(body: &[u8]) -> Option<Heard> {
+fn plain_publish_ok(body: &[u8]) -> Option<Response> {
     fn number(text: &[u8]) -> Option<(u64, &[u8])> {
         let (digits, rest) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);
         let add = |sum: u64, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
@@ -276,32 +293,32 @@ fn plain_publish_ok(body: &[u8]) -> Option<Heard> {
     let (request_id, rest) = number(body.strip_prefix(br#"{"type":"publish_ok","request_id":"#)?)?;
     let (offset, rest) = number(rest.strip_prefix(br#","offset":"#)?)?;
     let offset = Some(offset);
-    (rest == b"}").then_some(Heard::Accepted { request_id, offset })
+    (rest == b"}").then_some(Response::Accepted { request_id, offset })
 }
 
-fn broken(why: impl ToString) -> Heard {
-    Heard::Broken(why.to_string())
+fn broken(why: impl ToString) -> Response {
+    Response::Broken(why.to_string())
 }
 
-fn judge(answer: Answer, authenticated: &mut bool) -> Option<Heard> {
+fn classify(answer: Answer, authenticated: &mut bool) -> Option<Response> {
     match answer {
         Answer::AuthOk(_) | Answer::PlainOk(_) if !*authenticated => {
             *authenticated = true;
-            Some(Heard::Ready)
+            Some(Response::Ready)
         }
-        Answer::PublishOk(ok) => Some(Heard::Accepted {
+        Answer::PublishOk(ok) => Some(Response::Accepted {
             request_id: ok.request_id,
             offset: ok.offset,
         }),
-        Answer::PublishErrorAnswer(error) => Some(Heard::Refused {
+        Answer::PublishErrorAnswer(error) => Some(Response::Refused {
             request_id: error.request_id,
             refusal: Box::new(error.refusal()),
         }),
-        Answer::CacheOk(ok) => Some(Heard::Accepted {
+        Answer::CacheOk(ok) => Some(Response::Accepted {
             request_id: ok.request_id,
             offset: None,
         }),
-        Answer::CacheConditionResult(it) if it.applied => Some(Heard::Accepted {
+        Answer::CacheConditionResult(it) if it.applied => Some(Response::Accepted {
             request_id: it.request_id,
             offset: it.version,
         }),
@@ -317,7 +334,7 @@ fn judge(answer: Answer, authenticated: &mut bool) -> Option<Heard> {
 
 /// What a refusal means for the records of its batch and for the operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub(super) enum Verdict {
     /// Nothing was written; worth another attempt.
     Retry {
         /// The least delay before the retry.
@@ -325,12 +342,12 @@ pub enum Verdict {
     },
     /// Nothing was written, and trying again is no use.
     Failed,
-    /// It may have been written.
+    /// The batch may have been written.
     Unknown,
 }
 
 /// Classifies a refusal. Without a retry class, the outcome is unknown.
-pub fn verdict(refusal: &Refusal) -> Verdict {
+pub(super) fn verdict(refusal: &Refusal) -> Verdict {
     let asked_ms = refusal.detail.as_ref().and_then(|d| d.retry_after_ms);
     match refusal.class() {
         Some(RetryClass::Retry) => Verdict::Retry {
@@ -344,9 +361,28 @@ pub fn verdict(refusal: &Refusal) -> Verdict {
     }
 }
 
+/// Decodes the next complete frame from a broker.
+pub(crate) fn next_frame(reader: &mut FrameReader) -> anyhow::Result<Option<ToClient>> {
+    match reader.next() {
+        None => Ok(None),
+        Some(ReadEvent::Frame(frame)) => Ok(Some(ToClient::decode(frame)?)),
+        Some(ReadEvent::Oversize(_)) => anyhow::bail!("an oversized frame"),
+        Some(ReadEvent::Fatal(reason)) => anyhow::bail!("{reason}"),
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `Response`")]
+pub type Heard = Response;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `ResponseDecoder`")]
+pub type Speaker = ResponseDecoder;
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::BufMut;
     use felix_uring::wire::client::{ErrorCode, PublishAck, Request, ToBroker};
 
     fn names() -> FelixNames {
@@ -400,8 +436,8 @@ mod tests {
 
     #[test]
     fn answers_are_decoded_however_they_are_split() {
-        let (mut speaker, hello) = Protocol::Felix(names()).open().unwrap();
-        assert!(hello.is_some() && !speaker.is_ready_at_once());
+        let (mut decoder, hello) = Protocol::Felix(names()).open().unwrap();
+        assert!(hello.is_some() && !decoder.is_ready_at_once());
         let mut bytes = encode_message(&felix_uring::wire::client::messages::AuthOk {
             server_flags: 0x127D,
             server_features: None,
@@ -414,27 +450,27 @@ mod tests {
         bytes.extend(PublishAck::accepted(3, Some(44)).encode().unwrap());
         let refusal = Refusal::new(ErrorCode::Overloaded, "busy");
         bytes.extend(PublishAck::failed(4, refusal).encode().unwrap());
-        let mut heard = Vec::new();
+        let mut response = Vec::new();
         for byte in bytes {
-            speaker.push(Bytes::copy_from_slice(&[byte]));
-            while let Some(h) = speaker.hear() {
-                heard.push(h);
+            decoder.push(Bytes::copy_from_slice(&[byte]));
+            while let Some(h) = decoder.decode_next() {
+                response.push(h);
             }
         }
-        assert!(matches!(heard[0], Heard::Ready));
+        assert!(matches!(response[0], Response::Ready));
         assert!(matches!(
-            heard[1],
-            Heard::Accepted {
+            response[1],
+            Response::Accepted {
                 request_id: 3,
                 offset: Some(44)
             }
         ));
-        let Heard::Refused {
+        let Response::Refused {
             request_id: 4,
             refusal,
-        } = &heard[2]
+        } = &response[2]
         else {
-            panic!("{heard:?}");
+            panic!("{response:?}");
         };
         assert_eq!(verdict(refusal), Verdict::Retry { after_ms: 50 });
     }
@@ -459,18 +495,18 @@ mod tests {
 
     #[test]
     fn relay_answers_are_two_numbers() {
-        let (mut speaker, hello) = Protocol::Relay.open().unwrap();
-        assert!(hello.is_none() && speaker.is_ready_at_once());
+        let (mut decoder, hello) = Protocol::Relay.open().unwrap();
+        assert!(hello.is_none() && decoder.is_ready_at_once());
         let mut bytes = BytesMut::new();
         bytes.put_u64(9);
         bytes.put_u64(1);
         let tail = bytes.split_off(5);
-        speaker.push(bytes.freeze());
-        assert!(speaker.hear().is_none());
-        speaker.push(tail.freeze());
+        decoder.push(bytes.freeze());
+        assert!(decoder.decode_next().is_none());
+        decoder.push(tail.freeze());
         assert!(matches!(
-            speaker.hear(),
-            Some(Heard::Accepted { request_id: 9, .. })
+            decoder.decode_next(),
+            Some(Response::Accepted { request_id: 9, .. })
         ));
     }
 }

@@ -8,20 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use felix_uring::wire::client::messages::{
-    Answer, OwnedKind, ShardOwners, StartAt, StreamShards, Subscribe, Topology,
+    Answer, Message, OwnedKind, ShardOwners, StartAt, StreamShards, Topology,
 };
-use felix_uring::wire::client::{
-    encode_message, Features, FrameReader, ReadEvent, ReadLimits, ToClient,
-};
+use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits, ToClient};
 use felix_uring::wire::routing::Routing;
 use shard_executor::rt;
 
 use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
-use super::protocol::{auth_message, FelixNames};
+use super::protocol::{auth_message, next_frame, FelixNames};
 use super::spec::{LoadError, Progress};
 use crate::cpu::CpuShare;
 use crate::remote::{resolve, Layout};
@@ -29,7 +26,7 @@ use crate::remote::{resolve, Layout};
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The shorter timeout of a subscriber that expects a steady flow of records.
-const FOLLOW_PATIENCE: Duration = Duration::from_millis(250);
+const FOLLOW_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most redirects that are followed.
 const MAX_REDIRECTS: usize = 4;
 
@@ -56,18 +53,18 @@ pub struct StreamWidth {
 }
 
 /// Asks a broker how many shards the stream has.
-pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
+pub fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
         let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
-        let question = encode_message(&StreamShards {
+        let request = StreamShards {
             tenant_id: names.tenant,
             namespace: names.namespace,
             stream: names.stream.clone(),
             request_id: 1,
-        });
-        match session.ask(question).await? {
+        };
+        match session.ask(request).await? {
             Answer::StreamShardsView(view) if view.shards > 0 => Ok(StreamWidth {
                 shards: view.shards,
                 routing: view.routing.map_or(Routing::Modulo, Routing::from),
@@ -82,29 +79,31 @@ pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
 }
 
 /// Asks a broker at which address each shard's owner takes clients.
-pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
-    Ok(ask_layout(plan, OwnedKind::Stream)?.owner_addrs().collect())
+pub fn fetch_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
+    Ok(fetch_layout(plan, OwnedKind::Stream)?
+        .owner_addrs()
+        .collect())
 }
 
 /// Asks a broker for all brokers, and for the owner of each shard.
-pub(crate) fn ask_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, LoadError> {
+pub(crate) fn fetch_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
         let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
-        let question = encode_message(&ShardOwners {
+        let request = ShardOwners {
             tenant_id: names.tenant,
             namespace: names.namespace,
             name: names.stream,
             kind,
             request_id: 1,
-        });
-        let owners = match session.ask(question).await? {
+        };
+        let owners = match session.ask(request).await? {
             Answer::ShardOwnersView(view) => view.owners,
             other => return Err(unexpected(&other)),
         };
         let mut brokers = std::collections::BTreeMap::new();
-        if let Answer::TopologyView(view) = session.ask(encode_message(&Topology {})).await? {
+        if let Answer::TopologyView(view) = session.ask(Topology {}).await? {
             brokers.extend(
                 view.brokers
                     .into_iter()
@@ -154,7 +153,7 @@ pub(crate) fn replay_shard(
     is_over: Arc<AtomicBool>,
 ) -> Result<u64, LoadError> {
     on_core("replay", None, async move || {
-        let unfair = |error| LoadError::Setup(format!("a reader cannot give way: {error}"));
+        let unfair = |error| LoadError::Setup(format!("cannot lower a reader's priority: {error}"));
         let mut bytes = 0;
         let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
         let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
@@ -181,8 +180,8 @@ pub(crate) fn follow_shard(
         let mut fault = None;
         while !run.is_ending() && fault.is_none() {
             let from = next;
-            let Ok((mut session, _)) = subscribe(&plan, shard, from, FOLLOW_PATIENCE).await else {
-                rt::sleep(FOLLOW_PATIENCE / 10).await;
+            let Ok((mut session, _)) = subscribe(&plan, shard, from, FOLLOW_TIMEOUT).await else {
+                rt::sleep(FOLLOW_TIMEOUT / 10).await;
                 continue;
             };
             let mut each = |offset, _: &[u8]| {
@@ -206,24 +205,16 @@ async fn subscribe(
     plan: &ReadPlan,
     shard: u32,
     from: u64,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(Session, u64), LoadError> {
     let mut addr = plan.addr;
     for _ in 0..MAX_REDIRECTS {
-        let mut session = Session::connect(plan, addr, patience).await?;
-        let question = encode_message(&Subscribe {
-            tenant_id: plan.names.tenant.clone(),
-            namespace: plan.names.namespace.clone(),
-            stream: plan.names.stream.clone(),
-            subscription_id: None,
-            start: Some(StartAt::Offset(from)),
-            shard: Some(shard),
-            queue_capacity: None,
-        });
-        match session.ask(question).await? {
+        let mut session = Session::connect(plan, addr, timeout).await?;
+        let request = plan.names.subscribe(shard, StartAt::Offset(from));
+        match session.ask(request).await? {
             Answer::Subscribed(answer) => {
                 let end = answer.live_offset.ok_or_else(|| {
-                    LoadError::Setup("the broker does not tell where the live end is".into())
+                    LoadError::Setup("the broker did not report the log end offset".into())
                 })?;
                 return Ok((session, end));
             }
@@ -268,15 +259,15 @@ struct Session {
     request: StreamId,
     answers: FrameReader,
     events: FrameReader,
-    last_heard: Instant,
-    patience: Duration,
+    last_input: Instant,
+    timeout: Duration,
 }
 
 impl Session {
     async fn connect(
         plan: &ReadPlan,
         addr: SocketAddr,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, LoadError> {
         let (mut pump, dial, endpoints) = load_pump(&plan.tls, [addr.is_ipv4()].into_iter())?;
         let now = Instant::now();
@@ -294,14 +285,13 @@ impl Session {
             request: StreamId::new(quinn_proto::Side::Client, quinn_proto::Dir::Bi, 0),
             answers: FrameReader::new(ReadLimits::AUTHENTICATED),
             events: FrameReader::new(ReadLimits::AUTHENTICATED),
-            last_heard: now,
-            patience,
+            last_input: now,
+            timeout,
         };
         while !session.turn().await? {}
         session.request = session.pump.open_bi(conn).map_err(LoadError::setup)?;
         let features = Features::ERROR_CODES | Features::REDIRECT;
-        let hello = encode_message(&auth_message(&plan.names, features));
-        match session.ask(hello).await? {
+        match session.ask(auth_message(&plan.names, features)).await? {
             Answer::AuthOk(_) | Answer::PlainOk(_) => Ok(session),
             other => Err(unexpected(&other)),
         }
@@ -318,7 +308,7 @@ impl Session {
             match event {
                 PumpEvent::Connected { .. } => is_up = true,
                 PumpEvent::Readable { conn, stream } => {
-                    self.last_heard = now;
+                    self.last_input = now;
                     let reader = match stream == self.request {
                         true => &mut self.answers,
                         false => &mut self.events,
@@ -337,7 +327,7 @@ impl Session {
             }
         }
         self.pump.flush(Instant::now());
-        if now > self.last_heard + self.patience {
+        if now > self.last_input + self.timeout {
             return Err(self.gone("no answer".into()));
         }
         rt::yield_if_needed().await;
@@ -351,24 +341,19 @@ impl Session {
         }
     }
 
-    async fn ask(
-        &mut self,
-        question: Result<Bytes, felix_uring::wire::client::EncodeError>,
-    ) -> Result<Answer, LoadError> {
-        let question = question.map_err(|e| LoadError::Setup(e.to_string()))?;
+    async fn ask(&mut self, request: impl Message) -> Result<Answer, LoadError> {
+        let request = encode_message(&request).map_err(LoadError::setup)?;
         self.pump
-            .send(self.conn, self.request, question)
+            .send(self.conn, self.request, request)
             .map_err(|e| self.gone(e.to_string()))?;
         self.pump.flush(Instant::now());
-        self.last_heard = Instant::now();
+        self.last_input = Instant::now();
         loop {
-            if let Some(frame) = next_frame(&mut self.answers)? {
-                match frame {
-                    ToClient::Answer(answer) => return Ok(answer),
-                    _ => return Err(LoadError::Setup("an unexpected binary answer".into())),
-                }
-            }
-            self.turn().await?;
+            match next_frame(&mut self.answers).map_err(LoadError::setup)? {
+                Some(ToClient::Answer(answer)) => return Ok(answer),
+                Some(_) => return Err(LoadError::setup("an unexpected binary answer")),
+                None => self.turn().await?,
+            };
         }
     }
 
@@ -381,7 +366,7 @@ impl Session {
         let mut next = from;
         let is_set = |it: &Arc<AtomicBool>| it.load(Ordering::Relaxed);
         while next < end && !self.is_cancelled.as_ref().is_some_and(is_set) {
-            while let Some(frame) = next_frame(&mut self.events)? {
+            while let Some(frame) = next_frame(&mut self.events).map_err(LoadError::setup)? {
                 match frame {
                     ToClient::Events(batch) => {
                         let base = batch.base_offset.unwrap_or(next);
@@ -394,11 +379,7 @@ impl Session {
                     }
                     ToClient::Answer(Answer::EventStreamHello(_)) => {}
                     ToClient::Answer(other) => return Err(unexpected(&other)),
-                    ToClient::Ack(_) => {
-                        return Err(LoadError::Setup(
-                            "an answer without a pending request".into(),
-                        ))
-                    }
+                    ToClient::Ack(_) => return Err(LoadError::setup("an ack without a publish")),
                 }
             }
             if next < end {
@@ -411,13 +392,14 @@ impl Session {
     }
 }
 
-fn next_frame(reader: &mut FrameReader) -> Result<Option<ToClient>, LoadError> {
-    match reader.next() {
-        None => Ok(None),
-        Some(ReadEvent::Frame(frame)) => ToClient::decode(frame)
-            .map(Some)
-            .map_err(|e| LoadError::Setup(format!("an answer cannot be read: {e}"))),
-        Some(ReadEvent::Oversize(_)) => Err(LoadError::Setup("an oversized frame".into())),
-        Some(ReadEvent::Fatal(reason)) => Err(LoadError::Setup(reason.to_string())),
-    }
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `fetch_width`")]
+pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
+    fetch_width(plan)
+}
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `fetch_owners`")]
+pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
+    fetch_owners(plan)
 }

@@ -5,9 +5,9 @@ use std::time::Instant;
 use felix_uring::driver::quic::{ConnId, PumpEvent, ReadEnd, StreamId};
 use felix_uring::wire::client::{ErrorCode, Refusal, WireCode};
 
-use super::lanes::{Lane, Pending, Phase, Slot};
+use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
-use super::protocol::{verdict, Heard, Verdict};
+use super::protocol::{verdict, Response, Verdict};
 use super::spec::LoadError;
 
 /// The most attempts of one operation.
@@ -25,7 +25,7 @@ impl Load {
                 ..
             } => self.on_ended(conn, &reason.to_string(), now),
             PumpEvent::StreamStopped { conn, code, .. } => {
-                self.break_off(
+                self.close(
                     conn,
                     &format!("the broker stopped a stream with code {code}"),
                     now,
@@ -40,31 +40,31 @@ impl Load {
         }
     }
 
-    pub(super) fn on_connected(&mut self, id: ConnId, now: Instant) {
+    fn on_connected(&mut self, id: ConnId, now: Instant) {
         let Some(&index) = self.by_id.get(&id) else {
             return;
         };
         for _ in 0..self.spec.streams {
             if let Err(why) = self.open_lane(index, id) {
-                return self.break_off(id, &why, now);
+                return self.close(id, &why, now);
             }
         }
         self.check_ready(index);
     }
 
-    pub(super) fn open_lane(&mut self, index: usize, id: ConnId) -> Result<(), String> {
+    fn open_lane(&mut self, index: usize, id: ConnId) -> Result<(), String> {
         let stream = self.pump.open_bi(id).map_err(|e| e.to_string())?;
-        let (speaker, hello) = self.spec.protocol.open()?;
+        let (decoder, hello) = self.spec.protocol.open()?;
         if let Some(hello) = hello {
             self.pump
                 .send(id, stream, hello)
                 .map_err(|e| e.to_string())?;
         }
         let conn = &mut self.conns[index];
-        conn.lanes.push(Lane {
+        conn.lanes.push(PublishStream {
             stream,
-            is_ready: speaker.is_ready_at_once(),
-            speaker,
+            is_ready: decoder.is_ready_at_once(),
+            decoder,
             writer: self.next_writer,
             next_request: 1,
             next_sequence: vec![0; self.spec.targets[conn.target].shards.len()],
@@ -77,60 +77,57 @@ impl Load {
         Ok(())
     }
 
-    pub(super) fn check_ready(&mut self, index: usize) {
+    fn check_ready(&mut self, index: usize) {
         let conn = &mut self.conns[index];
         let all = conn.lanes.len() == self.spec.streams && conn.lanes.iter().all(|l| l.is_ready);
         if conn.phase == Phase::Starting && all {
             conn.on_ready();
-            let slot = Slot {
-                conn: index,
-                life: conn.life,
-            };
+            let slot = conn.slot(index);
             self.free
                 .extend(std::iter::repeat_n(slot, self.spec.in_flight));
         }
     }
 
-    pub(super) fn on_readable(&mut self, id: ConnId, stream: StreamId, now: Instant) {
+    fn on_readable(&mut self, id: ConnId, stream: StreamId, now: Instant) {
         let Some(&index) = self.by_id.get(&id) else {
             return;
         };
         let Some(lane) = self.conns[index].lane_of(stream) else {
             return;
         };
-        let speaker = &mut self.conns[index].lanes[lane].speaker;
+        let decoder = &mut self.conns[index].lanes[lane].decoder;
         let end = self
             .pump
-            .read_each(id, stream, usize::MAX, |chunk| speaker.push(chunk));
-        while let Some(heard) = self.next_answer(index, lane) {
-            self.on_answer(index, lane, heard, now);
+            .read_each(id, stream, usize::MAX, |chunk| decoder.push(chunk));
+        while let Some(response) = self.next_answer(index, lane) {
+            self.on_answer(index, lane, response, now);
         }
         match end {
             ReadEnd::Blocked | ReadEnd::Limit => {}
             ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => {
-                self.break_off(id, "the broker ended a publish stream", now);
+                self.close(id, "the broker ended a publish stream", now);
             }
         }
     }
 
     /// The next answer on a stream, if the stream still exists: handling an answer can close the connection.
-    pub(super) fn next_answer(&mut self, index: usize, lane: usize) -> Option<Heard> {
-        self.conns[index].lanes.get_mut(lane)?.speaker.hear()
+    fn next_answer(&mut self, index: usize, lane: usize) -> Option<Response> {
+        self.conns[index].lanes.get_mut(lane)?.decoder.decode_next()
     }
 
-    pub(super) fn on_answer(&mut self, index: usize, lane: usize, heard: Heard, now: Instant) {
-        match heard {
-            Heard::Ready => {
+    fn on_answer(&mut self, index: usize, lane: usize, response: Response, now: Instant) {
+        match response {
+            Response::Ready => {
                 self.conns[index].lanes[lane].is_ready = true;
                 self.check_ready(index);
             }
-            Heard::Accepted { request_id, offset } => {
+            Response::Accepted { request_id, offset } => {
                 if let Some((writer, pending)) = self.take_pending(index, lane, request_id) {
                     self.on_acked(writer, &pending, offset, now);
                     self.free_slot(index);
                 }
             }
-            Heard::Refused {
+            Response::Refused {
                 request_id,
                 refusal,
             } => {
@@ -138,23 +135,18 @@ impl Load {
                     self.on_refused(index, writer, &pending, &refusal, now);
                 }
             }
-            Heard::Broken(why) => {
+            Response::Broken(why) => {
                 if self.started.is_none() {
                     self.fatal = Some(LoadError::Refused(why.clone()));
                 }
                 if let Some(id) = self.conns[index].id {
-                    self.break_off(id, &why, now);
+                    self.close(id, &why, now);
                 }
             }
         }
     }
 
-    pub(super) fn take_pending(
-        &mut self,
-        index: usize,
-        lane: usize,
-        request: u64,
-    ) -> Option<(u32, Pending)> {
+    fn take_pending(&mut self, index: usize, lane: usize, request: u64) -> Option<(u32, Pending)> {
         let lane = &mut self.conns[index].lanes[lane];
         let pending = lane.take(request);
         if pending.is_none() {
@@ -163,13 +155,7 @@ impl Load {
         Some((lane.writer, pending?))
     }
 
-    pub(super) fn on_acked(
-        &mut self,
-        writer: u32,
-        pending: &Pending,
-        offset: Option<u64>,
-        now: Instant,
-    ) {
+    fn on_acked(&mut self, writer: u32, pending: &Pending, offset: Option<u64>, now: Instant) {
         let records = u64::from(self.spec.batch);
         let now_ns = self.at_ns(now);
         self.encoder
@@ -185,7 +171,7 @@ impl Load {
         }
     }
 
-    pub(super) fn on_refused(
+    fn on_refused(
         &mut self,
         index: usize,
         writer: u32,
@@ -210,10 +196,7 @@ impl Load {
                 if op.attempts < MAX_ATTEMPTS && !self.schedule.is_over(now_ns) =>
             {
                 let at_ns = now_ns + after_ms.max(1) * 1_000_000;
-                let slot = Slot {
-                    conn: index,
-                    life: self.conns[index].life,
-                };
+                let slot = self.conns[index].slot(index);
                 let behind = self.retries.partition_point(|r| r.at_ns <= at_ns);
                 self.retries.insert(behind, Retry { at_ns, slot, op });
             }
@@ -227,17 +210,16 @@ impl Load {
         }
     }
 
-    pub(super) fn free_slot(&mut self, index: usize) {
-        let life = self.conns[index].life;
-        self.free.push_back(Slot { conn: index, life });
+    fn free_slot(&mut self, index: usize) {
+        self.free.push_back(self.conns[index].slot(index));
     }
 
-    pub(super) fn break_off(&mut self, id: ConnId, why: &str, now: Instant) {
+    fn close(&mut self, id: ConnId, why: &str, now: Instant) {
         self.pump.close(id, 0, b"", now);
         self.on_ended(id, why, now);
     }
 
-    pub(super) fn on_ended(&mut self, id: ConnId, why: &str, now: Instant) {
+    fn on_ended(&mut self, id: ConnId, why: &str, now: Instant) {
         let Some(index) = self.by_id.remove(&id) else {
             return;
         };
@@ -251,16 +233,13 @@ impl Load {
     }
 
     pub(super) fn time_out(&mut self, now_ns: u64) {
-        let patience_ns = self.spec.request_timeout.as_nanos() as u64;
+        let timeout_ns = self.spec.request_timeout.as_nanos() as u64;
         for index in 0..self.conns.len() {
             let conn = &mut self.conns[index];
-            let slot = Slot {
-                conn: index,
-                life: conn.life,
-            };
+            let slot = conn.slot(index);
             for lane in &mut conn.lanes {
                 while let Some(oldest) = lane.pending.front() {
-                    if oldest.sent_ns + patience_ns > now_ns {
+                    if oldest.sent_ns + timeout_ns > now_ns {
                         break;
                     }
                     lane.pending.pop_front();

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 
-use super::lanes::{Op, Pending, Phase, Slot};
+use super::connection::{Op, Pending, Phase, Slot};
 use super::load::{Load, Retry};
 use super::spec::LoadError;
 
@@ -51,12 +51,12 @@ impl Load {
         }
     }
 
-    pub(super) fn is_current(&self, slot: Slot) -> bool {
+    fn is_current(&self, slot: Slot) -> bool {
         let conn = &self.conns[slot.conn];
         conn.life == slot.life && conn.phase == Phase::Ready
     }
 
-    pub(super) fn next_free(&mut self) -> Option<Slot> {
+    fn next_free(&mut self) -> Option<Slot> {
         while let Some(slot) = self.free.pop_front() {
             if self.is_current(slot) {
                 return Some(slot);
@@ -65,7 +65,7 @@ impl Load {
         None
     }
 
-    pub(super) fn publish(&mut self, slot: Slot, op: Op, now_ns: u64) {
+    fn publish(&mut self, slot: Slot, op: Op, now_ns: u64) {
         let conn = &mut self.conns[slot.conn];
         let Some(id) = conn.id else { return };
         let lane_index = conn.next_lane % conn.lanes.len().max(1);

@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, ensure, Context, Result};
 use clap::{value_parser, Args};
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::Cluster;
 use serde::Serialize;
 
 use crate::cache::session::CachePlan;
-use crate::client::{ask_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
+use crate::client::{fetch_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{read_back, Destination, ForwardArgs, Verify};
 use crate::lose::{wait_until, PATIENCE};
@@ -162,16 +161,10 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
 }
 
 impl Run {
-    fn cluster(&mut self) -> Result<&mut Cluster> {
-        self.destination
-            .own
-            .as_mut()
-            .context("no cluster of our own")
-    }
-
     fn kill_once(&mut self) -> Result<Kill> {
-        let owners = ask_owners(&self.destination.read_plan())?;
+        let owners = fetch_owners(&self.destination.read_plan())?;
         let addrs: Vec<_> = self
+            .destination
             .cluster()?
             .nodes()
             .iter()
@@ -189,8 +182,9 @@ impl Run {
             .context("no broker")?;
         let led = led_by(victim);
         let survivor = (victim + 1) % addrs.len();
-        operations::move_to(self.cluster()?, victim)?;
-        let (pauses, entry) = (Pauses::new(), CachePlan::of(self.cluster()?, survivor)?);
+        operations::move_to(self.destination.cluster()?, victim)?;
+        let pauses = Pauses::new();
+        let entry = CachePlan::of(self.destination.cluster()?, survivor)?;
         // Watch the victim's last shard, which is the last to get a new leader.
         let watched = *led.last().context("no shard has a leader")?;
         let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
@@ -251,7 +245,12 @@ impl Run {
         self.ledger.absorb(load.ledger);
         Ok(Kill {
             all_open_s: kill?.as_secs_f64(),
-            node: self.cluster()?.node(victim).node_id().to_string(),
+            node: self
+                .destination
+                .cluster()?
+                .node(victim)
+                .node_id()
+                .to_string(),
             shards_led: led.len(),
             publisher_pause_s: acked.longest().as_secs_f64(),
             subscriber_pause_s: read.longest().as_secs_f64(),
@@ -266,7 +265,7 @@ impl Run {
         pauses: &Pauses,
         await_progress: impl Fn(Instant) -> Result<()>,
     ) -> Result<Duration> {
-        let cluster = self.cluster()?;
+        let cluster = self.destination.cluster()?;
         let await_operations = |since| {
             wait_until("progress", || Ok(pauses.waiting_since(since).is_none())).with_context(
                 || {

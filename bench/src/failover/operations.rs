@@ -4,28 +4,29 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{ensure, Context, Result};
-use bytes::Bytes;
+use anyhow::{Context, Result};
 use felix_uring::cluster::{Cluster, ShardedSpec, NAMESPACE, TENANT};
-use felix_uring::wire::client::messages::{
-    AckMode, Answer, CacheCondition, CacheGet, CachePut, CachePutIf, Commit, CounterAdd, GroupAck,
-    GroupPoll, PublishJsonBatch, StartAt, StateChange, StateGet, Subscribe,
-};
-use felix_uring::wire::client::{Blob, Features};
+use felix_uring::wire::client::messages::{Answer, CacheCondition};
+use felix_uring::wire::client::Features;
 use serde::Serialize;
+use serde_json::{json, Value};
 use tokio::time::{sleep, timeout};
 
 use crate::cache::session::{connect, CachePlan, Session};
 use crate::client::{Gaps, Progress};
+use crate::forward::manage;
 use crate::lose::PATIENCE;
+use crate::quic::tokio_side::block_on;
 use crate::remote::resolve;
+use crate::tenants::kinds::request;
 
 /// The name of both the stream and the cache.
 const NAME: &str = "operations";
+/// Every value and payload, in base64.
+const VALUE: &str = "dmFsdWU=";
 const PERIOD: Duration = Duration::from_millis(50);
 /// The timeout of a handshake or request, after which the client reconnects to the surviving broker.
 const TIMEOUT: Duration = Duration::from_millis(250);
@@ -57,7 +58,7 @@ impl Operation {
         Self::SubscribeLatest,
     ];
 
-    pub fn label(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::CachePut => "cache put",
             Self::CacheGet => "cache get",
@@ -93,29 +94,10 @@ pub(super) fn move_to(cluster: &Cluster, node: usize) -> Result<()> {
         if leader == to {
             continue;
         }
-        let run = |flags: &[&str]| {
-            let output = Command::new(std::env::current_exe()?)
-                .args([
-                    "broker-cluster",
-                    "move",
-                    &format!("{name}/0"),
-                    "--yes",
-                    "--wait",
-                ])
-                .args([
-                    "--catalog",
-                    &etcd.url(),
-                    &format!("--timeout={}s", PATIENCE.as_secs()),
-                ])
-                .args(flags)
-                .output()?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            ensure!(
-                output.status.success(),
-                "{name} did not move to {to}: {said}"
-            );
-            Ok(())
-        };
+        let shard = format!("{name}/0");
+        let timeout = format!("--timeout={}s", PATIENCE.as_secs());
+        let command = ["move", &shard, "--wait", &timeout];
+        let run = |flags: &[&str]| manage(cluster, &[&command, flags].concat());
         let mut replicas = state["replicas"].as_array().into_iter().flatten();
         if !replicas.any(|it| it.get("node").unwrap_or(it) == to) {
             run(&["--from", leader, "--to", to])?;
@@ -129,36 +111,33 @@ pub(super) fn move_to(cluster: &Cluster, node: usize) -> Result<()> {
 pub(super) struct Pauses(BTreeMap<Operation, Arc<Gaps>>);
 
 impl Pauses {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(Operation::ALL.map(|it| (it, Arc::default())).into())
     }
 
     /// An operation that has not succeeded since then.
-    pub fn waiting_since(&self, then: Instant) -> Option<Operation> {
+    pub(super) fn waiting_since(&self, then: Instant) -> Option<Operation> {
         let mut all = self.0.iter();
         all.find_map(|(operation, gaps)| (gaps.moved_since(then) == 0).then_some(*operation))
     }
 
-    pub fn longest_s(&self) -> BTreeMap<Operation, f64> {
+    pub(super) fn longest_s(&self) -> BTreeMap<Operation, f64> {
         let all = self.0.iter();
         all.map(|(operation, gaps)| (*operation, gaps.longest().as_secs_f64()))
             .collect()
     }
 
     /// Runs the clients until the run ends. The plan names a broker that survives.
-    pub fn measure(&self, plan: &CachePlan, run: &Progress) -> Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        runtime.block_on(async {
+    pub(super) fn measure(&self, plan: &CachePlan, run: &Progress) -> Result<()> {
+        block_on(async {
             for (operation, gaps) in &self.0 {
                 tokio::spawn(repeat(*operation, plan.clone(), Arc::clone(gaps)));
             }
             while !run.is_ending() {
                 sleep(PERIOD).await;
             }
-        });
-        Ok(())
+            Ok(())
+        })
     }
 }
 
@@ -189,8 +168,8 @@ async fn repeat(operation: Operation, entry: CachePlan, gaps: Arc<Gaps>) {
                 client.take_if(|_| operation == Operation::SubscribeLatest);
             }
             Some(Outcome::Again) => {}
-            Some(Outcome::Redirected(addr)) => (plan.addr, client) = (addr, None),
-            None => (plan.addr, client) = (entry.addr, None),
+            Some(Outcome::Redirected(addr)) => (plan.broker.addr, client) = (addr, None),
+            None => (plan.broker.addr, client) = (entry.broker.addr, None),
         }
         sleep(PERIOD).await;
     }
@@ -201,23 +180,6 @@ struct Client {
     session: Session,
     request_id: u64,
     condition: CacheCondition,
-}
-
-/// Sends a request to the stream or the cache, and waits a short time for the answer.
-macro_rules! request {
-    ($self:ident, $name:ident { $target:ident, $($fields:tt)* }) => {{
-        let request = $name {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            $target: NAME.into(),
-            $($fields)*
-        };
-        timeout(TIMEOUT, $self.session.ask(&request)).await??
-    }};
-}
-
-fn blob() -> Blob {
-    Blob(Bytes::from_static(b"value"))
 }
 
 impl Client {
@@ -232,86 +194,45 @@ impl Client {
         })
     }
 
-    fn next_id(&mut self) -> u64 {
+    /// Sends a request to the stream or the cache, and waits a short time for the answer.
+    async fn send(&mut self, kind: &str, mut fields: Value) -> Result<Answer> {
         self.request_id += 1;
-        self.request_id
+        fields["request_id"] = self.request_id.into();
+        timeout(TIMEOUT, self.session.exchange(request(kind, NAME, fields))).await?
     }
 
     async fn perform(&mut self, operation: Operation) -> Result<Outcome> {
-        let (request_id, key) = (self.next_id(), "key".to_owned());
-        let answer = match operation {
-            Operation::CachePut => request!(
-                self,
-                CachePut {
-                    cache,
-                    key,
-                    value: blob(),
-                    ttl_ms: None,
-                    request_id: Some(request_id)
-                }
+        let (kind, fields) = match operation {
+            Operation::CachePut => ("cache_put", json!({"key": "key", "value": VALUE})),
+            Operation::CacheGet => ("cache_get", json!({"key": "key"})),
+            Operation::CounterAdd => ("counter_add", json!({"key": "counter", "delta": 1})),
+            Operation::ConditionalPut => (
+                "cache_put_if",
+                json!({"key": "versioned", "value": VALUE, "condition": self.condition}),
             ),
-            Operation::CacheGet => request!(
-                self,
-                CacheGet {
-                    cache,
-                    key,
-                    request_id: Some(request_id)
-                }
+            Operation::Commit => {
+                let change = json!({"op": "put", "key": "key", "value": VALUE});
+                let fields = json!({"entity_key": VALUE, "event": VALUE, "changes": [change]});
+                ("commit", fields)
+            }
+            Operation::StateGet => ("state_get", json!({"entity_key": VALUE, "key": "key"})),
+            Operation::GroupPollAck => (
+                "group_poll",
+                json!({"shard": 0, "group": "group", "max_records": 1}),
             ),
-            Operation::CounterAdd => request!(
-                self,
-                CounterAdd {
-                    cache,
-                    key: "counter".into(),
-                    delta: 1,
-                    request_id
-                }
-            ),
-            Operation::ConditionalPut => request!(
-                self,
-                CachePutIf {
-                    cache,
-                    key: "versioned".into(),
-                    value: blob(),
-                    ttl_ms: None,
-                    condition: self.condition,
-                    request_id
-                }
-            ),
-            Operation::Commit => request!(
-                self,
-                Commit {
-                    stream,
-                    entity_key: blob(),
-                    event: blob(),
-                    changes: vec![StateChange::Put { key, value: blob() }],
-                    expected_offset: None,
-                    shard: None,
-                    request_id
-                }
-            ),
-            Operation::StateGet => request!(
-                self,
-                StateGet {
-                    stream,
-                    entity_key: blob(),
-                    key,
-                    shard: None,
-                    request_id
-                }
-            ),
-            Operation::GroupPollAck => self.consume(request_id).await?,
-            Operation::SubscribeLatest => request!(
-                self,
-                Subscribe {
-                    stream,
-                    subscription_id: None,
-                    start: Some(StartAt::Latest),
-                    shard: Some(0),
-                    queue_capacity: None
-                }
-            ),
+            Operation::SubscribeLatest => ("subscribe", json!({"shard": 0, "start": "latest"})),
         };
+        let mut answer = self.send(kind, fields).await?;
+        if let Answer::GroupRecords(polled) = &answer {
+            answer = if let Some(record) = polled.records.first() {
+                let ack = json!({"shard": 0, "group": "group", "offset": record.offset});
+                self.send("group_ack", ack).await?
+            } else {
+                // The group's client publishes its own records, so that it does not depend on the commits.
+                let batch = json!({"payloads": vec![VALUE; BACKLOG], "ack": "per_batch"});
+                self.send("publish_batch", batch).await?
+            };
+        }
         Ok(match answer {
             Answer::CacheOk(_)
             | Answer::PlainOk(_)
@@ -334,52 +255,6 @@ impl Client {
                 Outcome::Redirected(addr.context("the leader has no address")?)
             }
             _ => Outcome::Again,
-        })
-    }
-
-    /// Polls one record and acknowledges it. It publishes its own, so that it does not depend on the commits.
-    async fn consume(&mut self, request_id: u64) -> Result<Answer> {
-        let group = || "group".to_owned();
-        let polled = request!(
-            self,
-            GroupPoll {
-                stream,
-                shard: 0,
-                group: group(),
-                max_records: 1,
-                wait_ms: 0,
-                consumer: None,
-                reclaim: false,
-                visibility_ms: 0,
-                request_id
-            }
-        );
-        let Answer::GroupRecords(polled) = polled else {
-            return Ok(polled);
-        };
-        let request_id = self.next_id();
-        Ok(match polled.records.first() {
-            Some(record) => request!(
-                self,
-                GroupAck {
-                    stream,
-                    shard: 0,
-                    group: group(),
-                    offset: record.offset,
-                    request_id
-                }
-            ),
-            None => request!(
-                self,
-                PublishJsonBatch {
-                    stream,
-                    payloads: vec![blob(); BACKLOG],
-                    key: None,
-                    shard: None,
-                    ack: Some(AckMode::PerBatch),
-                    request_id: Some(request_id)
-                }
-            ),
         })
     }
 }

@@ -11,43 +11,24 @@ use crate::report::BrokerAccount;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A broker's counters at one moment.
+/// A broker's resource usage: since its start, or summed over the measured rounds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Snapshot {
-    /// CPU seconds since its start.
-    pub cpu_s: f64,
-    /// Largest resident size.
-    pub max_rss_bytes: u64,
-    /// Group commits.
-    pub fsyncs: u64,
-    /// Bytes written to the log.
-    pub appended_bytes: u64,
-    /// Records in all group commits.
-    pub group_records: u64,
+pub(super) struct Usage {
+    cpu_s: f64,
+    max_rss_bytes: u64,
+    fsyncs: u64,
+    appended_bytes: u64,
+    /// Records in all commit groups.
+    group_records: u64,
 }
 
-impl Snapshot {
-    /// Reads the counters from a broker's admin port.
-    pub fn take(addr: SocketAddr) -> Result<Self> {
-        let answer = admin::get(addr, "/status", TIMEOUT)?;
-        if answer.status != 200 {
-            bail!("{addr} answered /status with {}", answer.status);
-        }
-        let status: Value = serde_json::from_str(&answer.body).context("/status is not JSON")?;
-        Ok(Self::read(&status))
+/// Fetches `/status` from a broker's admin port.
+pub(crate) fn status(addr: SocketAddr) -> Result<Value> {
+    let answer = admin::get(addr, "/status", TIMEOUT)?;
+    if answer.status != 200 {
+        bail!("{addr} answered /status with {}", answer.status);
     }
-
-    fn read(status: &Value) -> Self {
-        let number = |object: &Value, key: &str| object[key].as_u64().unwrap_or(0);
-        let (process, storage) = (&status["process"], &status["storage"]);
-        Self {
-            cpu_s: process["cpu_s"].as_f64().unwrap_or(0.0),
-            max_rss_bytes: number(process, "max_rss_bytes"),
-            fsyncs: number(storage, "fsyncs"),
-            appended_bytes: number(storage, "appended_bytes"),
-            group_records: number(&status["metrics"], "storage_group_records_sum"),
-        }
-    }
+    serde_json::from_str(&answer.body).context("/status is not JSON")
 }
 
 /// The sum of a metric over a broker's cores. `name` is as `/metrics` prints it; labels given must all be there.
@@ -65,19 +46,26 @@ pub fn metric(text: &str, name: &str) -> f64 {
         .sum()
 }
 
-/// A broker's resource usage over all measured rounds.
-#[derive(Debug, Clone, Default)]
-pub struct Account {
-    cpu_s: f64,
-    max_rss_bytes: u64,
-    fsyncs: u64,
-    appended_bytes: u64,
-    group_records: u64,
-}
+impl Usage {
+    /// Reads the counters from a broker's admin port.
+    pub(super) fn take(addr: SocketAddr) -> Result<Self> {
+        Ok(Self::read(&status(addr)?))
+    }
 
-impl Account {
-    /// Adds one round.
-    pub fn add(&mut self, from: &Snapshot, to: &Snapshot) {
+    fn read(status: &Value) -> Self {
+        let number = |object: &Value, key: &str| object[key].as_u64().unwrap_or(0);
+        let (process, storage) = (&status["process"], &status["storage"]);
+        Self {
+            cpu_s: process["cpu_s"].as_f64().unwrap_or(0.0),
+            max_rss_bytes: number(process, "max_rss_bytes"),
+            fsyncs: number(storage, "fsyncs"),
+            appended_bytes: number(storage, "appended_bytes"),
+            group_records: number(&status["metrics"], "storage_group_records_sum"),
+        }
+    }
+
+    /// Adds the usage between two samples.
+    pub(super) fn add(&mut self, from: &Usage, to: &Usage) {
         self.cpu_s += (to.cpu_s - from.cpu_s).max(0.0);
         self.max_rss_bytes = self.max_rss_bytes.max(to.max_rss_bytes);
         self.fsyncs += to.fsyncs.saturating_sub(from.fsyncs);
@@ -86,19 +74,19 @@ impl Account {
     }
 
     /// Mean bytes per commit group; `None` without commits.
-    pub fn group_bytes(&self) -> Option<u64> {
+    pub(super) fn group_bytes(&self) -> Option<u64> {
         self.appended_bytes.checked_div(self.fsyncs)
     }
 
     /// The broker's entry in the report. `records` and `bytes` are the totals of the run.
-    pub fn report(&self, node_id: &str, role: &str, records: u64, bytes: u64) -> BrokerAccount {
-        let per = |amount: f64| {
-            if amount > 0.0 {
-                self.cpu_s / amount
-            } else {
-                0.0
-            }
-        };
+    pub(super) fn report(
+        &self,
+        node_id: &str,
+        role: &str,
+        records: u64,
+        bytes: u64,
+    ) -> BrokerAccount {
+        let ratio = |total: f64, count: f64| if count > 0.0 { total / count } else { 0.0 };
         BrokerAccount {
             node_id: node_id.to_string(),
             role: role.to_string(),
@@ -106,12 +94,9 @@ impl Account {
             max_rss_bytes: self.max_rss_bytes,
             fsyncs: self.fsyncs,
             appended_bytes: self.appended_bytes,
-            commit_group_records_mean: match self.fsyncs {
-                0 => 0.0,
-                commits => self.group_records as f64 / commits as f64,
-            },
-            cpu_s_per_million_records: per(records as f64 / 1e6),
-            cpu_s_per_gb: per(bytes as f64 / 1e9),
+            commit_group_records_mean: ratio(self.group_records as f64, self.fsyncs as f64),
+            cpu_s_per_million_records: ratio(self.cpu_s, records as f64 / 1e6),
+            cpu_s_per_gb: ratio(self.cpu_s, bytes as f64 / 1e9),
         }
     }
 }
@@ -137,13 +122,13 @@ mod tests {
     fn the_status_of_a_broker_is_read() {
         let state = SharedState::new(NodeInfo::default(), MetricsHub::with_cores(1));
         let core = state.metrics().core(0).unwrap();
-        let before = Snapshot::read(&state.status());
+        let before = Usage::read(&state.status());
         core.storage_commits.add(4);
         core.storage_appended_bytes.add(64 << 10);
         core.storage_group_records_sum.add(400);
-        let after = Snapshot::read(&state.status());
+        let after = Usage::read(&state.status());
         assert!(after.max_rss_bytes > 0 && after.cpu_s > 0.0);
-        let mut account = Account::default();
+        let mut account = Usage::default();
         account.add(&before, &after);
         account.add(&before, &after);
         let report = account.report("n1", "owner", 2_000_000, 1_000_000_000);

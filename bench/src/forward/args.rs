@@ -33,6 +33,15 @@ pub enum Ack {
     Quorum,
 }
 
+impl Ack {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Quorum => "quorum",
+        }
+    }
+}
+
 /// How the log is read back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Verify {

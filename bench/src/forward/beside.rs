@@ -19,7 +19,7 @@ use crate::client::{run_load, LoadReport, LoadSpec, Progress};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
 use crate::meter::{LatencySummary, Spread};
 use crate::place::random_u64;
-use crate::report::percentiles;
+use crate::report::{checked, percentiles};
 use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::parse_duration;
 use crate::verify::Ledger;
@@ -66,7 +66,6 @@ pub struct BesideArgs {
     pub serve: ServeArgs,
 }
 
-/// One round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BesideRound {
     /// Latency of small publishes without other load.
@@ -83,7 +82,6 @@ pub struct BesideRound {
     pub beside_stages: Stages,
 }
 
-/// The report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BesideReport {
     /// The name and version of the report's format.
@@ -98,16 +96,10 @@ pub struct BesideReport {
     pub clean: bool,
 }
 
-/// Runs the command.
 pub fn run_beside(args: &BesideArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
-    print(&report, out).map_err(CommandError::failed)?;
-    let saved = args.output.save(&report);
-    saved.map_err(failed)?;
-    Ok(match report.clean {
-        true => Exit::Done,
-        false => Exit::Damaged,
-    })
+    let text = render(&report);
+    args.output.finish(out, &text, &report, report.clean)
 }
 
 fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
@@ -209,57 +201,40 @@ impl Run<'_> {
             share: CpuShare::GivesWay,
             ..self.spec(destination, LARGE_SHARD)
         };
-        let (progress, stop) = (
-            Arc::new(Progress::default()),
-            Arc::new(AtomicBool::new(false)),
-        );
-        let load = {
-            let (progress, stop) = (progress.clone(), stop.clone());
-            std::thread::spawn(move || run_load(large, progress, stop))
-        };
-        while progress.records() == 0 && !load.is_finished() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        let small = self.small(destination);
-        if small.is_err() {
-            stop.store(true, Ordering::Relaxed);
-        }
-        let large = load
-            .join()
-            .map_err(|_| anyhow::anyhow!("the load generator panicked"))?;
-        Ok((small?, large?))
+        let (progress, stop) = (Arc::<Progress>::default(), Arc::<AtomicBool>::default());
+        std::thread::scope(|scope| {
+            let load = scope.spawn(|| run_load(large, progress.clone(), stop.clone()));
+            while progress.records() == 0 && !load.is_finished() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            let small = self.small(destination);
+            stop.store(small.is_err(), Ordering::Relaxed);
+            let large = load.join().ok().context("the load generator panicked")?;
+            Ok((small?, large?))
+        })
     }
 }
 
-fn told(stages: &Stages) -> String {
+fn medians(stages: &Stages) -> String {
     format!(
         "medians: client {:.0} us, ingress {:.0} us, link {:.0} us, owner {:.0} us",
         stages.client_us, stages.ingress_us, stages.link_us, stages.owner_us
     )
 }
 
-fn print(report: &BesideReport, out: &mut dyn Write) -> std::io::Result<()> {
+fn render(report: &BesideReport) -> String {
+    let mut text = String::new();
     for round in &report.rounds {
-        writeln!(out, "alone     {}", percentiles(&round.alone_us))?;
-        writeln!(out, "          {}", told(&round.alone_stages))?;
-        writeln!(
-            out,
-            "beside    {}   ({:.0} MB/s of large batches)",
-            percentiles(&round.beside_us),
-            round.large_mb_per_s
-        )?;
-        writeln!(out, "          {}", told(&round.beside_stages))?;
+        let [alone, beside] = [&round.alone_us, &round.beside_us].map(percentiles);
+        let large = round.large_mb_per_s;
+        text += &format!("alone     {alone}\n");
+        text += &format!("          {}\n", medians(&round.alone_stages));
+        text += &format!("beside    {beside}   ({large:.0} MB/s of large batches)\n");
+        text += &format!("          {}\n", medians(&round.beside_stages));
     }
-    writeln!(
-        out,
-        "p99       {:.2} ({:.2} to {:.2}) of that alone; {} records checked, {}",
-        report.p99_ratio.median,
-        report.p99_ratio.min,
-        report.p99_ratio.max,
-        report.checked,
-        match report.clean {
-            true => "all as acknowledged",
-            false => "NOT as acknowledged",
-        }
-    )
+    let (ratio, checked) = (
+        report.p99_ratio.text(2),
+        checked(report.checked, report.clean),
+    );
+    text + &format!("p99       {ratio} of that alone; {checked}\n")
 }

@@ -2,29 +2,30 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, Result};
+use anyhow::{ensure, Context, Result};
 use bytes::Bytes;
 use felix_uring::cluster::{
-    BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NodeExit, ShardedSpec, NAMESPACE, TENANT,
+    BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, ShardedSpec, NAMESPACE, TENANT,
 };
 use felix_uring::wire::client::messages::OwnedKind;
 use felix_uring::wire::routing::{shard_for_key, Routing};
 
-use super::args::{Ack, ForwardArgs};
+use super::args::ForwardArgs;
 use super::placement::Placement;
 use crate::client::{
-    ask_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
+    fetch_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
 };
 use crate::cpu::{CpuPlan, CpuShare};
-use crate::remote::Remote;
+use crate::remote::{direct_targets, Remote};
 use crate::schedule::Pace;
 
 /// The stream or cache of a cluster of our own.
 pub(crate) const OWN_STREAM: &str = "bench";
-/// Longer than any run.
+/// The token's lifetime, which must outlast any run.
 const TOKEN_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A cluster to publish to, with addresses and credentials.
@@ -91,17 +92,80 @@ fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
         .extend(settings.map(|(name, value)| (name.into(), value.into())));
 }
 
-/// The names and a token for a cluster of our own.
-pub(crate) fn own_names(cluster: &Cluster) -> Result<FelixNames> {
-    Ok(FelixNames {
-        tenant: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: OWN_STREAM.into(),
-        token: cluster.token(TOKEN_TTL)?,
-    })
+impl ReadPlan {
+    /// The address and credentials for one broker of a cluster that this tool started.
+    pub(crate) fn of(cluster: &Cluster, node: usize) -> Result<Self> {
+        Ok(Self {
+            addr: cluster.node(node).client_addr(),
+            tls: trust(cluster.ca())?,
+            server_name: "localhost".into(),
+            names: FelixNames {
+                tenant: TENANT.into(),
+                namespace: NAMESPACE.into(),
+                stream: OWN_STREAM.into(),
+                token: cluster.token(TOKEN_TTL)?,
+            },
+        })
+    }
+}
+
+/// Stops the brokers gracefully. The error names those that did not exit cleanly.
+pub(crate) fn stop_cleanly(cluster: &mut Cluster) -> Result<()> {
+    let unclean = cluster.stop()?.into_iter().filter(|exit| !exit.is_clean());
+    let unclean: Vec<String> = unclean.map(|exit| exit.to_string()).collect();
+    ensure!(
+        unclean.is_empty(),
+        "not every broker stopped cleanly: {}",
+        unclean.join("; ")
+    );
+    Ok(())
+}
+
+/// Runs `felix-uring cluster ARGS --yes` on the etcd of a cluster that this tool started.
+pub(crate) fn manage(cluster: &Cluster, args: &[&str]) -> Result<()> {
+    let url = cluster.etcd().context("no etcd")?.url();
+    let output = Command::new(std::env::current_exe()?)
+        .arg("broker-cluster")
+        .args(args)
+        .args(["--yes", "--catalog", &url])
+        .output()?;
+    let (line, stderr) = (args.join(" "), String::from_utf8_lossy(&output.stderr));
+    ensure!(output.status.success(), "`cluster {line}` failed: {stderr}");
+    Ok(())
 }
 
 impl Destination {
+    /// Publishes to all shards through the broker of `plan`.
+    fn through(plan: ReadPlan, shards: u32, routing: Routing) -> Self {
+        Self {
+            own: None,
+            tls: plan.tls,
+            server_name: plan.server_name,
+            names: plan.names,
+            targets: vec![Target {
+                addr: plan.addr,
+                shards: (0..shards).collect(),
+            }],
+            shards,
+            keys: keys_for(shards, routing),
+            owner_of: Vec::new(),
+            admins: Vec::new(),
+        }
+    }
+
+    /// Publishes to all shards through broker `node` of a cluster that this tool started.
+    pub(crate) fn of_own(cluster: Cluster, node: usize, shards: u32) -> Result<Self> {
+        let mut it = Self::through(ReadPlan::of(&cluster, node)?, shards, Routing::Modulo);
+        let admin = |node: &BrokerNode| (node.node_id().to_string(), node.admin_addr());
+        it.admins = cluster.nodes().iter().map(admin).collect();
+        it.own = Some(cluster);
+        Ok(it)
+    }
+
+    pub(crate) fn cluster(&mut self) -> Result<&mut Cluster> {
+        self.own.as_mut().context("no cluster of our own")
+    }
+
     /// Starts brokers: the shards live on all but the first, which forwards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
         let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
@@ -125,7 +189,7 @@ impl Destination {
         // A broker avoids the CPUs of all other entries, so an extra entry reserves CPUs.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
-            anyhow::ensure!(
+            ensure!(
                 program.is_file(),
                 "the broker program {}: no such file",
                 program.display()
@@ -142,10 +206,7 @@ impl Destination {
         spec.extra_args = args.serve.serve_flags.clone();
         let mut stream = ShardedSpec::new(OWN_STREAM, args.shards).led_by(&owners);
         stream.replicas = args.replicas;
-        stream.consistency = Some(match args.ack {
-            Ack::Leader => "leader".to_string(),
-            Ack::Quorum => "quorum".to_string(),
-        });
+        stream.consistency = Some(args.ack.name().into());
         spec.streams.insert(0, stream);
         let cluster = Cluster::start(&spec)?;
         if let Some(etcd) = cluster.etcd() {
@@ -154,31 +215,13 @@ impl Destination {
         let owner_of: Vec<usize> = (0..args.shards as usize)
             .map(|shard| owners[shard % owners.len()])
             .collect();
-        let targets = match args.direct {
-            false => vec![Target {
-                addr: cluster.node(0).client_addr(),
-                shards: (0..args.shards).collect(),
-            }],
-            true => direct_targets(&owners, &owner_of, |owner| {
-                cluster.node(owner).client_addr()
-            }),
-        };
-        let admins = cluster
-            .nodes()
-            .iter()
-            .map(|node| (node.node_id().to_string(), node.admin_addr()))
-            .collect();
-        Ok(Self {
-            tls: trust(cluster.ca())?,
-            server_name: "localhost".into(),
-            names: own_names(&cluster)?,
-            targets,
-            shards: args.shards,
-            keys: keys_for(args.shards, Routing::Modulo),
-            owner_of,
-            admins,
-            own: Some(cluster),
-        })
+        let direct = direct_targets(owner_of.iter().map(|it| cluster.node(*it).client_addr()));
+        let mut destination = Self::of_own(cluster, 0, args.shards)?;
+        destination.owner_of = owner_of;
+        if args.direct {
+            destination.targets = direct;
+        }
+        Ok(destination)
     }
 
     /// Asks a running cluster for the stream's shard count and, with `--direct`, its owners.
@@ -190,28 +233,16 @@ impl Destination {
     }
 
     pub(super) fn of_remote(remote: &Remote, direct: bool) -> Result<Self, LoadError> {
-        let width = ask_width(&remote.plan)?;
-        let ReadPlan {
-            tls,
-            server_name,
-            names,
-            ..
-        } = remote.plan.clone();
+        let width = fetch_width(&remote.plan)?;
         let admins = remote
             .admins
             .iter()
             .map(|(facts, addr)| (facts.node_id.clone(), *addr))
             .collect();
         Ok(Self {
-            own: None,
-            tls,
-            server_name,
-            names,
             targets: remote.targets(direct)?,
-            shards: width.shards,
-            keys: keys_for(width.shards, width.routing),
-            owner_of: Vec::new(),
             admins,
+            ..Self::through(remote.plan.clone(), width.shards, width.routing)
         })
     }
 
@@ -270,22 +301,7 @@ impl Destination {
 
     /// Stops the brokers gracefully. The error names those that did not exit cleanly.
     pub fn stop(&mut self) -> Result<()> {
-        let Some(own) = &mut self.own else {
-            return Ok(());
-        };
-        let exits = own.stop()?;
-        let unclean: Vec<String> = exits
-            .iter()
-            .filter(|exit| !exit.is_clean())
-            .map(NodeExit::to_string)
-            .collect();
-        match unclean.is_empty() {
-            true => Ok(()),
-            false => Err(anyhow!(
-                "not every broker stopped in order: {}",
-                unclean.join("; ")
-            )),
-        }
+        self.own.as_mut().map_or(Ok(()), stop_cleanly)
     }
 
     /// The data directory of the broker that owns a shard.
@@ -305,28 +321,6 @@ impl Destination {
             (false, false) => "idle",
         }
     }
-}
-
-fn direct_targets(
-    owners: &[usize],
-    owner_of: &[usize],
-    addr_of: impl Fn(usize) -> SocketAddr,
-) -> Vec<Target> {
-    let shards_of = |owner: usize| -> Vec<u32> {
-        (0..)
-            .zip(owner_of)
-            .filter(|(_, of)| **of == owner)
-            .map(|(shard, _)| shard)
-            .collect()
-    };
-    owners
-        .iter()
-        .map(|&owner| Target {
-            addr: addr_of(owner),
-            shards: shards_of(owner),
-        })
-        .filter(|target| !target.shards.is_empty())
-        .collect()
 }
 
 /// By shard, the first key that routes to it. A stream of one shard needs none.
@@ -385,13 +379,12 @@ mod tests {
 
     #[test]
     fn direct_targets_cover_every_shard_once() {
-        let owners = [1, 2, 3];
         let owner_of = [1, 2, 3, 1];
         let port = |owner: usize| SocketAddr::from(([127, 0, 0, 1], owner as u16));
-        let targets = direct_targets(&owners, &owner_of, port);
+        let targets = direct_targets(owner_of.map(port));
         assert_eq!(targets.len(), 3);
         assert_eq!(targets[0].shards, [0, 3]);
         assert_eq!(targets[2].addr.port(), 3);
-        assert_eq!(direct_targets(&owners, &[1], port).len(), 1);
+        assert_eq!(direct_targets([port(1)]).len(), 1);
     }
 }

@@ -1,6 +1,5 @@
 //! Runs one load, prints its progress, and calls back at the start and end of the measured time.
 
-use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,9 +49,14 @@ pub(super) fn drive_on(
         std::thread::Builder::new()
             .name("load-control".into())
             .spawn(move || run_load_on(&spec, &more_cpus, &progress, &stop))
-            .map_err(|error| LoadError::Setup(error.to_string()))?
+            .map_err(LoadError::setup)?
     };
-    let bar = Line::new(label, warmup + duration);
+    // The bar hides itself unless standard error is a terminal.
+    let style = ProgressStyle::with_template("{prefix:14} [{bar:30}] {msg}");
+    let bar = ProgressBar::new((warmup + duration).as_millis() as u64)
+        .with_style(style.map_err(LoadError::setup)?)
+        .with_prefix(label.to_string());
+    let (mut drawn_at, mut drawn_records) = (Instant::now(), 0);
     let mut edges = [(Edge::Start, warmup), (Edge::End, warmup + duration)]
         .into_iter()
         .peekable();
@@ -66,21 +70,24 @@ pub(super) fn drive_on(
         }));
         is_finished = load.is_finished();
         if let Some(started) = progress.started() {
-            let gone = started.elapsed();
-            while let Some((edge, _)) = edges.next_if(|(_, at)| *at <= gone) {
+            let elapsed = started.elapsed();
+            while let Some((edge, _)) = edges.next_if(|(_, at)| *at <= elapsed) {
                 failed = failed.or(at_edge(edge).err());
             }
         }
         if Instant::now() >= redraw_at {
             redraw_at = Instant::now() + REDRAW;
-            bar.draw(&progress);
+            let records = progress.records();
+            let rate = (records - drawn_records) as f64 / drawn_at.elapsed().as_secs_f64();
+            (drawn_at, drawn_records) = (Instant::now(), records);
+            draw(&bar, &progress, rate);
             failed = failed.or(watch().err());
         }
         if failed.is_some() {
             stop.store(true, Ordering::Relaxed);
         }
     }
-    bar.clear();
+    bar.finish_and_clear();
     let outcome = load
         .join()
         .unwrap_or_else(|_| Err(LoadError::Setup("the load generator panicked".into())));
@@ -90,51 +97,16 @@ pub(super) fn drive_on(
     }
 }
 
-/// The progress line, which is printed only to a terminal.
-struct Line {
-    bar: Option<ProgressBar>,
-    total: Duration,
-    last: std::cell::Cell<(Instant, u64)>,
-}
-
-impl Line {
-    fn new(label: &str, total: Duration) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::new(total.as_millis() as u64);
-            let style = ProgressStyle::with_template("{prefix:14} [{bar:30}] {msg}");
-            bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-            bar.set_prefix(label.to_string());
-            bar
-        });
-        Self {
-            bar,
-            total,
-            last: std::cell::Cell::new((Instant::now(), 0)),
-        }
+fn draw(bar: &ProgressBar, progress: &Progress, rate: f64) {
+    let elapsed = progress.started().map_or(Duration::ZERO, |s| s.elapsed());
+    bar.set_position(elapsed.as_millis() as u64);
+    let mut message = format!("{} records/s", count(rate));
+    if progress.unknown() + progress.failed() > 0 {
+        message += &format!(
+            ", {} batches unknown, {} failed",
+            progress.unknown(),
+            progress.failed()
+        );
     }
-
-    fn draw(&self, progress: &Progress) {
-        let Some(bar) = &self.bar else { return };
-        let (then, before) = self.last.get();
-        let records = progress.records();
-        let rate = (records - before) as f64 / then.elapsed().as_secs_f64().max(1e-3);
-        self.last.set((Instant::now(), records));
-        let gone = progress.started().map_or(Duration::ZERO, |s| s.elapsed());
-        bar.set_position(gone.min(self.total).as_millis() as u64);
-        let mut message = format!("{} records/s", count(rate));
-        if progress.unknown() + progress.failed() > 0 {
-            message += &format!(
-                ", {} batches unknown, {} failed",
-                progress.unknown(),
-                progress.failed()
-            );
-        }
-        bar.set_message(message);
-    }
-
-    fn clear(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
+    bar.set_message(message);
 }

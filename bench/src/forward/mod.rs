@@ -16,16 +16,17 @@ mod tail;
 mod turns;
 
 pub use accounts::metric;
+pub(crate) use accounts::status;
 pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
 pub use beside::{run_beside, BesideArgs, BesideReport};
 pub use cluster::{keys_for, spec_of_own, Destination};
-pub(crate) use cluster::{own_names, OWN_STREAM};
+pub(crate) use cluster::{manage, stop_cleanly, OWN_STREAM};
 pub use drive::{drive, Edge};
 pub use path::{one_outstanding, PathProbe, PathSample};
 pub(crate) use placement::{Launch, Placement};
 pub(crate) use readback::read_back;
 pub use readback::read_back_shard;
-pub use replicas::compare_copies;
+pub use replicas::compare_replicas;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -41,7 +42,7 @@ use crate::limits;
 use crate::place::WorkDir;
 use crate::remote::{connected, Remote};
 use crate::report::{
-    self, describe_host, BrokerFacts, CopyCounts, Described, RunReport, Workload, SCHEMA,
+    self, describe_host, BrokerFacts, Described, ReplicaCounts, RunReport, Workload, SCHEMA,
 };
 use crate::run_args::{failed, SEGMENT_BYTES};
 pub(crate) use replay::Replay;
@@ -62,17 +63,18 @@ const USUAL_GROUP_BYTES: u64 = 256 << 10;
 /// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
 
-/// Runs the command.
+#[deprecated(since = "0.2.0", note = "renamed to `compare_replicas`")]
+pub fn compare_copies(destination: &Destination) -> anyhow::Result<ReplicaCounts> {
+    compare_replicas(destination)
+}
+
+#[deprecated(since = "0.2.0", note = "use `cli::run`")]
 pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     run_launched(args, &Launch::default(), &[], out)
 }
 
 /// One verified run on a new cluster, for commands that make many runs.
-pub(crate) fn measure(args: &ForwardArgs, launch: &Launch) -> Result<RunReport, CommandError> {
-    measure_described(args, launch).map(|run| run.report)
-}
-
-fn measure_described(
+pub(crate) fn measure(
     args: &ForwardArgs,
     launch: &Launch,
 ) -> Result<Described<RunReport>, CommandError> {
@@ -125,7 +127,7 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
 
 /// A run fails if nothing was acknowledged, or if verification fails.
 fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
-    let is_equal = report.copies.as_ref().is_none_or(CopyCounts::is_equal);
+    let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
     if !report.verify.is_clean() || !is_equal {
         return Exit::Damaged;
     }
@@ -156,20 +158,19 @@ fn on_own_cluster(
     let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
     if args.replicas > 1 {
-        destination.wait_level(CATCH_UP_TIMEOUT).map_err(failed)?;
+        destination
+            .wait_caught_up(CATCH_UP_TIMEOUT)
+            .map_err(failed)?;
     }
-    let cluster = destination
-        .own
-        .as_ref()
-        .map_or(Ok(Vec::new()), BrokerFacts::of_all)
-        .map_err(failed)?;
+    let own = destination.cluster().map_err(failed)?;
+    let cluster = BrokerFacts::of_all(own).map_err(failed)?;
     let probed_rate = args.rate.filter(|_| !args.no_probe);
     let tail = probed_rate
-        .and(destination.own.as_ref())
-        .map(Tail::of_brokers);
-    let tail = tail.transpose().map_err(failed)?;
+        .map(|_| Tail::of_brokers(own))
+        .transpose()
+        .map_err(failed)?;
     let mode = args.verify_mode();
-    // Subscribers need running brokers; the files need stopped ones.
+    // Verifying by subscription needs running brokers; verifying their files needs stopped ones.
     if mode != Verify::Subscribe {
         destination.stop().map_err(failed)?;
     }
@@ -306,10 +307,7 @@ fn complete(args: &ForwardArgs, placed: &Placement, report: &mut RunReport, data
         durability: match args.durability {
             Durability::Fsync => "fsync".to_string(),
         },
-        ack: match args.ack {
-            Ack::Leader => "leader".to_string(),
-            Ack::Quorum => "quorum".to_string(),
-        },
+        ack: args.ack.name().into(),
         duration_s: args.duration.as_secs_f64(),
         warmup_s: args.warmup.as_secs_f64(),
         rounds: u64::from(args.rounds),

@@ -39,7 +39,7 @@ pub(crate) struct Placement {
 
 impl Placement {
     /// The load takes free CPUs, then those of a broker that neither owns nor forwards, then the owners'.
-    pub fn new(args: &ForwardArgs, launch: &Launch, cpus: &[usize]) -> Self {
+    pub(crate) fn new(args: &ForwardArgs, launch: &Launch, cpus: &[usize]) -> Self {
         let cpus = if cpus.is_empty() { &[0] } else { cpus };
         let mut plan = plan_cpus(
             cpus,
@@ -85,7 +85,7 @@ impl Placement {
     }
 
     /// The CPU plan, reordered so that its first broker is one that the load connects to. Probes of that hop use it.
-    pub fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
+    pub(crate) fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
         let mut plan = self.plan.clone();
         if args.direct && plan.brokers.len() > 1 {
             plan.brokers.remove(0);

@@ -20,17 +20,25 @@ const SUBSCRIBERS: usize = 16;
 
 /// Reads every shard back and checks it. The brokers must be stopped for [`Verify::Log`] and running for
 /// [`Verify::Subscribe`].
-pub fn read_back(destination: &Destination, ledger: Ledger, mode: Verify) -> Result<VerifyCounts> {
+pub(crate) fn read_back(
+    destination: &Destination,
+    ledger: Ledger,
+    mode: Verify,
+) -> Result<VerifyCounts> {
     match mode {
         Verify::None => Ok(VerifyCounts::default()),
-        Verify::Log => from_files(destination, &ledger),
+        Verify::Log => from_files(destination, &ledger, 0..destination.shards),
         Verify::Subscribe => by_subscribing(destination, ledger),
     }
 }
 
-fn from_files(destination: &Destination, ledger: &Ledger) -> Result<VerifyCounts> {
+fn from_files(
+    destination: &Destination,
+    ledger: &Ledger,
+    shards: impl IntoIterator<Item = u32>,
+) -> Result<VerifyCounts> {
     let mut by_dir: BTreeMap<PathBuf, Vec<u32>> = BTreeMap::new();
-    for shard in 0..destination.shards {
+    for shard in shards {
         let dir = destination
             .data_dir_of(shard)
             .context("the files of this cluster are not ours to read")?;
@@ -52,11 +60,7 @@ pub fn read_back_shard(
     ledger: &Ledger,
     shard: u32,
 ) -> Result<VerifyCounts> {
-    let dir = destination
-        .data_dir_of(shard)
-        .context("the files of this cluster are not ours to read")?;
-    let mut reader = open_reader(&dir)?;
-    check_log(&mut reader, destination, ledger, shard)
+    from_files(destination, ledger, [shard])
 }
 
 fn check_log(
@@ -94,10 +98,8 @@ fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCou
     let is_shared = destination.own.is_none();
     let read = |(shard, from): (u32, u64)| {
         let check = ShardCheck::new(Arc::clone(&ledger), shard, is_shared);
-        read_shard(&plan, shard, from, check, |check, offset, payload| {
-            check.on_record(offset, payload);
-        })
-        .with_context(|| format!("shard {shard} cannot be read back"))
+        read_shard(&plan, shard, from, check, ShardCheck::on_record)
+            .with_context(|| format!("shard {shard} cannot be read back"))
     };
     // Where nothing was acknowledged, there is nothing that must be found.
     let shards = (0..).zip(ledger.shards());

@@ -34,14 +34,8 @@ impl Replay {
 
 impl std::fmt::Display for Replay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Spread {
-            median, min, max, ..
-        } = self.publish_ratio;
-        let rate = self.replay_mb_per_s.median;
-        write!(
-            f,
-            "{rate:.1} MB/s; publishers keep {median:.2} ({min:.2} to {max:.2}) of their rate"
-        )
+        let (rate, ratio) = (self.replay_mb_per_s.median, self.publish_ratio.text(2));
+        write!(f, "{rate:.1} MB/s; publishers keep {ratio} of their rate")
     }
 }
 

@@ -8,42 +8,44 @@ use storage_uring::offline::Reader;
 
 use super::cluster::Destination;
 use super::readback::{log_name, open_reader, READ_BYTES};
-use crate::report::CopyCounts;
+use crate::report::ReplicaCounts;
 
+const STABLE: Duration = Duration::from_millis(2500);
 const POLL: Duration = Duration::from_millis(50);
 
 impl Destination {
+    #[deprecated(since = "0.2.0", note = "renamed to `wait_caught_up`")]
+    pub fn wait_level(&self, timeout: Duration) -> Result<()> {
+        self.wait_caught_up(timeout)
+    }
+
     /// Waits until every leader reports no replication lag. The gauge can be a second old, so it must stay zero for
     /// longer than that.
-    pub fn wait_level(&self, patience: Duration) -> Result<()> {
+    pub fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
         let Some(own) = &self.own else {
             return Ok(());
         };
-        let give_up = Instant::now() + patience;
-        let mut level_since: Option<Instant> = None;
+        let deadline = Instant::now() + timeout;
+        let mut caught_up_at = None;
         loop {
-            let mut behind = Vec::new();
+            let mut lagging = Vec::new();
             for node in own.nodes() {
                 let status = node.status()?;
                 let cores = status["cores"].as_array().cloned().unwrap_or_default();
                 for core in cores {
                     let replication = &core["replication"];
                     if replication["lag_records"] != 0 || replication["waiting_writes"] != 0 {
-                        behind.push(format!("{}: {replication}", node.node_id()));
+                        lagging.push(format!("{}: {replication}", node.node_id()));
                     }
                 }
             }
-            match behind.is_empty() {
-                false => level_since = None,
-                true => {
-                    let since = *level_since.get_or_insert_with(Instant::now);
-                    if since.elapsed() > Duration::from_millis(2500) {
-                        return Ok(());
-                    }
-                }
+            if !lagging.is_empty() {
+                caught_up_at = None;
+            } else if caught_up_at.get_or_insert_with(Instant::now).elapsed() > STABLE {
+                return Ok(());
             }
-            if Instant::now() > give_up {
-                bail!("the followers have not caught up: {}", behind.join("; "));
+            if Instant::now() > deadline {
+                bail!("the followers have not caught up: {}", lagging.join("; "));
             }
             std::thread::sleep(POLL);
         }
@@ -51,13 +53,13 @@ impl Destination {
 }
 
 /// Compares every replica of every shard with its leader's log. The brokers must be stopped.
-pub fn compare_copies(destination: &Destination) -> Result<CopyCounts> {
+pub fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
     compare(destination, false)
 }
 
-/// With retention each broker trims at moments of its own, so only what both still hold is compared.
-pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<CopyCounts> {
-    let mut counts = CopyCounts::default();
+/// With retention, brokers trim at different times, so only the records that both replicas still hold are compared.
+pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<ReplicaCounts> {
+    let mut counts = ReplicaCounts::default();
     let Some(own) = &destination.own else {
         return Ok(counts);
     };
@@ -73,12 +75,7 @@ pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<
             if readers[follower].1.log(&name).is_none() {
                 continue;
             }
-            let (low, high) = readers.split_at_mut(leader.max(follower));
-            let (low, high) = (&mut low[leader.min(follower)], &mut high[0]);
-            let (first, second) = match leader < follower {
-                true => (low, high),
-                false => (high, low),
-            };
+            let [first, second] = readers.get_disjoint_mut([leader, follower])?;
             counts.copies += 1;
             let (ours, theirs) = (&mut first.1, &mut second.1);
             if let Some(finding) = difference(ours, theirs, &name, has_retention, &mut counts)? {
@@ -99,7 +96,7 @@ fn difference(
     follower: &mut Reader,
     name: &LogName,
     has_retention: bool,
-    counts: &mut CopyCounts,
+    counts: &mut ReplicaCounts,
 ) -> Result<Option<String>> {
     let (Some(ours), Some(theirs)) = (leader.log(name), follower.log(name)) else {
         return Ok(Some("the leader has no log".to_string()));

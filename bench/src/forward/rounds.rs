@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use super::accounts::{Account, Snapshot};
+use super::accounts::Usage;
 use super::args::{Ack, ForwardArgs};
 use super::cluster::Destination;
 use super::drive::{drive_on, Edge};
@@ -11,8 +11,7 @@ use super::path::{one_outstanding, PathProbe, PathSample};
 use super::placement::Placement;
 use super::replay::{self, Replay};
 use crate::client::{trust, LoadError, LoadReport, LoadSpec, Protocol, Tally, Target};
-use crate::cpu::CpuShare;
-use crate::meter::{Latency, SeriesPoint, Spread};
+use crate::meter::{Latency, Spread};
 use crate::place::{random_u64, WorkDir};
 use crate::relay::{RelayPair, RelayPlan};
 use crate::report::{Limits, Round, RunReport, RunResult};
@@ -31,7 +30,7 @@ struct RelayRound {
 }
 
 /// All rounds of one run.
-pub struct Rounds<'a> {
+pub(super) struct Rounds<'a> {
     args: &'a ForwardArgs,
     placed: &'a Placement,
     work_dir: Option<&'a WorkDir>,
@@ -42,13 +41,13 @@ pub struct Rounds<'a> {
     relay_rounds: Vec<RelayRound>,
     broker_rounds: Vec<LoadReport>,
     replayed_mb_per_s: Vec<f64>,
-    accounts: Vec<Account>,
+    accounts: Vec<Usage>,
     next_writer: u32,
 }
 
 impl<'a> Rounds<'a> {
     /// Prepares a run. Given a directory, it starts the relay probe there, unless probes are turned off.
-    pub fn new(
+    pub(super) fn new(
         args: &'a ForwardArgs,
         placed: &'a Placement,
         work_dir: Option<&'a WorkDir>,
@@ -100,9 +99,9 @@ impl<'a> Rounds<'a> {
     }
 
     /// Runs all rounds.
-    pub fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
-        self.accounts = vec![Account::default(); destination.admins.len()];
-        self.relay_round()?;
+    pub(super) fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
+        self.accounts = vec![Usage::default(); destination.admins.len()];
+        self.relay_round(destination)?;
         for round in 0..self.args.rounds {
             if self.placed.replays && round % 2 == 1 {
                 let (plan, shards) = (destination.read_plan(), destination.shards);
@@ -111,8 +110,10 @@ impl<'a> Rounds<'a> {
             } else {
                 self.broker_round(destination)?;
             }
-            self.path_round()?;
-            self.relay_round()?;
+            if let Some(path) = &self.path {
+                self.path_samples.push(path.sample().map_err(setup)?);
+            }
+            self.relay_round(destination)?;
         }
         // Stop the probes' processes, so that they do not disturb later measurements.
         self.relay = None;
@@ -120,21 +121,14 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    fn spec(&self, protocol: Protocol, tls: std::sync::Arc<rustls::ClientConfig>) -> LoadSpec {
+    fn spec(&self, destination: &Destination) -> LoadSpec {
         let args = self.args;
         LoadSpec {
-            run: self.run,
-            protocol,
-            targets: Vec::new(),
-            server_name: "localhost".into(),
-            tls,
             connections: usize::from(args.connections),
             streams: usize::from(args.streams),
             in_flight: args.in_flight as usize,
             batch: args.batch,
             payload_bytes: args.payload_bytes as usize,
-            shard_count: 1,
-            keys: vec![None],
             pace: match args.rate {
                 None => Pace::Closed,
                 Some(rate) => Pace::Open {
@@ -148,29 +142,29 @@ impl<'a> Rounds<'a> {
                 true => 1,
                 false => SOCKETS,
             },
-            cpu: Some(self.placed.plan.client),
-            share: CpuShare::Usual,
-            first_writer: 0,
+            ..destination.load_spec(self.run, &self.placed.plan)
         }
     }
 
-    fn relay_round(&mut self) -> Result<(), LoadError> {
-        let setup = |error: anyhow::Error| LoadError::Setup(format!("{error:#}"));
-        let Some(relay) = &self.relay else {
+    fn relay_round(&mut self, destination: &Destination) -> Result<(), LoadError> {
+        let spec = self.spec(destination);
+        let Some(relay) = &mut self.relay else {
             return Ok(());
         };
-        let mut spec = self.spec(Protocol::Relay, trust(&relay.ca()).map_err(setup)?);
-        // The probe measures the host's maximum, even if the brokers are loaded at a fixed rate.
-        spec.pace = Pace::Closed;
-        spec.targets = vec![Target {
-            addr: relay.addr(),
-            shards: vec![0],
-        }];
+        let spec = LoadSpec {
+            protocol: Protocol::Relay,
+            tls: trust(&relay.ca()).map_err(setup)?,
+            targets: vec![Target {
+                addr: relay.addr(),
+                shards: vec![0],
+            }],
+            shard_count: 1,
+            // The probe measures the host's maximum, even if the brokers are loaded at a fixed rate.
+            pace: Pace::Closed,
+            ..spec
+        };
         let mut cpu = [[0.0; 2]; 2];
-        let Some(pair) = &mut self.relay else {
-            return Ok(());
-        };
-        let pair = std::cell::RefCell::new(pair);
+        let pair = std::cell::RefCell::new(relay);
         let load = drive_on(
             "relay probe",
             spec,
@@ -194,37 +188,21 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    fn path_round(&mut self) -> Result<(), LoadError> {
-        if let Some(path) = &self.path {
-            let sample = path.sample();
-            let sample = sample.map_err(|error| LoadError::Setup(format!("{error:#}")))?;
-            self.path_samples.push(sample);
-        }
-        Ok(())
-    }
-
     fn broker_round(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
-        let protocol = match self.args.idempotent {
-            true => Protocol::Idempotent(destination.names.clone()),
-            false => Protocol::Felix(destination.names.clone()),
-        };
-        let mut spec = self.spec(protocol, destination.tls.clone());
-        spec.targets = destination.targets.clone();
-        spec.server_name = destination.server_name.clone();
-        spec.shard_count = destination.shards;
-        spec.keys = destination.keys.clone();
+        let mut spec = self.spec(destination);
+        if self.args.idempotent {
+            spec.protocol = Protocol::Idempotent(destination.names.clone());
+        }
         spec.first_writer = self.next_writer;
         let admins = destination.admins.clone();
-        let mut snapshots: [Vec<Snapshot>; 2] = Default::default();
+        let mut snapshots: [Vec<Usage>; 2] = Default::default();
         let load = drive_on(
             self.args.mode(),
             spec,
             self.placed.load[1..].to_vec(),
             |edge| {
-                let taken: Result<Vec<_>> = admins
-                    .iter()
-                    .map(|(_, addr)| Snapshot::take(*addr))
-                    .collect();
+                let taken: Result<Vec<_>> =
+                    admins.iter().map(|(_, addr)| Usage::take(*addr)).collect();
                 snapshots[usize::from(edge == Edge::End)] = taken?;
                 Ok(())
             },
@@ -243,7 +221,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// The outcome of each record.
-    pub fn ledger(&self, shards: u32) -> Ledger {
+    pub(super) fn ledger(&self, shards: u32) -> Ledger {
         let mut all = Ledger::new(self.run, self.args.batch, shards);
         for round in &self.broker_rounds {
             all.absorb(round.ledger.clone());
@@ -252,7 +230,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// The largest UDP payload that the load's connections to the brokers reached.
-    pub fn packet_bytes(&self) -> Option<u16> {
+    pub(super) fn packet_bytes(&self) -> Option<u16> {
         let rounds = self.broker_rounds.iter();
         rounds.filter_map(|round| round.meter.packet_bytes).max()
     }
@@ -265,15 +243,16 @@ impl<'a> Rounds<'a> {
     }
 
     /// Bytes of a commit group of the busiest owner.
-    pub fn group_bytes(&self) -> Option<u64> {
-        self.accounts.iter().filter_map(Account::group_bytes).max()
+    pub(super) fn group_bytes(&self) -> Option<u64> {
+        self.accounts.iter().filter_map(Usage::group_bytes).max()
     }
 
     /// Builds the report, except for the verification, the separately measured limits and the host.
-    pub fn report(&self, destination: &Destination) -> RunReport {
+    pub(super) fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
         let result = self.result(&rounds, destination.shards);
         let brokers = destination.admins.iter().zip(&self.accounts).enumerate();
+        let last = self.broker_rounds.last();
         let mut report = RunReport {
             brokers: brokers
                 .map(|(index, ((node_id, _), account))| {
@@ -282,7 +261,7 @@ impl<'a> Rounds<'a> {
                 })
                 .collect(),
             limits: self.relay_limits(&rounds),
-            series: self.series(),
+            series: last.map(|round| round.meter.series()).unwrap_or_default(),
             latency_curve: self.latency().curve(),
             rounds,
             result,
@@ -320,21 +299,11 @@ impl<'a> Rounds<'a> {
         Latency::of_all(self.broker_rounds.iter().map(|round| round.meter.latency()))
     }
 
-    fn series(&self) -> Vec<SeriesPoint> {
-        self.broker_rounds
-            .last()
-            .map(|round| round.meter.series())
-            .unwrap_or_default()
-    }
-
     fn result(&self, rounds: &[Round], shards: u32) -> RunResult {
         let batch = u64::from(self.args.batch);
         let mut tally = Tally::default();
         let mut per_shard = vec![0; shards as usize];
-        let mut result = RunResult {
-            schedule_kept: true,
-            ..RunResult::default()
-        };
+        let mut result = RunResult::default();
         let mut offered = 0u64;
         for load in &self.broker_rounds {
             tally.absorb(&load.tally);
@@ -396,4 +365,8 @@ impl<'a> Rounds<'a> {
             ..Limits::default()
         }
     }
+}
+
+fn setup(error: anyhow::Error) -> LoadError {
+    LoadError::Setup(format!("{error:#}"))
 }

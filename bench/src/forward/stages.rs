@@ -31,11 +31,11 @@ pub struct Stages {
 }
 
 /// The histograms of both brokers at one moment.
-pub struct Histograms([Buckets; 3]);
+pub(super) struct Histograms([Buckets; 3]);
 
 impl Histograms {
     /// Waits for the next update of the metrics, then reads the histograms of the ingress and the owner.
-    pub fn take(cluster: &Cluster) -> Result<Self> {
+    pub(super) fn take(cluster: &Cluster) -> Result<Self> {
         std::thread::sleep(SETTLE);
         let ingress = cluster.node(0).metrics()?;
         let owner = cluster.node(1).metrics()?;
@@ -48,7 +48,7 @@ impl Histograms {
 }
 
 /// The stage times between two samples; `client_us` is the median latency at the client.
-pub fn stages(from: &Histograms, to: &Histograms, client_us: f64) -> Stages {
+pub(super) fn stages(from: &Histograms, to: &Histograms, client_us: f64) -> Stages {
     let [ingress, link, owner] =
         std::array::from_fn(|i| to.0[i].since(&from.0[i]).quantile(0.5) * 1e6);
     Stages {
@@ -64,7 +64,7 @@ pub fn stages(from: &Histograms, to: &Histograms, client_us: f64) -> Stages {
 pub(super) struct Buckets(Vec<(f64, f64)>);
 
 impl Buckets {
-    pub fn read(text: &str, name: &str) -> Result<Self> {
+    pub(super) fn read(text: &str, name: &str) -> Result<Self> {
         let head = format!("{name}_bucket{{le=\"");
         let buckets: Vec<(f64, f64)> = text
             .lines()
@@ -83,7 +83,7 @@ impl Buckets {
         )
     }
 
-    pub fn quantile(&self, share: f64) -> f64 {
+    pub(super) fn quantile(&self, share: f64) -> f64 {
         let wanted = share * self.0.last().map_or(0.0, |(_, all)| *all);
         let (mut below, mut counted) = (0.0, 0.0);
         for &(bound, count) in &self.0 {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_came_between_two_moments_counts() {
+    fn only_samples_between_two_snapshots_count() {
         let before = Buckets::read(TEXT, "felix_a_seconds").unwrap();
         let mut after = before.clone();
         assert_eq!(after.since(&before).quantile(0.5), 0.0);

@@ -7,7 +7,7 @@ use std::path::Path;
 use felix_uring::cli::{CommandError, Exit};
 use serde::Serialize;
 
-use super::{files, measure_described, ForwardArgs, Launch};
+use super::{files, measure, ForwardArgs, Launch};
 use crate::meter::Spread;
 use crate::report::{count, write_json, Described, RunReport, SCHEMA};
 use crate::run_args::failed;
@@ -50,10 +50,10 @@ pub(super) fn run(
         broker_program: Some(baseline.into()),
         ..launch.clone()
     };
-    let run_with = |launch| measure_described(&one_round, launch);
+    let run_with = |launch| measure(&one_round, launch);
     let mut pairs = Vec::new();
     for nth in 1..=args.rounds {
-        // Each program goes first in every other pair: a run leaves work for the file system.
+        // Each program goes first in every other pair: a run leaves the file system work that slows the next.
         let pair = match nth % 2 {
             1 => Pair {
                 baseline: run_with(&baseline)?,

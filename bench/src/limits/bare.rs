@@ -9,6 +9,7 @@ use anyhow::{anyhow, Result};
 use ring::aead::{Aad, LessSafeKey, Nonce, UnboundKey, AES_128_GCM};
 
 use crate::cpu::thread_cpu_seconds;
+use crate::sys::os_result;
 
 /// The UDP payload of an Ethernet frame.
 pub(super) const PACKET_BYTES: usize = 1472;
@@ -27,11 +28,9 @@ fn cpu_s_per_gb(duration: Duration, mut step: impl FnMut() -> Result<()>) -> Res
 
 fn set_udp_option(socket: &UdpSocket, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let (fd, len) = (socket.as_raw_fd(), size_of_val(&value) as libc::socklen_t);
-    // SAFETY: `value` is an int of `len` bytes that outlives the call.
-    match unsafe { libc::setsockopt(fd, libc::SOL_UDP, option, (&raw const value).cast(), len) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    let value = (&raw const value).cast();
+    // SAFETY: `value` points to an int of `len` bytes that outlives the call.
+    os_result(unsafe { libc::setsockopt(fd, libc::SOL_UDP, option, value, len) })
 }
 
 /// Sending and receiving over loopback, with segmentation and receive offload.

@@ -126,7 +126,6 @@ pub fn bound_mb_per_s(disk_mb_per_s: f64, hop_cpu_s_per_gb: f64, hops: u32, cpus
     disk_mb_per_s.min(cpus as f64 / per_gb.max(1e-12) * 1e3)
 }
 
-/// Runs the command.
 pub fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let plan = plan_cpus(&crate::cpu::usable_cpus(), 2, 1);
@@ -208,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_smaller_one_bounds() {
+    fn the_bound_is_the_lower_of_disk_and_cpu() {
         // Two CPUs, 3 s/GB a hop, two hops: a third of a GB a second.
         let cpu = bound_mb_per_s(1_500.0, 3.0, 2, 2);
         assert!((cpu - 333.3).abs() < 0.1, "{cpu}");

@@ -1,4 +1,5 @@
-//! The closed loop of `forward` over TCP: the same records and meter, and one write a connection and turn.
+//! A closed-loop load over TCP, with the same records and measurements as `forward`. Each turn makes one write per
+//! connection.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -15,8 +16,8 @@ use crate::cpu::thread_cpu_seconds;
 use crate::forward::ForwardArgs;
 use crate::meter::{Latency, Meter};
 use crate::place::random_u64;
-use crate::poll;
 use crate::record::RecordMaker;
+use crate::sys;
 
 const INPUT_BYTES: usize = 256 << 10;
 
@@ -50,7 +51,7 @@ impl Connection {
                 written => self.output.advance(written?),
             }
         }
-        let mut interest = poll::readable(&self.socket);
+        let mut interest = sys::readable(&self.socket);
         if !self.output.is_empty() {
             interest.events |= libc::POLLOUT;
         }
@@ -79,14 +80,14 @@ impl Connection {
 }
 
 /// Counts the records in the first `streams` streams, creating them where the server needs that.
-pub fn stored(peer: Peer, addr: SocketAddr, streams: u32, patience: Duration) -> Result<u64> {
+pub(super) fn stored(peer: Peer, addr: SocketAddr, streams: u32, timeout: Duration) -> Result<u64> {
     let mut conn = Connection::open(peer, addr, usize::MAX)?;
     let mut length_of = |stream| {
         conn.output
             .extend_from_slice(peer.length_request(usize::MAX, stream).as_bytes());
-        let (give_up, mut length) = (Instant::now() + patience, None);
-        while Instant::now() < give_up {
-            poll::wait(&mut [conn.flush()?], give_up);
+        let (deadline, mut length) = (Instant::now() + timeout, None);
+        while Instant::now() < deadline {
+            sys::wait(&mut [conn.flush()?], deadline);
             conn.receive(|reply| length = Some(peer.length(reply)))?;
             if let Some(length) = length {
                 return length;
@@ -108,7 +109,7 @@ struct Writer {
 }
 
 /// Runs the workload on the calling thread, and checks that the server holds what it acknowledged.
-pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
+pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     let (batch, maker) = (
         u64::from(args.batch),
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
@@ -139,7 +140,7 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     let cpu_now = || (server.cpu_seconds(), thread_cpu_seconds());
     let (cpu_at_start, mut cpu) = (cpu_now(), Vec::new());
     let start = Instant::now();
-    let mut give_up = start + args.request_timeout;
+    let mut deadline = start + args.request_timeout;
     loop {
         let now = Instant::now();
         let now_ns = (now - start).as_nanos() as u64;
@@ -160,7 +161,7 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
                     warmup.record(now_ns - sent_ns);
                 }
                 writer.batches.pop_front();
-                give_up = now + args.request_timeout;
+                deadline = now + args.request_timeout;
             }
             while now_ns < edges[1] && writer.batches.len() < args.in_flight as usize {
                 let out = &mut writer.conn.output;
@@ -178,8 +179,8 @@ pub fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
         if writers.iter().all(|writer| writer.batches.is_empty()) {
             break;
         }
-        ensure!(now < give_up, "no answer in time");
-        poll::wait(&mut sockets, give_up);
+        ensure!(now < deadline, "no answer in time");
+        sys::wait(&mut sockets, deadline);
     }
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
     let (mut records, mut seconds, mut latency) =

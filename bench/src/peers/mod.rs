@@ -160,7 +160,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
                 brokers: if direct { 1 } else { 2 },
                 ..load.clone()
             };
-            return measure(&load, &launch).map(|run| Sample::of(&run));
+            return measure(&load, &launch).map(|run| Sample::of(&run.report));
         };
         Server::start(peer, dir.path(), plan.brokers[0][0])
             .and_then(|server| block_on_cpu(plan.client, async || load::run(&server, load)))

@@ -3,13 +3,13 @@
 use anyhow::{bail, ensure, Context, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Peer {
+pub(super) enum Peer {
     Redis,
     Nats,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Incoming<'a> {
+pub(super) enum Incoming<'a> {
     /// The reply to the oldest request, which succeeded.
     Reply(&'a [u8]),
     Ping,
@@ -18,7 +18,7 @@ pub enum Incoming<'a> {
 
 impl Peer {
     /// What a connection sends first.
-    pub fn hello(self, conn: usize) -> String {
+    pub(super) fn hello(self, conn: usize) -> String {
         match self {
             Self::Redis => String::new(),
             Self::Nats => format!("CONNECT {{\"verbose\":false}}\r\nSUB r{conn} 1\r\n"),
@@ -26,7 +26,7 @@ impl Peer {
     }
 
     /// What precedes a record; CRLF follows it.
-    pub fn append_header(self, conn: usize, stream: u32, bytes: usize) -> String {
+    pub(super) fn append_header(self, conn: usize, stream: u32, bytes: usize) -> String {
         let name = format!("s{stream}");
         match self {
             Self::Redis => format!(
@@ -38,7 +38,7 @@ impl Peer {
     }
 
     /// Asks for a stream's length. Creating a JetStream stream is idempotent and replies with its state.
-    pub fn length_request(self, conn: usize, stream: u32) -> String {
+    pub(super) fn length_request(self, conn: usize, stream: u32) -> String {
         let config = format!(r#"{{"name":"s{stream}","subjects":["s{stream}"],"storage":"file"}}"#);
         match self {
             Self::Redis => format!("XLEN s{stream}\r\n"),
@@ -49,7 +49,7 @@ impl Peer {
         }
     }
 
-    pub fn length(self, reply: &[u8]) -> Result<u64> {
+    pub(super) fn length(self, reply: &[u8]) -> Result<u64> {
         let reply: serde_json::Value = serde_json::from_slice(reply)?;
         let length = match self {
             Self::Redis => &reply,
@@ -61,7 +61,7 @@ impl Peer {
     }
 
     /// Takes the first message off `input`, if it is complete.
-    pub fn next<'a>(self, input: &mut &'a [u8]) -> Result<Option<Incoming<'a>>> {
+    pub(super) fn next<'a>(self, input: &mut &'a [u8]) -> Result<Option<Incoming<'a>>> {
         let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
             return Ok(None);
         };

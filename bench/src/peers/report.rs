@@ -14,7 +14,7 @@ pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 
 /// One round of one server.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Sample {
+pub(super) struct Sample {
     pub records_per_s: f64,
     pub latency_us: LatencySummary,
     /// CPUs kept busy.
@@ -25,7 +25,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    pub fn of(run: &RunReport) -> Self {
+    pub(super) fn of(run: &RunReport) -> Self {
         Self {
             records_per_s: run.result.records_per_s,
             latency_us: run.result.latency_us,
@@ -46,7 +46,7 @@ struct SystemReport {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ShapeReport {
+pub(crate) struct ShapeReport {
     shape: String,
     systems: Vec<SystemReport>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct PeersReport {
 }
 
 impl PeersReport {
-    pub fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
+    pub(crate) fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
         for shape in &self.shapes {
             writeln!(
                 out,
@@ -94,9 +94,7 @@ impl PeersReport {
             )?;
             for row in &shape.systems {
                 let median = |of: fn(&Sample) -> f64| Spread::of(row.rounds.iter().map(of)).median;
-                let ratio = row.ratio_to_redis.map_or("-".into(), |r| {
-                    format!("{:.2} ({:.2} to {:.2})", r.median, r.min, r.max)
-                });
+                let ratio = row.ratio_to_redis.map_or("-".into(), |r| r.text(2));
                 writeln!(
                     out,
                     "  {:<45} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
@@ -116,7 +114,7 @@ impl PeersReport {
         writeln!(out, "Every server held what it had acknowledged.")
     }
 
-    pub fn draw(&self) -> anyhow::Result<String> {
+    pub(crate) fn draw(&self) -> anyhow::Result<String> {
         let title =
             "Records a second, each synced before its answer (median and range of the rounds)";
         let grid = (

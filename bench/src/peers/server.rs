@@ -12,10 +12,10 @@ use super::load::stored;
 use super::protocol::Peer;
 use crate::cpu::process_cpu_seconds_of;
 
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Peer {
-    pub fn program(self) -> &'static str {
+    pub(super) fn program(self) -> &'static str {
         match self {
             Self::Redis => "redis-server",
             Self::Nats => "nats-server",
@@ -23,7 +23,7 @@ impl Peer {
     }
 
     /// The version of the server on the PATH; an error if it is missing or unsuitable.
-    pub fn version(self) -> Result<String> {
+    pub(super) fn version(self) -> Result<String> {
         let program = self.program();
         let output = Command::new(program)
             .arg("--version")
@@ -58,14 +58,14 @@ impl Peer {
 }
 
 /// Killed when dropped.
-pub struct Server {
+pub(super) struct Server {
     pub peer: Peer,
     pub addr: SocketAddr,
     child: ChildProcess,
 }
 
 impl Server {
-    pub fn start(peer: Peer, dir: &Path, cpu: usize) -> Result<Self> {
+    pub(super) fn start(peer: Peer, dir: &Path, cpu: usize) -> Result<Self> {
         let addr = SocketAddr::from(([127, 0, 0, 1], free_ports(1)?[0]));
         let config = dir.join("server.conf");
         std::fs::write(&config, peer.config(dir, addr.port()))?;
@@ -79,9 +79,9 @@ impl Server {
             log: dir.join("server.log"),
         };
         let mut child = ChildProcess::start(&spec).context("taskset cannot be started")?;
-        let give_up = Instant::now() + START_PATIENCE;
-        while let Err(error) = stored(peer, addr, 1, START_PATIENCE / 10) {
-            if child.poll_exit()?.is_some() || Instant::now() > give_up {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while let Err(error) = stored(peer, addr, 1, START_TIMEOUT / 10) {
+            if child.poll_exit()?.is_some() || Instant::now() > deadline {
                 bail!("it did not start: {error}\n{}", child.log_tail());
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -89,7 +89,7 @@ impl Server {
         Ok(Self { peer, addr, child })
     }
 
-    pub fn cpu_seconds(&self) -> f64 {
+    pub(super) fn cpu_seconds(&self) -> f64 {
         process_cpu_seconds_of(self.child.pid()).unwrap_or(0.0)
     }
 }

@@ -17,13 +17,13 @@ use felix_uring::driver::quic::probe::{
 use felix_uring::driver::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
-/// Runs a future on a runtime of this thread.
+/// Runs a future on a runtime of this thread. It may call `spawn_local`.
 pub fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime")?
-        .block_on(future)
+        .block_on(tokio::task::LocalSet::new().run_until(future))
 }
 
 /// Like [`block_on`], on a new thread that is pinned to `cpu`, so that the caller stays unpinned.
@@ -41,12 +41,13 @@ pub(crate) fn block_on_cpu<T: Send>(
 
 /// quinn offers to receive 1472 bytes unless told otherwise, which would keep it from larger packets.
 /// It gets 4096 at most: at 6550 and 8952 it measured less than half as fast.
-fn endpoint_config(settings: &TransportSettings) -> Result<quinn::EndpointConfig> {
+fn endpoint(socket: UdpSocket, settings: &TransportSettings) -> Result<quinn::Endpoint> {
     let mut config = quinn::EndpointConfig::default();
     config
         .max_udp_payload_size(settings.mtu_upper_bound_bytes.clamp(1472, 4096))
         .context("packet size out of range")?;
-    Ok(config)
+    let runtime = Arc::new(quinn::TokioRuntime);
+    Ok(quinn::Endpoint::new(config, None, socket, runtime)?)
 }
 
 /// Serves until `stop`: discards the data of unidirectional streams, echoes bidirectional ones.
@@ -60,12 +61,8 @@ pub async fn serve(
     let crypto = QuicServerConfig::try_from(identity.server_tls()?)?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config.transport_config(settings.build()?);
-    let endpoint = quinn::Endpoint::new(
-        endpoint_config(settings)?,
-        Some(config),
-        socket,
-        Arc::new(quinn::TokioRuntime),
-    )?;
+    let endpoint = endpoint(socket, settings)?;
+    endpoint.set_server_config(Some(config));
     let (ended, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let mut tick = tokio::time::interval(Duration::from_millis(100));
     while !stop.load(Ordering::Relaxed) {
@@ -91,43 +88,41 @@ async fn serve_connection(connection: quinn::Connection) -> ProbeReport {
     let bytes = Arc::new(std::sync::atomic::AtomicU64::new(0));
     let operations = Arc::new(std::sync::atomic::AtomicU64::new(0));
     loop {
-        tokio::select! {
-            uni = connection.accept_uni() => match uni {
-                Ok(mut recv) => {
-                    let bytes = bytes.clone();
-                    tokio::spawn(async move {
-                        while let Ok(Some(chunk)) = recv.read_chunk(usize::MAX, true).await {
-                            bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
-                        }
-                    });
+        let accepted = tokio::select! {
+            uni = connection.accept_uni() => uni.map(|recv| (None, recv)),
+            bi = connection.accept_bi() => bi.map(|(send, recv)| (Some(send), recv)),
+        };
+        let Ok((mut echo, mut recv)) = accepted else {
+            break;
+        };
+        let (bytes, operations) = (bytes.clone(), operations.clone());
+        tokio::spawn(async move {
+            while let Ok(Some(chunk)) = recv.read_chunk(usize::MAX, true).await {
+                bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
+                let Some(echo) = &mut echo else { continue };
+                operations.fetch_add(1, Ordering::Relaxed);
+                if echo.write_chunk(chunk.bytes).await.is_err() {
+                    break;
                 }
-                Err(_) => break,
-            },
-            bi = connection.accept_bi() => match bi {
-                Ok((mut send, mut recv)) => {
-                    let (bytes, operations) = (bytes.clone(), operations.clone());
-                    tokio::spawn(async move {
-                        while let Ok(Some(chunk)) = recv.read_chunk(usize::MAX, true).await {
-                            bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
-                            operations.fetch_add(1, Ordering::Relaxed);
-                            if send.write_chunk(chunk.bytes).await.is_err() {
-                                break;
-                            }
-                        }
-                        let _ = send.finish();
-                    });
-                }
-                Err(_) => break,
-            },
-        }
+            }
+        });
     }
-    let (seconds, cpu_s) = span.stop();
     ProbeReport {
-        bytes: bytes.load(Ordering::Relaxed),
         operations: operations.load(Ordering::Relaxed),
+        ..finish(span, &connection, bytes.load(Ordering::Relaxed))
+    }
+}
+
+/// Ends the measurement of a connection, and closes it.
+fn finish(span: Span, connection: &quinn::Connection, bytes: u64) -> ProbeReport {
+    let (seconds, cpu_s) = span.stop();
+    let stats = ConnStats::from(connection.stats());
+    connection.close(0u32.into(), b"done");
+    ProbeReport {
+        bytes,
         seconds,
         cpu_s,
-        stats: ConnStats::from(connection.stats()),
+        stats,
         ..ProbeReport::default()
     }
 }
@@ -150,14 +145,8 @@ impl Client {
         let crypto = QuicClientConfig::try_from(client_tls(certificate)?)?;
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(settings.build()?);
-        let endpoint = quinn::Endpoint::new(
-            endpoint_config(settings)?,
-            None,
-            socket,
-            Arc::new(quinn::TokioRuntime),
-        )?;
         Ok(Self {
-            endpoint,
+            endpoint: endpoint(socket, settings)?,
             config,
             remote,
         })
@@ -186,16 +175,7 @@ impl Client {
             stream.write_chunk(part.clone()).await?;
             bytes += part.len() as u64;
         }
-        let (seconds, cpu_s) = span.stop();
-        let stats = ConnStats::from(connection.stats());
-        connection.close(0u32.into(), b"done");
-        Ok(ProbeReport {
-            bytes,
-            seconds,
-            cpu_s,
-            stats,
-            ..ProbeReport::default()
-        })
+        Ok(finish(span, &connection, bytes))
     }
 
     /// Sends messages on one bidirectional stream, `outstanding` at a time.
@@ -233,16 +213,11 @@ impl Client {
                 }
             }
         }
-        let (seconds, cpu_s) = span.stop();
-        let stats = ConnStats::from(connection.stats());
-        connection.close(0u32.into(), b"done");
+        let report = finish(span, &connection, completed * message.len() as u64);
         Ok(ProbeReport {
-            bytes: completed * message.len() as u64,
             operations: completed,
-            seconds,
-            cpu_s,
             latencies_ns: latencies.into_sorted(),
-            stats,
+            ..report
         })
     }
 

@@ -1,23 +1,19 @@
 //! The relay's ingress: copies bytes from stream to stream, both ways, and looks at none of them.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::task::Poll;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Result};
 use clap::Args;
-use felix_uring::driver::quic::{
-    client_config, ConnId, Pump, PumpEvent, ReadEnd, Side, StreamId, TransportSettings,
-};
+use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use shard_executor::rt;
 
-use super::net::{self, Facing, INGRESS_ID, OWNER_ID};
+use super::net::{self, ListenerArgs, INGRESS_ID};
+use crate::client::wait;
 
 /// Reading from a stream pauses while this many of its bytes wait to be sent.
 const AHEAD_BYTES: usize = 8 << 20;
-/// The owner has to be reachable within this time.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Flags of the hidden command.
 #[derive(Debug, Clone, Args)]
@@ -26,35 +22,23 @@ pub struct IngressArgs {
     #[arg(long)]
     pub owner: SocketAddr,
     #[command(flatten)]
-    pub facing: Facing,
+    pub facing: ListenerArgs,
 }
 
 /// Runs until the process is ended.
 pub fn run_ingress(args: IngressArgs) -> Result<()> {
-    let setup = args.facing.listener()?;
-    let peer = args.facing.tls.peer(INGRESS_ID)?;
-    let dial = client_config(
-        peer.client_config().clone(),
-        TransportSettings::peer_link().build()?,
-    )?;
-    let socket = net::bind(args.facing.listen)?;
-    rt::spawn_core(args.facing.core(INGRESS_ID), move || async move {
-        let mut pump = net::pump()?;
-        let listener = net::listen(&mut pump, socket, setup)?;
-        let dialler = net::dialler(&mut pump, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
-        let owner = pump.connect(dialler, args.owner, OWNER_ID, dial, Instant::now())?;
+    let IngressArgs { owner, facing } = args;
+    rt::spawn_core(facing.core(INGRESS_ID), move || async move {
+        let (mut pump, addr) = net::listen(facing.listen, facing.listener()?)?;
+        let owner = net::dial(&mut pump, &facing.tls.peer(INGRESS_ID)?, &[owner]).await?[0];
+        net::announce(&facing.ready, addr)?;
         let relay = Relay {
             pump,
             owner,
-            is_owner_up: false,
             twin: HashMap::new(),
             paused: HashMap::new(),
-            spin: Duration::from_micros(args.facing.spin_us),
         };
-        let addr = relay.pump.local_addr(listener)?;
-        relay
-            .serve(|| net::announce(&args.facing.ready, addr))
-            .await
+        relay.serve(Duration::from_micros(facing.spin_us)).await
     })?
     .join()?
 }
@@ -64,45 +48,30 @@ type End = (ConnId, StreamId);
 struct Relay {
     pump: Pump,
     owner: ConnId,
-    is_owner_up: bool,
     /// The other side of each stream, in both directions.
     twin: HashMap<End, End>,
     /// Maps a stream whose send buffer is full to the stream whose reading is paused for it.
     paused: HashMap<End, End>,
-    spin: Duration,
 }
 
 impl Relay {
-    async fn serve(mut self, announce: impl FnOnce() -> Result<()>) -> Result<()> {
+    async fn serve(mut self, spin: Duration) -> Result<()> {
         let mut alarm = rt::Alarm::new();
-        let give_up = Instant::now() + CONNECT_PATIENCE;
-        let mut announce = Some(announce);
         loop {
             self.pump.poll_io(Instant::now());
             while let Some(event) = self.pump.next_event() {
                 self.on_event(event)?;
             }
-            if self.is_owner_up {
-                if let Some(announce) = announce.take() {
-                    announce()?;
-                }
-            } else if Instant::now() > give_up {
-                bail!("the relay's owner does not answer");
-            }
             self.pump.flush(Instant::now());
-            if self.pump.spin(self.spin, || false) {
-                rt::yield_if_needed().await;
-                continue;
+            if !self.pump.spin(spin, || false) {
+                wait(&mut self.pump, &mut alarm, Instant::now() + net::TICK).await;
             }
-            let until = Instant::now() + Duration::from_millis(100);
-            net::wait(&mut self.pump, &mut alarm, until, |_| Poll::Pending).await;
             rt::yield_if_needed().await;
         }
     }
 
     fn on_event(&mut self, event: PumpEvent) -> Result<()> {
         match event {
-            PumpEvent::Connected { side, .. } => self.is_owner_up |= side == Side::Client,
             PumpEvent::StreamOpened {
                 conn,
                 stream,
@@ -129,15 +98,8 @@ impl Relay {
                     .copied()
                     .collect();
                 for end in ends {
-                    self.part(end);
+                    self.finish(end);
                 }
-            }
-            PumpEvent::HandshakeFailed {
-                side: Side::Client,
-                reason,
-                ..
-            } => {
-                bail!("the relay's owner cannot be reached: {reason}")
             }
             _ => {}
         }
@@ -162,12 +124,12 @@ impl Relay {
         }
         match end {
             ReadEnd::Blocked | ReadEnd::Limit => {}
-            ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => self.part(from),
+            ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => self.finish(from),
         }
     }
 
     /// Ends both sides of a stream.
-    fn part(&mut self, end: End) {
+    fn finish(&mut self, end: End) {
         let Some(twin) = self.twin.remove(&end) else {
             return;
         };

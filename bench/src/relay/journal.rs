@@ -26,7 +26,7 @@ struct Flight<A> {
 }
 
 /// Writes bytes in commit groups. An `A` is an answer to release once the bytes before it are durable.
-pub struct Journal<A> {
+pub(super) struct Journal<A> {
     ring: WriteRing,
     file_bytes: u64,
     group_bytes: usize,
@@ -42,7 +42,7 @@ pub struct Journal<A> {
 
 impl<A: 'static> Journal<A> {
     /// A journal over a pre-written file of `file_bytes`, which wraps around when it is full.
-    pub fn open(
+    pub(super) fn open(
         path: &Path,
         file_bytes: u64,
         group_bytes: usize,
@@ -72,7 +72,7 @@ impl<A: 'static> Journal<A> {
     }
 
     /// Copies bytes into the open group, and into further ones as it fills.
-    pub fn append(&mut self, mut bytes: &[u8]) {
+    pub(super) fn append(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let room = self.group_bytes - self.open.used;
             if room == 0 {
@@ -88,7 +88,7 @@ impl<A: 'static> Journal<A> {
     }
 
     /// Queues an answer, to be released once everything appended so far is durable.
-    pub fn queue_answer(&mut self, answer: A) {
+    pub(super) fn queue_answer(&mut self, answer: A) {
         self.open.owed.push(answer);
     }
 
@@ -106,7 +106,7 @@ impl<A: 'static> Journal<A> {
     }
 
     /// Submits groups until the limit of writes in flight is reached.
-    pub fn kick(&mut self) -> io::Result<()> {
+    pub(super) fn kick(&mut self) -> io::Result<()> {
         while self.ring.has_room() {
             if self.full.is_empty() {
                 if self.open.used == 0 {
@@ -134,7 +134,7 @@ impl<A: 'static> Journal<A> {
     }
 
     /// Calls `each`, in order, for the answers whose bytes are durable.
-    pub fn take_durable(&mut self, mut each: impl FnMut(A)) -> io::Result<()> {
+    pub(super) fn take_durable(&mut self, mut each: impl FnMut(A)) -> io::Result<()> {
         self.bell.take();
         let mut failed = None;
         let (flights, spare) = (&mut self.flights, &mut self.spare);
@@ -157,12 +157,12 @@ impl<A: 'static> Journal<A> {
     }
 
     /// Whether a write finished whose answers were not taken; costs no system call.
-    pub fn has_finished(&self) -> bool {
+    pub(super) fn has_finished(&self) -> bool {
         self.ring.has_finished()
     }
 
     /// Ready when a write finished.
-    pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.bell.poll_wait(cx)
     }
 }

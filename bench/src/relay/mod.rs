@@ -13,7 +13,10 @@ mod owner;
 mod pair;
 
 pub use ingress::{run_ingress, IngressArgs};
-pub use net::{now_s, Facing};
+pub use net::{now_s, ListenerArgs};
 pub use owner::{run_owner, OwnerArgs};
-pub(crate) use pair::Starter;
+pub(crate) use pair::{start_server, Starter};
 pub use pair::{RelayPair, RelayPlan};
+
+#[deprecated(since = "0.2.0", note = "renamed to `ListenerArgs`")]
+pub type Facing = ListenerArgs;

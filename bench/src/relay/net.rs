@@ -4,21 +4,24 @@ use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{anyhow, Context as _, Result};
+use anyhow::{anyhow, bail, ensure, Context as _, Result};
 use felix_uring::driver::quic::{
-    bind_reuseport, EndpointId, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls, SharedKeys,
-    TransportSettings, UdpIo,
+    bind_reuseport, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
+    ServerSetup, ServerTls, SharedKeys, TransportSettings, UdpIo,
 };
 use felix_uring::ids::NodeId;
 use felix_uring::tls::{ClientCertSource, ClientTls, PeerTls, PeerTlsPaths};
 use shard_executor::rt;
 
 /// The node id of the relay's owner, which its certificate carries.
-pub const OWNER_ID: &str = "relay-owner";
+pub(crate) const OWNER_ID: &str = "relay-owner";
 /// The node id of the relay's ingress.
-pub const INGRESS_ID: &str = "relay-ingress";
+pub(crate) const INGRESS_ID: &str = "relay-ingress";
+
+/// The other processes of the relay must be reachable within this time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Certificate files of one relay process, as brokers have them.
 #[derive(Debug, Clone, clap::Args)]
@@ -36,7 +39,7 @@ pub struct TlsFiles {
 
 /// Flags of a process that takes clients, as a broker does.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Facing {
+pub struct ListenerArgs {
     /// Where to listen
     #[arg(long)]
     pub listen: SocketAddr,
@@ -59,7 +62,7 @@ pub struct Facing {
     pub tls: TlsFiles,
 }
 
-impl Facing {
+impl ListenerArgs {
     /// The configuration of the client listener.
     pub fn listener(&self) -> Result<ServerSetup> {
         client_listener(&self.client_cert, &self.client_key)
@@ -88,7 +91,7 @@ impl TlsFiles {
 }
 
 /// A listener for clients, as a broker has it.
-pub fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
+pub(crate) fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
     let source = ClientCertSource::Files {
         cert: cert.to_path_buf(),
         key: key.to_path_buf(),
@@ -112,41 +115,75 @@ pub fn now_s() -> u64 {
 }
 
 /// A QUIC driver for the one core of a relay process.
-pub fn pump() -> Result<Pump> {
+pub(crate) fn pump() -> Result<Pump> {
     Ok(Pump::new(PumpConfig::new(0, 1, SharedKeys::generate()))?)
 }
 
 /// Binds the way a broker's core does.
-pub fn bind(addr: SocketAddr) -> Result<UdpSocket> {
+pub(crate) fn bind(addr: SocketAddr) -> Result<UdpSocket> {
     bind_reuseport(addr, 1)
         .with_context(|| format!("cannot bind {addr}"))?
         .pop()
         .context("no socket was bound")
 }
 
-/// Adds a listening socket.
-pub fn listen(pump: &mut Pump, socket: UdpSocket, server: ServerSetup) -> Result<EndpointId> {
-    endpoint(pump, UdpIo::new(socket)?, Some(server))
+/// A QUIC driver that listens at `addr`, and the address that it was given.
+pub(crate) fn listen(addr: SocketAddr, server: ServerSetup) -> Result<(Pump, SocketAddr)> {
+    let (mut pump, socket) = (pump()?, bind(addr)?);
+    let addr = socket.local_addr()?;
+    add_endpoint(&mut pump, UdpIo::new(socket)?, Some(server))?;
+    Ok((pump, addr))
 }
 
-/// Adds a socket to dial from.
-pub fn dialler(pump: &mut Pump, local: SocketAddr) -> Result<EndpointId> {
-    endpoint(pump, UdpIo::bind(local)?, None)
+/// Connects to owner processes. Call it before [`announce`], because it discards the events of other connections.
+pub(crate) async fn dial(
+    pump: &mut Pump,
+    tls: &PeerTls,
+    owners: &[SocketAddr],
+) -> Result<Vec<ConnId>> {
+    let transport = TransportSettings::peer_link().build()?;
+    let config = client_config(tls.client_config().clone(), transport)?;
+    let endpoint = add_endpoint(pump, UdpIo::bind(([127, 0, 0, 1], 0).into())?, None)?;
+    let connect = |&addr| pump.connect(endpoint, addr, OWNER_ID, config.clone(), Instant::now());
+    let conns = owners.iter().map(connect).collect::<Result<_, _>>()?;
+    let (mut alarm, mut pending) = (rt::Alarm::new(), owners.len());
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    while pending > 0 {
+        ensure!(Instant::now() < deadline, "no answer from {owners:?}");
+        pump.flush(Instant::now());
+        wait(pump, &mut alarm, deadline, |_| Poll::Pending).await;
+        pump.poll_io(Instant::now());
+        while let Some(event) = pump.next_event() {
+            match event {
+                PumpEvent::Connected { .. } => pending -= 1,
+                PumpEvent::HandshakeFailed { reason, .. } | PumpEvent::Closed { reason, .. } => {
+                    bail!("cannot connect to {owners:?}: {reason}")
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(conns)
 }
 
-fn endpoint(pump: &mut Pump, io: UdpIo, server: Option<ServerSetup>) -> Result<EndpointId> {
+/// Adds a socket to the driver. Without `server` it only dials.
+pub(crate) fn add_endpoint(
+    pump: &mut Pump,
+    io: UdpIo,
+    server: Option<ServerSetup>,
+) -> Result<EndpointId> {
     Ok(pump.add_endpoint(EndpointSpec {
         role: 0,
         io: Box::new(io),
         server,
         shared_port: false,
-        max_connections: 4096,
+        max_connections: 65_536,
         max_handshakes: 1024,
     })?)
 }
 
 /// Waits for network input, for `more`, or for the deadline.
-pub async fn wait(
+pub(crate) async fn wait(
     pump: &mut Pump,
     alarm: &mut rt::Alarm,
     until: Instant,
@@ -164,8 +201,11 @@ pub async fn wait(
     .await;
 }
 
+/// The longest sleep of a probe's server.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
+
 /// Tells the parent that the process serves, and where.
-pub fn announce(path: &Path, addr: SocketAddr) -> Result<()> {
+pub(crate) fn announce(path: &Path, addr: SocketAddr) -> Result<()> {
     let staged = path.with_extension("tmp");
     std::fs::write(&staged, addr.to_string())?;
     std::fs::rename(&staged, path).with_context(|| format!("{}", path.display()))

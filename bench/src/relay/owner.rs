@@ -4,29 +4,28 @@
 //! acknowledgement before it answers. That gives the hops of a replicated publish without the replication protocol.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use clap::Args;
 use felix_uring::driver::quic::{
-    client_config, ConnId, Pump, PumpEvent, ReadEnd, ServerSetup, ServerTls, StreamId,
-    TransportSettings,
+    ConnId, Pump, PumpEvent, ReadEnd, ServerSetup, ServerTls, StreamId, TransportSettings,
 };
 use shard_executor::rt;
 
-use super::frames::{ACK_BYTES, HEADER_BYTES, MAX_BODY_BYTES};
+use super::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 use super::journal::Journal;
 use super::net::{self, TlsFiles, OWNER_ID};
+use crate::client::{Response, ResponseDecoder};
+use crate::cpu::on_executor;
 
 /// As large as the broker's commit group.
 const GROUP_BYTES: usize = 1 << 20;
 /// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
-/// The replicas have to be reachable within this time.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
 /// The size of the journal, which is pre-written and wraps around.
 const FILE_BYTES: u64 = 256 << 20;
 
@@ -66,10 +65,6 @@ pub struct OwnerArgs {
 
 /// Runs until the process is ended.
 pub fn run_owner(args: OwnerArgs) -> Result<()> {
-    let mut core = rt::CoreSpec::new(0);
-    core.cpu = args.cpu;
-    core.name = "relay-owner".into();
-    let socket = net::bind(args.listen)?;
     let setup = match (&args.client_cert, &args.client_key) {
         (Some(cert), Some(key)) => net::client_listener(cert, key)?,
         _ => ServerSetup {
@@ -77,59 +72,44 @@ pub fn run_owner(args: OwnerArgs) -> Result<()> {
             transport: TransportSettings::peer_link().build()?,
         },
     };
-    rt::spawn_core(core, move || async move {
-        let mut pump = net::pump()?;
-        let endpoint = net::listen(&mut pump, socket, setup)?;
+    on_executor(OWNER_ID, args.cpu, async move || {
+        let (mut pump, addr) = net::listen(args.listen, setup)?;
         let path = args.dir.join("relay.journal");
         let journal = Journal::open(&path, FILE_BYTES, GROUP_BYTES, GROUPS_IN_FLIGHT)
             .with_context(|| format!("cannot prepare {}", path.display()))?;
-        let addr = pump.local_addr(endpoint)?;
-        let replicas = dial_replicas(&mut pump, &args)?;
+        let mut replicas = Vec::new();
+        if !args.replica.is_empty() {
+            for conn in net::dial(&mut pump, &args.tls.peer(OWNER_ID)?, &args.replica).await? {
+                replicas.push(Replica {
+                    conn,
+                    stream: pump.open_bi(conn)?,
+                    answers: ResponseDecoder::Relay {
+                        partial: BytesMut::new(),
+                    },
+                });
+            }
+        }
+        net::announce(&args.ready, addr)?;
         Owner {
             pump,
             journal,
             streams: HashMap::new(),
             records: 0,
-            spin: Duration::from_micros(args.spin_us),
             replicas,
             await_replica: args.await_replica,
             shipped: HashMap::new(),
             next_ship: 0,
         }
-        .serve(|| net::announce(&args.ready, addr))
+        .serve(Duration::from_micros(args.spin_us))
         .await
     })?
-    .join()?
-}
-
-fn dial_replicas(pump: &mut Pump, args: &OwnerArgs) -> Result<Vec<Replica>> {
-    if args.replica.is_empty() {
-        return Ok(Vec::new());
-    }
-    let dial = client_config(
-        args.tls.peer(OWNER_ID)?.client_config().clone(),
-        TransportSettings::peer_link().build()?,
-    )?;
-    let dialler = net::dialler(pump, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
-    let mut replicas = Vec::new();
-    for addr in &args.replica {
-        let conn = pump.connect(dialler, *addr, OWNER_ID, dial.clone(), Instant::now())?;
-        replicas.push(Replica {
-            conn,
-            stream: None,
-            answers: Vec::new(),
-        });
-    }
-    Ok(replicas)
 }
 
 /// Another owner that is handed every durable batch.
 struct Replica {
     conn: ConnId,
-    /// Set once it is connected.
-    stream: Option<StreamId>,
-    /// The bytes of an incomplete answer.
-    answers: Vec<u8>,
+    stream: StreamId,
+    answers: ResponseDecoder,
 }
 
 /// Where an answer goes.
@@ -158,7 +138,6 @@ struct Owner {
     journal: Journal<Answer>,
     streams: HashMap<(ConnId, StreamId), Incoming>,
     records: u64,
-    spin: Duration,
     replicas: Vec<Replica>,
     await_replica: bool,
     /// Batches no replica has answered yet, by the id they were shipped under.
@@ -167,47 +146,30 @@ struct Owner {
 }
 
 impl Owner {
-    async fn serve(mut self, announce: impl FnOnce() -> Result<()>) -> Result<()> {
+    async fn serve(mut self, spin: Duration) -> Result<()> {
         let mut alarm = rt::Alarm::new();
-        let give_up = Instant::now() + CONNECT_PATIENCE;
-        let mut announce = Some(announce);
         loop {
             self.pump.poll_io(Instant::now());
             while let Some(event) = self.pump.next_event() {
                 self.on_event(event)?;
             }
-            if self.replicas.iter().all(|replica| replica.stream.is_some()) {
-                if let Some(announce) = announce.take() {
-                    announce()?;
-                }
-            } else if Instant::now() > give_up {
-                bail!("a replica of the relay does not answer");
-            }
             self.answer()?;
             self.journal.kick()?;
             self.pump.flush(Instant::now());
             let journal = &self.journal;
-            if self.pump.spin(self.spin, || journal.has_finished()) {
-                rt::yield_if_needed().await;
-                continue;
+            if !self.pump.spin(spin, || journal.has_finished()) {
+                let until = Instant::now() + net::TICK;
+                net::wait(&mut self.pump, &mut alarm, until, |cx| {
+                    journal.poll_ready(cx)
+                })
+                .await;
             }
-            let until = Instant::now() + Duration::from_millis(100);
-            net::wait(&mut self.pump, &mut alarm, until, |cx| {
-                journal.poll_ready(cx)
-            })
-            .await;
             rt::yield_if_needed().await;
         }
     }
 
     fn on_event(&mut self, event: PumpEvent) -> Result<()> {
         match event {
-            PumpEvent::Connected { conn, .. } => {
-                if let Some(replica) = self.replicas.iter_mut().find(|r| r.conn == conn) {
-                    replica.stream = Some(self.pump.open_bi(conn)?);
-                }
-                Ok(())
-            }
             PumpEvent::Readable { conn, stream } => {
                 match self.replicas.iter().position(|r| r.conn == conn) {
                     Some(at) => self.on_replica_answers(at, stream),
@@ -259,7 +221,7 @@ impl Owner {
                     let [a, b, c, d, ..] = incoming.header;
                     let body = u32::from_be_bytes([a, b, c, d]);
                     if body == 0 || body > MAX_BODY_BYTES {
-                        bail!("a batch of {body} bytes cannot be");
+                        bail!("invalid batch length: {body} bytes");
                     }
                     incoming.body_left = body as usize;
                     incoming.crc = 0;
@@ -314,51 +276,33 @@ impl Owner {
     }
 
     fn acknowledge(&mut self, answer: &Answer) {
-        let mut frame = BytesMut::with_capacity(ACK_BYTES);
-        frame.put_u64(answer.id);
-        frame.put_u64(answer.position);
+        let frame = frames::ack(answer.id, answer.position);
         // Fails only if the connection has closed, and then no answer is needed.
-        let _ = self
-            .pump
-            .send(answer.conn, answer.stream, Bytes::from(frame));
+        let _ = self.pump.send(answer.conn, answer.stream, frame);
     }
 
     fn ship(&mut self, id: u64, body: Vec<Bytes>) {
-        let bytes: usize = body.iter().map(Bytes::len).sum();
-        let mut header = BytesMut::with_capacity(HEADER_BYTES);
-        header.put_u32(bytes as u32);
-        header.put_u64(id);
-        let header = header.freeze();
+        let header = frames::header(body.iter().map(Bytes::len).sum(), id);
         for replica in &self.replicas {
-            if let Some(stream) = replica.stream {
-                let parts = std::iter::once(header.clone()).chain(body.iter().cloned());
-                // Fails only when the replica has just ended, which ends the run.
-                let _ = self.pump.send_parts(replica.conn, stream, parts);
-            }
+            let parts = std::iter::once(header.clone()).chain(body.iter().cloned());
+            // Fails only when the replica has just ended, which ends the run.
+            let _ = self.pump.send_parts(replica.conn, replica.stream, parts);
         }
     }
 
     /// Answers a batch's client as soon as the first replica has acknowledged the batch.
     fn on_replica_answers(&mut self, at: usize, stream: StreamId) -> Result<()> {
-        let replica = &mut self.replicas[at];
-        let answers = &mut replica.answers;
+        let Replica { conn, answers, .. } = &mut self.replicas[at];
         let end = self
             .pump
-            .read_each(replica.conn, stream, usize::MAX, |chunk| {
-                answers.extend_from_slice(&chunk);
-            });
+            .read_each(*conn, stream, usize::MAX, |chunk| answers.push(chunk));
         if !matches!(end, ReadEnd::Blocked | ReadEnd::Limit) {
             bail!("a replica of the relay has ended its stream");
         }
-        let whole = answers.len() / ACK_BYTES * ACK_BYTES;
-        let ids: Vec<u64> = answers[..whole]
-            .chunks_exact(ACK_BYTES)
-            .filter_map(|answer| answer.first_chunk::<8>())
-            .map(|id| u64::from_be_bytes(*id))
-            .collect();
-        answers.drain(..whole);
-        for id in ids {
-            if let Some(answer) = self.shipped.remove(&id) {
+        while let Some(Response::Accepted { request_id, .. }) =
+            self.replicas[at].answers.decode_next()
+        {
+            if let Some(answer) = self.shipped.remove(&request_id) {
                 self.acknowledge(&answer);
             }
         }

@@ -13,7 +13,7 @@ use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;
 
 /// The start-up timeout. Most of a start is spent pre-writing the journal.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the relay's processes run, and how they wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,18 +53,18 @@ impl RelayPair {
             takes_clients,
         };
         let mut replicas = Vec::new();
-        let mut owner_flags = vec![("--dir", Some(OsString::from(dir)))];
+        let mut owner_flags = vec!["--dir".into(), OsString::from(dir)];
         for (nth, cpu) in plan.replicas.iter().enumerate() {
             let home = dir.join(format!("replica-{nth}"));
             std::fs::create_dir_all(&home)?;
             let replica = starter(home.clone(), OWNER_ID, *cpu, false);
-            let flags = [("--dir", Some(home.into()))];
+            let flags = ["--dir".into(), home.into()];
             let (child, addr) = replica.start("relay-owner", &flags)?;
             replicas.push(child);
-            owner_flags.push(("--replica", Some(addr.to_string().into())));
+            owner_flags.push(format!("--replica={addr}").into());
         }
         if plan.await_replica && !replicas.is_empty() {
-            owner_flags.push(("--await-replica", None));
+            owner_flags.push("--await-replica".into());
         }
         let is_direct = plan.ingress.is_none();
         let owner = starter(dir.join(OWNER_ID), OWNER_ID, plan.owner, is_direct);
@@ -72,7 +72,7 @@ impl RelayPair {
         let (ingress, addr) = match plan.ingress {
             None => (None, owner_addr),
             Some(cpu) => {
-                let to_owner = [("--owner", Some(OsString::from(owner_addr.to_string())))];
+                let to_owner = [format!("--owner={owner_addr}").into()];
                 let ingress = starter(dir.join(INGRESS_ID), INGRESS_ID, cpu, true);
                 let (child, addr) = ingress.start("relay-ingress", &to_owner)?;
                 (Some(child), addr)
@@ -134,19 +134,18 @@ pub(crate) struct Starter<'a> {
 }
 
 impl Starter<'_> {
-    pub fn start(
+    pub(crate) fn start(
         &self,
         command: &str,
-        more: &[(&str, Option<OsString>)],
+        more: &[OsString],
     ) -> Result<(ChildProcess, SocketAddr)> {
         let node = NodeId::new(self.id).map_err(|error| anyhow::anyhow!("{error}"))?;
         let files = self.authority.issue_node(&self.home, &node, &[])?;
-        let ready = self.home.join("ready");
         let mut flags: Vec<(&str, OsString)> = vec![
             ("--listen", "127.0.0.1:0".into()),
             ("--cpu", self.cpu.to_string().into()),
             ("--spin-us", self.spin_us.to_string().into()),
-            ("--ready", ready.clone().into()),
+            ("--ready", self.home.join("ready").into()),
             ("--ca", self.authority.ca_path().into()),
             ("--peer-cert", files.peer_cert.into()),
             ("--peer-key", files.peer_key.into()),
@@ -159,32 +158,34 @@ impl Starter<'_> {
         for (flag, value) in flags {
             args.extend([flag.into(), value]);
         }
-        for (flag, value) in more {
-            args.push(flag.into());
-            args.extend(value.clone());
-        }
-        let mut child = ChildProcess::start(&ChildSpec {
-            program: std::env::current_exe()?,
-            args,
-            env: Vec::new(),
-            log: self.home.join("log"),
-        })?;
-        let addr = wait_ready(&mut child, &ready).with_context(|| command.to_string())?;
-        Ok((child, addr))
+        args.extend_from_slice(more);
+        start_server(args, &self.home).with_context(|| command.to_string())
     }
 }
 
-fn wait_ready(child: &mut ChildProcess, ready: &Path) -> Result<SocketAddr> {
-    let give_up = Instant::now() + START_PATIENCE;
+/// Runs this program with `args`, logging to `home/log`, and waits until it writes its address to `home/ready`.
+pub(crate) fn start_server(args: Vec<OsString>, home: &Path) -> Result<(ChildProcess, SocketAddr)> {
+    let ready = home.join("ready");
+    // An earlier server in this directory leaves its address behind.
+    if ready.exists() {
+        std::fs::remove_file(&ready)?;
+    }
+    let mut child = ChildProcess::start(&ChildSpec {
+        program: std::env::current_exe()?,
+        args,
+        env: Vec::new(),
+        log: home.join("log"),
+    })?;
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        if let Ok(text) = std::fs::read_to_string(ready) {
-            return Ok(text.trim().parse()?);
+        if let Ok(text) = std::fs::read_to_string(&ready) {
+            return Ok((child, text.trim().parse()?));
         }
         if let Some(status) = child.poll_exit()? {
             bail!("ended with {status}: {}", child.log_tail());
         }
-        if Instant::now() > give_up {
-            bail!("not ready after {START_PATIENCE:?}: {}", child.log_tail());
+        if Instant::now() > deadline {
+            bail!("not ready after {START_TIMEOUT:?}: {}", child.log_tail());
         }
         std::thread::sleep(Duration::from_millis(5));
     }

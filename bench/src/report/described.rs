@@ -24,7 +24,7 @@ pub(crate) struct BrokerFacts {
 }
 
 impl BrokerFacts {
-    pub fn fetch(addr: SocketAddr) -> Result<Self> {
+    pub(crate) fn fetch(addr: SocketAddr) -> Result<Self> {
         let answer = admin::get(addr, "/status", Duration::from_secs(10))?;
         let status: Value = serde_json::from_str(&answer.body).unwrap_or_default();
         let node_id = status["node_id"]
@@ -44,7 +44,7 @@ impl BrokerFacts {
         })
     }
 
-    pub fn of_all(cluster: &Cluster) -> Result<Vec<Self>> {
+    pub(crate) fn of_all(cluster: &Cluster) -> Result<Vec<Self>> {
         cluster
             .nodes()
             .iter()
@@ -72,7 +72,7 @@ pub(crate) struct Described<R> {
 }
 
 impl<R> Described<R> {
-    pub fn new(report: R, cluster: Vec<BrokerFacts>) -> Self {
+    pub(crate) fn new(report: R, cluster: Vec<BrokerFacts>) -> Self {
         Self {
             report,
             cluster,
@@ -84,7 +84,7 @@ impl<R> Described<R> {
     }
 
     /// The report's own text, followed by the brokers and what is unknown.
-    pub fn render(&self, own: impl Fn(&R) -> String) -> String {
+    pub(crate) fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
         if let Some(replay) = self.replay {
             let _ = writeln!(out, "replay        {replay}");

@@ -4,13 +4,20 @@ mod described;
 mod host;
 mod model;
 mod record;
+mod row;
 mod text;
 
 pub(crate) use described::{BrokerFacts, Described};
 pub use host::{commit, describe_host, utc_now};
 pub use model::{
-    BrokerAccount, CopyCounts, Host, Limits, OneOutstanding, Round, RunReport, RunResult, Workload,
-    SCHEMA,
+    BrokerAccount, Host, Limits, OneOutstanding, ReplicaCounts, Round, RunReport, RunResult,
+    Workload, SCHEMA,
 };
 pub use record::{record_dir, write_json};
+pub(crate) use row::Row;
+pub(crate) use text::checked;
 pub use text::{count, micros, percentiles, render};
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `ReplicaCounts`")]
+pub type CopyCounts = ReplicaCounts;

@@ -27,7 +27,7 @@ pub struct RunReport {
     pub verify: VerifyCounts,
     /// The byte-for-byte comparison of the replicas; absent without replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copies: Option<CopyCounts>,
+    pub copies: Option<ReplicaCounts>,
     /// Each broker's resource usage during the measured time.
     pub brokers: Vec<BrokerAccount>,
     /// The host's limits, measured in the same run.
@@ -42,7 +42,7 @@ pub struct RunReport {
 
 /// The comparison of the followers' logs with their leader's, after the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CopyCounts {
+pub struct ReplicaCounts {
     /// Follower logs compared; a shard of three replicas has two.
     pub copies: u64,
     /// Records compared.
@@ -53,7 +53,7 @@ pub struct CopyCounts {
     pub findings: Vec<String>,
 }
 
-impl CopyCounts {
+impl ReplicaCounts {
     /// Whether every follower's log equals its leader's.
     pub fn is_equal(&self) -> bool {
         self.unequal == 0

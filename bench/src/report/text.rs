@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use super::model::RunReport;
+use super::Row;
 use crate::meter::{LatencySummary, Spread};
 
 /// With more shards than this, the text gives only the least and the most records of a shard.
@@ -94,33 +95,18 @@ fn write_brokers(out: &mut String, report: &RunReport) -> std::fmt::Result {
         return Ok(());
     }
     writeln!(out)?;
-    writeln!(
-        out,
-        "{:<10} {:<8} {:>8} {:>11} {:>9} {:>9} {:>10} {:>10} {:>9}",
-        "broker",
-        "role",
-        "CPU s",
-        "s/M records",
-        "s/GB",
-        "RSS MiB",
-        "commits",
-        "MB to log",
-        "records/c"
-    )?;
-    for b in &report.brokers {
-        writeln!(
-            out,
-            "{:<10} {:<8} {:>8.2} {:>11.3} {:>9.3} {:>9.1} {:>10} {:>10.1} {:>9.1}",
-            b.node_id,
-            b.role,
-            b.cpu_s,
-            b.cpu_s_per_million_records,
-            b.cpu_s_per_gb,
-            b.max_rss_bytes as f64 / f64::from(1 << 20),
-            b.fsyncs,
-            b.appended_bytes as f64 / 1e6,
-            b.commit_group_records_mean
-        )?;
+    for (index, b) in report.brokers.iter().enumerate() {
+        let row = Row::default()
+            .name("broker", 10, &b.node_id)
+            .name("role", 8, &b.role)
+            .number("CPU s", 8, 2, b.cpu_s)
+            .number("s/M records", 11, 3, b.cpu_s_per_million_records)
+            .number("s/GB", 9, 3, b.cpu_s_per_gb)
+            .number("RSS MiB", 9, 1, b.max_rss_bytes as f64 / f64::from(1 << 20))
+            .cell("commits", 10, b.fsyncs)
+            .number("MB to log", 10, 1, b.appended_bytes as f64 / 1e6)
+            .number("records/c", 9, 1, b.commit_group_records_mean);
+        writeln!(out, "{}", row.render(index == 0))?;
     }
     writeln!(
         out,
@@ -174,11 +160,9 @@ fn write_limits(out: &mut String, report: &RunReport) -> std::fmt::Result {
     if let Some(one) = &l.one_outstanding {
         writeln!(
             out,
-            "one alone     p50 {}, {:.2} ({:.2} to {:.2}) of {} parked echoes of {} and one durable write of {}",
+            "one alone     p50 {}, {} of {} parked echoes of {} and one durable write of {}",
             micros(one.p50_us.median),
-            one.ratio.median,
-            one.ratio.min,
-            one.ratio.max,
+            one.ratio.text(2),
             one.hops,
             micros(one.echo_p50_us.median),
             micros(one.write_p50_us.median),
@@ -260,6 +244,11 @@ pub fn count(n: f64) -> String {
     out
 }
 
+pub(crate) fn checked(records: u64, is_clean: bool) -> String {
+    let verdict = if is_clean { "all" } else { "NOT" };
+    format!("{records} records checked, {verdict} as acknowledged")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_wrong_is_said() {
+    fn failures_appear_in_the_text() {
         let mut report = RunReport::default();
         report.workload.rate = Some(1000.0);
         report.result.offered_per_s = Some(1000.0);

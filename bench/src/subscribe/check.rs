@@ -40,7 +40,7 @@ impl FanoutVerify {
 
 /// Tracks which record a subscriber must receive next.
 #[derive(Debug, Clone, Default)]
-pub struct DeliveryCheck {
+pub(super) struct DeliveryCheck {
     next_sequence: u64,
     next_offset: Option<u64>,
     is_shared: bool,
@@ -48,7 +48,7 @@ pub struct DeliveryCheck {
 
 impl DeliveryCheck {
     /// On a shared stream the records of others are skipped, and damage shows as a missing record.
-    pub fn new(is_shared: bool) -> Self {
+    pub(super) fn new(is_shared: bool) -> Self {
         Self {
             is_shared,
             ..Self::default()
@@ -56,12 +56,12 @@ impl DeliveryCheck {
     }
 
     /// The number of records that the subscriber has received or skipped.
-    pub fn position(&self) -> u64 {
+    pub(super) fn position(&self) -> u64 {
         self.next_sequence
     }
 
     /// Checks consecutive records. `offset` is that of the first, if the server sent it.
-    pub fn on_records<'a>(
+    pub(super) fn on_records<'a>(
         &mut self,
         run: u64,
         offset: Option<u64>,

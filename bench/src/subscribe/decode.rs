@@ -2,15 +2,17 @@
 //!
 //! Sans-IO, so that both cost the load loop the same.
 
+use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};
 use felix_uring::wire::client::messages::Answer;
-use felix_uring::wire::client::{FrameReader, Payloads, ReadEvent, ReadLimits, ToClient};
+use felix_uring::wire::client::{FrameReader, Payloads, ReadLimits, ToClient};
 
+use crate::client::next_frame;
 use crate::relay::frames::HEADER_BYTES;
 
 /// A decoded message for a subscriber.
 #[derive(Debug)]
-pub enum Delivery {
+pub(super) enum Delivery {
     /// The subscription is active: it gets everything published from now on.
     Ready,
     /// Consecutive records.
@@ -20,12 +22,10 @@ pub enum Delivery {
         /// The records.
         payloads: Vec<Bytes>,
     },
-    /// The subscription has failed, for this reason.
-    Broken(String),
 }
 
 /// The decoder of a subscriber's stream.
-pub enum EventDecoder {
+pub(super) enum EventDecoder {
     /// For a broker's events.
     Felix(FrameReader),
     /// For the fan-out probe's frames.
@@ -34,12 +34,12 @@ pub enum EventDecoder {
 
 impl EventDecoder {
     /// An event stream of a broker.
-    pub fn felix() -> Self {
+    pub(super) fn felix() -> Self {
         Self::Felix(FrameReader::new(ReadLimits::AUTHENTICATED))
     }
 
     /// Buffers received bytes.
-    pub fn push(&mut self, chunk: Bytes) {
+    pub(super) fn push(&mut self, chunk: Bytes) {
         match self {
             Self::Felix(reader) => reader.push(chunk),
             Self::Bare(buffer) => buffer.extend_from_slice(&chunk),
@@ -47,41 +47,33 @@ impl EventDecoder {
     }
 
     /// Decodes the next complete message.
-    pub fn hear(&mut self) -> Option<Delivery> {
-        match self {
-            Self::Felix(reader) => Some(match reader.next()? {
-                ReadEvent::Frame(frame) => match ToClient::decode(frame) {
-                    Ok(ToClient::Events(batch)) => Delivery::Records {
-                        offset: batch.base_offset,
-                        payloads: batch.payloads,
-                    },
-                    Ok(ToClient::Answer(Answer::EventStreamHello(_))) => Delivery::Ready,
-                    Ok(ToClient::Answer(other)) => Delivery::Broken(other.type_name().to_owned()),
-                    Ok(ToClient::Ack(_)) => Delivery::Broken("an ack".into()),
-                    Err(error) => Delivery::Broken(error.to_string()),
-                },
-                ReadEvent::Oversize(_) => Delivery::Broken("an oversized frame".into()),
-                ReadEvent::Fatal(reason) => Delivery::Broken(reason.to_string()),
-            }),
+    pub(super) fn decode_next(&mut self) -> Result<Option<Delivery>> {
+        Ok(match self {
+            Self::Felix(reader) => match next_frame(reader)? {
+                None => None,
+                Some(ToClient::Events(batch)) => Some(Delivery::Records {
+                    offset: batch.base_offset,
+                    payloads: batch.payloads,
+                }),
+                Some(ToClient::Answer(Answer::EventStreamHello(_))) => Some(Delivery::Ready),
+                Some(other) => bail!("not an event: {other:?}"),
+            },
             Self::Bare(buffer) => {
-                let body_bytes = u32::from_be_bytes(*buffer.first_chunk::<4>()?) as usize;
-                if buffer.len() < HEADER_BYTES + body_bytes {
-                    return None;
+                let length = buffer.first_chunk().map_or(0, |it| u32::from_be_bytes(*it)) as usize;
+                if buffer.len() < HEADER_BYTES + length {
+                    return Ok(None);
                 }
                 buffer.advance(HEADER_BYTES);
-                if body_bytes == 0 {
-                    return Some(Delivery::Ready);
+                if length == 0 {
+                    return Ok(Some(Delivery::Ready));
                 }
-                let section = buffer.split_to(body_bytes).freeze();
-                Some(match Payloads::from_wire_section(section) {
-                    Ok(payloads) => Delivery::Records {
-                        offset: None,
-                        payloads: payloads.iter_bytes().collect(),
-                    },
-                    Err(error) => Delivery::Broken(error.to_string()),
+                let payloads = Payloads::from_wire_section(buffer.split_to(length).freeze())?;
+                Some(Delivery::Records {
+                    offset: None,
+                    payloads: payloads.iter_bytes().collect(),
                 })
             }
-        }
+        })
     }
 }
 
@@ -93,19 +85,18 @@ mod tests {
     use felix_uring::wire::client::messages::EventStreamHello;
     use felix_uring::wire::client::{encode_message, EventBatch};
 
-    fn heard(mut listener: EventDecoder, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
-        let mut heard = Vec::new();
+    fn decoded(mut listener: EventDecoder, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
+        let mut decoded = Vec::new();
         for byte in bytes {
             listener.push(Bytes::copy_from_slice(&[*byte]));
-            while let Some(delivery) = listener.hear() {
-                heard.push(match delivery {
+            while let Some(delivery) = listener.decode_next().unwrap() {
+                decoded.push(match delivery {
                     Delivery::Ready => (None, 0),
                     Delivery::Records { offset, payloads } => (offset, payloads.len()),
-                    Delivery::Broken(why) => panic!("{why}"),
                 });
             }
         }
-        heard
+        decoded
     }
 
     #[test]
@@ -120,7 +111,7 @@ mod tests {
         };
         felix.extend_from_slice(&batch.encode().unwrap());
         assert_eq!(
-            heard(EventDecoder::felix(), &felix),
+            decoded(EventDecoder::felix(), &felix),
             [(None, 0), (Some(40), 2)]
         );
 
@@ -130,7 +121,7 @@ mod tests {
         bare.put_u64(1);
         bare.extend_from_slice(&section);
         assert_eq!(
-            heard(EventDecoder::Bare(BytesMut::new()), &bare),
+            decoded(EventDecoder::Bare(BytesMut::new()), &bare),
             [(None, 0), (None, 3)]
         );
     }

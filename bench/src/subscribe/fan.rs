@@ -10,9 +10,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use anyhow::{bail, Context, Result};
 use bytes::{Bytes, BytesMut};
 use felix_uring::driver::quic::{ConnId, EndpointId, Pump, PumpEvent, StreamId};
-use felix_uring::wire::client::messages::{StartAt, Subscribe};
+use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits};
 use quinn_proto::ClientConfig;
 use shard_executor::rt;
@@ -22,9 +23,9 @@ use super::decode::EventDecoder;
 use super::probe::{PUBLISHER, SUBSCRIBER};
 use super::spec::{FanReport, FanSpec};
 use crate::client::{
-    auth_message, load_pump, on_core, wait, FelixNames, LoadError, Protocol, Speaker,
+    auth_message, load_pump, wait, FelixNames, LoadError, Protocol, ResponseDecoder,
 };
-use crate::cpu::{process_cpu_seconds_of, resident_bytes_of, thread_cpu_seconds};
+use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
 use crate::record::RecordMaker;
 
 /// The longest wait for input.
@@ -38,11 +39,12 @@ const MAX_PENDING_SUBSCRIBES: usize = 512;
 /// The most UDP sockets, which the connections share. Real clients would have one each.
 const MAX_SOCKETS: usize = 64;
 
-/// Runs the load on a core of its own and blocks until it is over.
-pub fn run_fan(spec: FanSpec) -> Result<FanReport, LoadError> {
-    on_core("fan", Some(spec.cpu), async move || {
+/// Runs the load once, under a new run id and on a core of its own, and blocks until it is over.
+pub(super) fn round(spec: &FanSpec) -> Result<FanReport> {
+    let spec = spec.clone();
+    on_executor("fan", Some(spec.cpu), async move || {
         Fan::new(spec)?.run().await
-    })
+    })?
 }
 
 pub(super) type End = (ConnId, StreamId);
@@ -63,118 +65,92 @@ pub(super) enum Stage {
     Over,
 }
 
-/// A connection; the first one is the publisher's.
-pub(super) struct Conn {
-    pub(super) id: Option<ConnId>,
-    pub(super) endpoint: EndpointId,
-    /// Its first stream, which publishes or only authenticates.
-    pub(super) first: Option<(StreamId, Speaker)>,
-    /// The number of further streams that are still authenticating.
-    pub(super) authenticating: usize,
-    pub(super) is_ready: bool,
-    /// Subscribe requests still to be sent.
-    pub(super) to_ask: usize,
-}
-
 /// A batch that has not yet reached every subscriber.
 pub(super) struct BatchInFlight {
     pub(super) sent: Instant,
-    pub(super) lacking: usize,
+    pub(super) subscribers_left: usize,
 }
 
 pub(super) struct Fan {
     pub(super) spec: FanSpec,
     pub(super) pump: Pump,
     pub(super) dial: ClientConfig,
-    pub(super) conns: Vec<Conn>,
-    pub(super) by_id: HashMap<ConnId, usize>,
-    pub(super) next_dial: usize,
-    pub(super) dialling: usize,
-    pub(super) ready: usize,
-    /// Further streams that wait for the answer to `auth`.
-    pub(super) authenticating: HashMap<End, FrameReader>,
+    endpoints: Vec<EndpointId>,
+    /// The connections dialled so far. The first is the publisher's, and has no subscriptions.
+    conns: Vec<ConnId>,
+    /// The number of authenticated streams of each connection.
+    authenticated: HashMap<ConnId, usize>,
+    /// The number of connections whose streams are all authenticated.
+    ready: usize,
+    publisher: Option<End>,
+    /// Each connection's first stream, and further streams until they are authenticated.
+    pub(super) decoders: HashMap<End, ResponseDecoder>,
     /// Subscribe requests in flight.
-    pub(super) asked: HashMap<End, FrameReader>,
-    pub(super) next_ask: usize,
+    pub(super) subscribing: HashMap<End, FrameReader>,
+    subscribes_sent: usize,
+    pub(super) run: u64,
     pub(super) listeners: HashMap<End, (EventDecoder, DeliveryCheck)>,
-    /// The number of answered subscribe requests.
-    pub(super) answered: usize,
+    /// The number of subscriptions whose event stream has begun.
     pub(super) begun: usize,
     pub(super) maker: RecordMaker,
     pub(super) next_batch: u64,
-    pub(super) first_lacking: u64,
+    pub(super) oldest_in_flight: u64,
     pub(super) batches_in_flight: VecDeque<BatchInFlight>,
     pub(super) stage: Stage,
     pub(super) stage_since: Instant,
-    pub(super) last_heard: Instant,
+    pub(super) last_input: Instant,
     pub(super) cpu_at: [Option<(f64, f64)>; 2],
     pub(super) report: FanReport,
 }
 
 impl Fan {
-    fn new(spec: FanSpec) -> Result<Self, LoadError> {
+    fn new(spec: FanSpec) -> Result<Self> {
         let sockets = (spec.connections + 1).clamp(1, MAX_SOCKETS);
         let (pump, dial, endpoints) =
             load_pump(&spec.tls, (0..sockets).map(|_| spec.addr.is_ipv4()))?;
-        let conns = (0..=spec.connections)
-            .map(|index| Conn {
-                id: None,
-                endpoint: endpoints[index % endpoints.len()],
-                first: None,
-                authenticating: 0,
-                is_ready: false,
-                // Connection 0 is the publisher's, and has no subscriptions.
-                to_ask: match index.checked_sub(1) {
-                    None => 0,
-                    Some(n) => {
-                        let left_over = spec.subscribers % spec.connections;
-                        spec.subscribers / spec.connections + usize::from(n < left_over)
-                    }
-                },
-            })
-            .collect();
+        let run = rand::random();
         let now = Instant::now();
         let mut report = FanReport::default();
-        report.idle.rss_start_bytes = resident(&spec);
+        report.idle.rss_start_bytes = resident_bytes(spec.pid);
         Ok(Self {
             pump,
             dial,
-            conns,
-            by_id: HashMap::new(),
-            next_dial: 0,
-            dialling: 0,
+            endpoints,
+            conns: Vec::new(),
+            authenticated: HashMap::new(),
             ready: 0,
-            authenticating: HashMap::new(),
-            asked: HashMap::new(),
-            next_ask: 0,
+            publisher: None,
+            decoders: HashMap::new(),
+            subscribing: HashMap::new(),
+            subscribes_sent: 0,
+            run,
             listeners: HashMap::new(),
-            answered: 0,
             begun: 0,
-            maker: RecordMaker::new(spec.run, spec.payload_bytes),
+            maker: RecordMaker::new(run, spec.payload_bytes),
             next_batch: 0,
-            first_lacking: 0,
+            oldest_in_flight: 0,
             batches_in_flight: VecDeque::new(),
             stage: Stage::Connecting,
             stage_since: now,
-            last_heard: now,
+            last_input: now,
             cpu_at: [None; 2],
             report,
             spec,
         })
     }
 
-    async fn run(mut self) -> Result<FanReport, LoadError> {
+    async fn run(mut self) -> Result<FanReport> {
         let mut alarm = rt::Alarm::new();
         while self.stage != Stage::Over {
             let now = Instant::now();
             self.pump.poll_io(now);
             while let Some(event) = self.pump.next_event() {
-                self.on_event(event, now)?;
+                self.on_event(event, now).with_context(|| self.context())?;
             }
-            self.advance(now)?;
+            self.advance(now).with_context(|| self.context())?;
             let is_busy = self.pump.flush(Instant::now());
-            if now > self.last_heard + PATIENCE + self.spec.quiet {
-                return Err(self.gone(format!("nothing came in for {PATIENCE:?}")));
+            if now > self.last_input + PATIENCE + self.spec.quiet {
+                bail!("{}: no input for {PATIENCE:?}", self.context());
             }
             if !is_busy {
                 wait(&mut self.pump, &mut alarm, now + TICK).await;
@@ -182,8 +158,8 @@ impl Fan {
             rt::yield_if_needed().await;
         }
         self.pump.close_all(0, b"done", Instant::now());
-        let give_up = Instant::now() + Duration::from_secs(2);
-        while !self.pump.is_quiet() && Instant::now() < give_up {
+        let deadline = Instant::now() + Duration::from_secs(2);
+        while !self.pump.is_quiet() && Instant::now() < deadline {
             self.pump.flush(Instant::now());
             wait(&mut self.pump, &mut alarm, Instant::now() + TICK).await;
             self.pump.poll_io(Instant::now());
@@ -192,39 +168,39 @@ impl Fan {
         Ok(self.report)
     }
 
-    pub(super) fn gone(&self, reason: String) -> LoadError {
-        LoadError::Unreachable {
-            addr: self.spec.addr,
-            reason: format!("{reason} (stage {:?})", self.stage),
-        }
+    fn context(&self) -> String {
+        format!("{} (stage {:?})", self.spec.addr, self.stage)
     }
 
     /// Does the work of the current stage, and enters the next when it is complete.
-    fn advance(&mut self, now: Instant) -> Result<(), LoadError> {
+    fn advance(&mut self, now: Instant) -> Result<()> {
         match self.stage {
             Stage::Connecting => {
                 self.dial(now)?;
-                if self.ready == self.conns.len() {
-                    self.report.idle.rss_connected_bytes = resident(&self.spec);
-                    self.report.idle.connect_s = self.enter(Stage::Subscribing, now);
+                if self.ready == self.spec.connections + 1 {
+                    self.report.idle.rss_connected_bytes = resident_bytes(self.spec.pid);
+                    let seconds = self.enter(Stage::Subscribing, now);
+                    self.report.idle.connections_per_s = self.spec.connections as f64 / seconds;
                 }
             }
             Stage::Subscribing => {
-                self.ask()?;
-                if self.answered.min(self.begun) == self.spec.subscribers {
-                    self.report.idle.rss_subscribed_bytes = resident(&self.spec);
+                self.subscribe()?;
+                if self.subscribing.is_empty() && self.begun == self.spec.subscribers {
+                    self.report.idle.rss_subscribed_bytes = resident_bytes(self.spec.pid);
                     let until = now + self.spec.quiet;
-                    self.report.idle.subscribe_s = self.enter(Stage::Quiet { until }, now);
+                    let seconds = self.enter(Stage::Quiet { until }, now);
+                    self.report.idle.subscriptions_per_s = self.spec.subscribers as f64 / seconds;
                     self.cpu_at[0] = Some(self.cpu());
                 }
             }
             Stage::Quiet { until } => {
                 if now >= until {
                     let quiet = self.cpu().0 - self.cpu_at[0].take().map_or(0.0, |at| at.0);
-                    self.report.idle.quiet_cpu_s = quiet;
-                    self.report.idle.rss_quiet_bytes = resident(&self.spec);
+                    self.report.idle.quiet_cpu_share =
+                        quiet / self.spec.quiet.as_secs_f64().max(1e-9);
+                    self.report.idle.rss_quiet_bytes = resident_bytes(self.spec.pid);
                     self.enter(Stage::Running { since: now }, now);
-                    self.last_heard = now;
+                    self.last_input = now;
                     self.publish(now)?;
                 }
             }
@@ -268,7 +244,7 @@ impl Fan {
     fn enter(&mut self, stage: Stage, now: Instant) -> f64 {
         let since = std::mem::replace(&mut self.stage_since, now);
         self.stage = stage;
-        now.duration_since(since).as_secs_f64()
+        now.duration_since(since).as_secs_f64().max(1e-9)
     }
 
     pub(super) fn window(&self, since: Instant) -> (Instant, Instant) {
@@ -278,152 +254,103 @@ impl Fan {
 
     /// CPU seconds of the server and of the load generator.
     fn cpu(&self) -> (f64, f64) {
-        let theirs = self.spec.pid.and_then(process_cpu_seconds_of);
-        (theirs.unwrap_or(0.0), thread_cpu_seconds())
+        (cpu_seconds(self.spec.pid), thread_cpu_seconds())
     }
 
-    fn dial(&mut self, now: Instant) -> Result<(), LoadError> {
-        while self.dialling < MAX_DIALLING && self.next_dial < self.conns.len() {
-            let index = self.next_dial;
-            let endpoint = self.conns[index].endpoint;
-            let (addr, dial) = (self.spec.addr, self.dial.clone());
-            let id = self
-                .pump
-                .connect(endpoint, addr, &self.spec.server_name, dial, now)
-                .map_err(|error| LoadError::Setup(format!("cannot dial {addr}: {error}")))?;
-            self.conns[index].id = Some(id);
-            self.by_id.insert(id, index);
-            self.next_dial += 1;
-            self.dialling += 1;
+    fn dial(&mut self, now: Instant) -> Result<()> {
+        for index in self.conns.len()..(self.ready + MAX_DIALLING).min(self.spec.connections + 1) {
+            let endpoint = self.endpoints[index % self.endpoints.len()];
+            let (addr, name, dial) = (self.spec.addr, &self.spec.server_name, self.dial.clone());
+            let id = self.pump.connect(endpoint, addr, name, dial, now)?;
+            self.conns.push(id);
         }
         Ok(())
     }
 
-    fn on_event(&mut self, event: PumpEvent, now: Instant) -> Result<(), LoadError> {
+    fn on_event(&mut self, event: PumpEvent, now: Instant) -> Result<()> {
         match event {
             PumpEvent::Connected { conn, .. } => {
-                self.last_heard = now;
+                self.last_input = now;
                 self.on_connected(conn)
             }
             PumpEvent::StreamOpened { conn, stream, .. } => {
-                let follower = DeliveryCheck::new(self.spec.is_shared);
+                let check = DeliveryCheck::new(self.spec.is_shared);
                 self.listeners
-                    .insert((conn, stream), (EventDecoder::felix(), follower));
+                    .insert((conn, stream), (EventDecoder::felix(), check));
                 Ok(())
             }
             PumpEvent::Readable { conn, stream } => {
-                self.last_heard = now;
+                self.last_input = now;
                 self.on_readable((conn, stream), now)
             }
             PumpEvent::Closed { reason, .. } | PumpEvent::HandshakeFailed { reason, .. } => {
-                Err(self.gone(reason.to_string()))
+                bail!("the connection ended: {reason}")
             }
             _ => Ok(()),
         }
     }
 
-    fn on_connected(&mut self, conn: ConnId) -> Result<(), LoadError> {
-        let Some(index) = self.by_id.get(&conn).copied() else {
-            return Ok(());
-        };
-        let is_publisher = index == 0;
-        let (mut speaker, hello) = self.spec.protocol.open().map_err(LoadError::Setup)?;
-        let is_bare = speaker.is_ready_at_once();
-        if is_bare && !is_publisher {
-            self.on_conn_ready(index);
-            return Ok(());
-        }
-        let stream = self.open(conn)?;
-        let first = match is_bare {
-            true => Bytes::from_static(&[PUBLISHER]),
-            false => hello.unwrap_or_default(),
-        };
-        self.send((conn, stream), first)?;
-        if is_bare {
-            self.on_conn_ready(index);
-        }
-        // Nothing came in yet; this only makes the stream known.
-        speaker.push(Bytes::new());
-        self.conns[index].first = Some((stream, speaker));
-        Ok(())
-    }
-
-    /// Opens a connection's other streams, once its first has authenticated.
-    pub(super) fn on_first_ready(&mut self, index: usize) -> Result<(), LoadError> {
-        let more = match index {
-            0 => 0,
-            _ => self.spec.streams.saturating_sub(1),
-        };
-        let Some(conn) = self.conns[index].id else {
-            return Ok(());
-        };
-        for _ in 0..more {
-            let (_, hello) = self.spec.protocol.open().map_err(LoadError::Setup)?;
-            let stream = self.open(conn)?;
-            self.send((conn, stream), hello.unwrap_or_default())?;
-            let answers = FrameReader::new(ReadLimits::AUTHENTICATED);
-            self.authenticating.insert((conn, stream), answers);
-        }
-        self.conns[index].authenticating = more;
-        if more == 0 {
-            self.on_conn_ready(index);
+    fn on_connected(&mut self, conn: ConnId) -> Result<()> {
+        // The fan-out probe has no authentication.
+        let is_probe = matches!(self.spec.protocol, Protocol::Relay);
+        self.ready += usize::from(is_probe);
+        if conn == self.conns[0] {
+            self.publisher = Some(self.open_request_stream(conn)?);
+        } else if !is_probe {
+            self.open_request_stream(conn)?;
         }
         Ok(())
     }
 
-    pub(super) fn on_conn_ready(&mut self, index: usize) {
-        if !std::mem::replace(&mut self.conns[index].is_ready, true) {
-            self.ready += 1;
-            self.dialling -= 1;
+    /// A connection opens its other streams once its first has authenticated, and is ready once all have.
+    pub(super) fn on_authenticated(&mut self, end: End) -> Result<()> {
+        let is_publisher = self.publisher == Some(end);
+        let streams = if is_publisher { 1 } else { self.spec.streams };
+        let count = self.authenticated.entry(end.0).or_default();
+        *count += 1;
+        self.ready += usize::from(*count >= streams);
+        if *count > 1 {
+            self.decoders.remove(&end);
+            return Ok(());
         }
+        (1..streams).try_for_each(|_| self.open_request_stream(end.0).map(drop))
     }
 
-    fn open(&mut self, conn: ConnId) -> Result<StreamId, LoadError> {
-        let opened = self.pump.open_bi(conn);
-        opened.map_err(|error| self.gone(error.to_string()))
+    fn open_request_stream(&mut self, conn: ConnId) -> Result<End> {
+        let (decoder, hello) = self.spec.protocol.open().map_err(LoadError::Setup)?;
+        let end = self.open(conn, hello.unwrap_or(Bytes::from_static(&[PUBLISHER])))?;
+        self.decoders.insert(end, decoder);
+        Ok(end)
     }
 
-    fn send(&mut self, end: End, bytes: Bytes) -> Result<(), LoadError> {
-        let sent = self.pump.send(end.0, end.1, bytes);
-        sent.map_err(|error| self.gone(error.to_string()))
+    fn open(&mut self, conn: ConnId, first_bytes: Bytes) -> Result<End> {
+        let stream = self.pump.open_bi(conn)?;
+        self.pump.send(conn, stream, first_bytes)?;
+        Ok((conn, stream))
     }
 
-    /// Sends further subscribe requests.
-    fn ask(&mut self) -> Result<(), LoadError> {
-        while self.asked.len() < MAX_PENDING_SUBSCRIBES && self.next_ask < self.conns.len() {
-            let conn = &mut self.conns[self.next_ask];
-            let (Some(id), true) = (conn.id, conn.to_ask > 0) else {
-                self.next_ask += 1;
-                continue;
-            };
-            conn.to_ask -= 1;
-            let stream = self.open(id)?;
-            match self.spec.protocol.clone() {
-                Protocol::Felix(names)
-                | Protocol::Puts(names)
-                | Protocol::Idempotent(names)
-                | Protocol::PutsIf(names) => {
-                    let request = subscribe_request(&names)
-                        .map_err(|error| LoadError::Setup(error.to_string()))?;
-                    self.send((id, stream), request)?;
-                    let finished = self.pump.finish(id, stream);
-                    finished.map_err(|error| self.gone(error.to_string()))?;
-                    let answers = FrameReader::new(ReadLimits::AUTHENTICATED);
-                    self.asked.insert((id, stream), answers);
-                }
-                Protocol::Relay => {
-                    self.send((id, stream), Bytes::from_static(&[SUBSCRIBER]))?;
-                    self.answered += 1;
-                    let listener = EventDecoder::Bare(BytesMut::new());
-                    self.listeners
-                        .insert((id, stream), (listener, DeliveryCheck::default()));
-                }
+    /// Sends further subscribe requests, one connection after the other and equally many on each.
+    fn subscribe(&mut self) -> Result<()> {
+        let total = self.spec.subscribers;
+        while self.subscribing.len() < MAX_PENDING_SUBSCRIBES && self.subscribes_sent < total {
+            let conn = self.conns[1 + self.subscribes_sent * self.spec.connections / total];
+            self.subscribes_sent += 1;
+            if let Protocol::Felix(names) = &self.spec.protocol {
+                let end = self.open(conn, subscribe_request(names)?)?;
+                self.pump.finish(conn, end.1)?;
+                let answers = FrameReader::new(ReadLimits::AUTHENTICATED);
+                self.subscribing.insert(end, answers);
+            } else {
+                let end = self.open(conn, Bytes::from_static(&[SUBSCRIBER]))?;
+                let listener = EventDecoder::Bare(BytesMut::new());
+                self.listeners
+                    .insert(end, (listener, DeliveryCheck::default()));
             }
         }
         Ok(())
     }
 
-    fn publish(&mut self, now: Instant) -> Result<(), LoadError> {
+    fn publish(&mut self, now: Instant) -> Result<()> {
         let is_single = self.spec.duration.is_zero();
         while self.batches_in_flight.len() < self.spec.in_flight
             && !(is_single && self.next_batch > 0)
@@ -433,38 +360,22 @@ impl Fan {
             let section = self.maker.section(0, 0, first, batch).freeze();
             let parts = self.spec.protocol.publish(self.next_batch, None, section);
             let parts = parts.map_err(LoadError::Setup)?;
-            let publisher = &self.conns[0];
-            let (Some(id), Some((stream, _))) = (publisher.id, &publisher.first) else {
-                return Err(LoadError::Setup("there is no publisher".into()));
-            };
-            let sent = self.pump.send_parts(id, *stream, parts);
-            sent.map_err(|error| self.gone(error.to_string()))?;
+            let (conn, stream) = self.publisher.context("there is no publisher")?;
+            self.pump.send_parts(conn, stream, parts)?;
             self.next_batch += 1;
             self.batches_in_flight.push_back(BatchInFlight {
                 sent: now,
-                lacking: self.spec.subscribers,
+                subscribers_left: self.spec.subscribers,
             });
         }
         Ok(())
     }
 }
 
-fn resident(spec: &FanSpec) -> u64 {
-    spec.pid.and_then(resident_bytes_of).unwrap_or(0)
-}
-
 /// Encodes `auth` and the subscribe request together, since the second need not wait for the first's answer.
-fn subscribe_request(names: &FelixNames) -> Result<Bytes, felix_uring::wire::client::EncodeError> {
+fn subscribe_request(names: &FelixNames) -> Result<Bytes> {
     let features = Features::ERROR_CODES | Features::SHARD_MOVED | Features::SUBSCRIPTION_LAGGED;
-    let mut request = BytesMut::from(&encode_message(&auth_message(names, features))?[..]);
-    request.extend_from_slice(&encode_message(&Subscribe {
-        tenant_id: names.tenant.clone(),
-        namespace: names.namespace.clone(),
-        stream: names.stream.clone(),
-        subscription_id: None,
-        start: Some(StartAt::Latest),
-        shard: Some(0),
-        queue_capacity: None,
-    })?);
-    Ok(request.freeze())
+    let auth = encode_message(&auth_message(names, features))?;
+    let subscribe = encode_message(&names.subscribe(0, StartAt::Latest))?;
+    Ok([auth, subscribe].concat().into())
 }

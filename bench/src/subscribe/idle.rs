@@ -58,7 +58,7 @@ pub(super) fn measure(
     let most_connections = format!("--max-connections={}", connections.saturating_add(1));
     let most_subscriptions = format!("--max-subscriptions={subscriptions}");
     let flags = [most_connections.as_str(), most_subscriptions.as_str()];
-    let broker = Broker::start(args, plan, dir, &flags)?;
+    let mut broker = Broker::start(args, plan, dir, &flags)?;
     let spec = FanSpec {
         connections: connections as usize,
         streams: args.idle_streams as usize,
@@ -71,32 +71,24 @@ pub(super) fn measure(
         ..broker.spec.clone()
     };
     let measured = round(&spec)?;
-    broker.stop()?;
+    crate::forward::stop_cleanly(&mut broker.cluster)?;
     let idle = measured.idle;
     let each = |from: u64, to: u64, count: u32| to.saturating_sub(from) as f64 / f64::from(count);
-    let rate = |count: u32, seconds: f64| f64::from(count) / seconds.max(1e-9);
     Ok(IdleReport {
         schema: SCHEMA.into(),
         connections: u64::from(connections),
         streams: u64::from(args.idle_streams),
         subscriptions: u64::from(subscriptions),
-        rss_start_bytes: idle.rss_start_bytes,
-        rss_connected_bytes: idle.rss_connected_bytes,
-        rss_subscribed_bytes: idle.rss_subscribed_bytes,
-        rss_quiet_bytes: idle.rss_quiet_bytes,
         bytes_per_connection: each(idle.rss_start_bytes, idle.rss_connected_bytes, connections),
         bytes_per_subscription: each(
             idle.rss_connected_bytes,
             idle.rss_subscribed_bytes,
             subscriptions,
         ),
-        connections_per_s: rate(connections, idle.connect_s),
-        subscriptions_per_s: rate(subscriptions, idle.subscribe_s),
         quiet_s: args.quiet.as_secs_f64(),
-        quiet_cpu_share: idle.quiet_cpu_s / args.quiet.as_secs_f64().max(1e-9),
-        last_delivery_s: idle.last_delivery_s,
         verify: measured.verify,
         host: describe_host(dir, plan),
+        ..idle
     })
 }
 

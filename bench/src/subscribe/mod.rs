@@ -18,52 +18,38 @@ pub use probe::run_fanout;
 pub use report::SubscribeReport;
 
 use std::io::Write;
-use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{bail, Result};
+use anyhow::Result;
 use felix_uring::cli::{CommandError, Exit};
 use felix_uring::cluster::{Cluster, ShardedSpec};
 use felix_uring::wire::client::messages::OwnedKind;
 
-use crate::client::{trust, Protocol};
+use crate::client::{trust, Protocol, ReadPlan};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{
-    broker_spin_us, load_failed, own_names, spec_of_own, PathProbe, PathSample, OWN_STREAM,
+    broker_spin_us, load_failed, spec_of_own, stop_cleanly, PathProbe, PathSample, OWN_STREAM,
 };
-use crate::place::random_u64;
 use crate::remote::{Remote, RemoteArgs};
 use crate::report::{describe_host, BrokerFacts, Described};
 use crate::run_args::failed;
-use fan::run_fan;
-use probe::FanoutProcess;
+use fan::round;
 use spec::{FanReport, FanSpec};
 
-/// Runs the command.
 pub fn run_subscribe(args: &SubscribeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
     let cores = usize::from(args.cores_per_broker);
     let plan = plan_cpus(&usable_cpus(), 1, cores);
     let dir = args.output.work_dir(cores)?;
-    let (text, is_clean) = match (args.idle_connections, args.subscriptions) {
-        (Some(connections), Some(subscriptions)) => {
-            let report = idle::measure(args, connections, subscriptions, &plan, dir.path());
-            let report = report.map_err(failed)?;
-            args.output.save(&report).map_err(failed)?;
-            (report.render(), report.verify.is_clean())
-        }
-        _ => {
-            let report = measure(args, &plan, dir.path()).map_err(failed)?;
-            args.output.save(&report).map_err(failed)?;
-            (
-                report.render(SubscribeReport::render),
-                report.report.verify.is_clean(),
-            )
-        }
-    };
-    finish(&text, is_clean, out)
+    if let Some((connections, subscriptions)) = args.idle_connections.zip(args.subscriptions) {
+        let report = idle::measure(args, connections, subscriptions, &plan, dir.path());
+        let report = report.map_err(failed)?;
+        let is_clean = report.verify.is_clean();
+        return args.output.finish(out, &report.render(), &report, is_clean);
+    }
+    let report = measure(args, &plan, dir.path()).map_err(failed)?;
+    finish(args, &report, out)
 }
 
 /// The command with `--addr`. Subscriptions are not forwarded, so all connections go to the shard's owner.
@@ -77,10 +63,9 @@ pub(crate) fn run_subscribe_on(
     let owner = remote.targets(true).map_err(load_failed)?[0].addr;
     let plan = CpuPlan::without_brokers();
     let spec = FanSpec {
-        protocol: Protocol::Felix(remote.plan.names.clone()),
-        server_name: remote.plan.server_name.clone(),
+        addr: owner,
         is_shared: true,
-        ..spec_of(args, &plan, owner, remote.plan.tls.clone())
+        ..spec_of(args, &plan, remote.plan.clone())
     };
     let mut rounds = Rounds::default();
     for _ in 0..args.rounds {
@@ -91,20 +76,17 @@ pub(crate) fn run_subscribe_on(
     report.workload.cores_per_broker = remote.cores_per_broker();
     report.workload.broker_flags.clear();
     let report = remote.describe(report, &["result.broker_cpu_us_per_delivery"]);
-    args.output.save(&report).map_err(failed)?;
-    finish(
-        &report.render(SubscribeReport::render),
-        report.report.verify.is_clean(),
-        out,
-    )
+    finish(args, &report, out)
 }
 
-fn finish(text: &str, is_clean: bool, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    write!(out, "{text}").map_err(CommandError::failed)?;
-    Ok(match is_clean {
-        true => Exit::Done,
-        false => Exit::Damaged,
-    })
+fn finish(
+    args: &SubscribeArgs,
+    run: &Described<SubscribeReport>,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    let text = run.render(SubscribeReport::render);
+    let is_clean = run.report.verify.is_clean();
+    args.output.finish(out, &text, run, is_clean)
 }
 
 /// A broker of our own and how to reach it.
@@ -122,37 +104,21 @@ impl Broker {
             .extend(args.serve.serve_flags.iter().cloned());
         spec.streams = vec![ShardedSpec::new(OWN_STREAM, 1).led_by(&[0])];
         let cluster = Cluster::start(&spec)?;
-        let node = cluster.node(0);
         let spec = FanSpec {
-            protocol: Protocol::Felix(own_names(&cluster)?),
-            pid: node.pid(),
-            ..spec_of(args, plan, node.client_addr(), trust(cluster.ca())?)
+            pid: cluster.node(0).pid(),
+            ..spec_of(args, plan, ReadPlan::of(&cluster, 0)?)
         };
         Ok(Self { cluster, spec })
     }
-
-    fn stop(mut self) -> Result<()> {
-        for exit in self.cluster.stop()? {
-            if !exit.is_clean() {
-                bail!("the broker did not stop in order: {exit}");
-            }
-        }
-        Ok(())
-    }
 }
 
-/// The load that the flags describe, in the protocol of the fan-out probe.
-fn spec_of(
-    args: &SubscribeArgs,
-    plan: &CpuPlan,
-    addr: SocketAddr,
-    tls: Arc<rustls::ClientConfig>,
-) -> FanSpec {
+/// The load that the flags describe.
+fn spec_of(args: &SubscribeArgs, plan: &CpuPlan, broker: ReadPlan) -> FanSpec {
     FanSpec {
-        protocol: Protocol::Relay,
-        addr,
-        tls,
-        server_name: "localhost".into(),
+        protocol: Protocol::Felix(broker.names),
+        addr: broker.addr,
+        tls: broker.tls,
+        server_name: broker.server_name,
         is_shared: false,
         pid: None,
         connections: args.subscribers as usize,
@@ -165,7 +131,6 @@ fn spec_of(
         warmup: args.warmup,
         duration: args.duration,
         cpu: plan.client,
-        run: 0,
     }
 }
 
@@ -182,15 +147,6 @@ fn lone(spec: &FanSpec, args: &SubscribeArgs) -> FanSpec {
     }
 }
 
-/// Runs one round under a new run id.
-fn round(spec: &FanSpec) -> Result<FanReport> {
-    let spec = FanSpec {
-        run: random_u64(),
-        ..spec.clone()
-    };
-    Ok(run_fan(spec)?)
-}
-
 /// The results of all rounds.
 #[derive(Default)]
 struct Rounds {
@@ -202,15 +158,18 @@ struct Rounds {
 }
 
 fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<SubscribeReport>> {
-    let broker = Broker::start(args, plan, dir, &[])?;
+    let mut broker = Broker::start(args, plan, dir, &[])?;
     let spin_us = broker_spin_us(&args.serve.serve_flags);
     let probes = match args.no_probe {
         true => None,
         false => {
-            let bare = FanoutProcess::start(&dir.join("fanout"), plan.brokers[0][0], spin_us)?;
+            let (bare, addr, ca) = probe::start(&dir.join("fanout"), plan.brokers[0][0], spin_us)?;
             let spec = FanSpec {
-                pid: Some(bare.child.pid()),
-                ..spec_of(args, plan, bare.addr, trust(&bare.ca)?)
+                protocol: Protocol::Relay,
+                addr,
+                tls: trust(&ca)?,
+                pid: Some(bare.pid()),
+                ..broker.spec.clone()
             };
             let path = PathProbe::start(dir, plan, args.payload_bytes as usize)?;
             Some((bare, spec, path))
@@ -230,7 +189,7 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described
     }
     drop(probes);
     let facts = BrokerFacts::of_all(&broker.cluster)?;
-    broker.stop()?;
+    stop_cleanly(&mut broker.cluster)?;
     Ok(Described::new(
         report::make(args, &rounds, describe_host(dir, plan)),
         facts,

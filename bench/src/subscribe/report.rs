@@ -74,7 +74,6 @@ pub struct FanoutLimits {
     pub one_outstanding: Option<OneOutstanding>,
 }
 
-/// One round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct FanoutRound {
     pub deliveries_per_s: f64,
@@ -220,27 +219,23 @@ impl SubscribeReport {
                 .map_or(0.0, |latency| latency.p99);
             let _ = writeln!(
                 out,
-                "bare     {} deliveries/s, p99 {}, {:.3} us of CPU each: ratio {:.2} ({:.2} to {:.2}), CPU {:.2}",
+                "bare     {} deliveries/s, p99 {}, {:.3} us of CPU each: ratio {}, CPU {:.2}",
                 count(bare.median),
                 micros(p99),
                 l.bare_cpu_us_per_delivery.unwrap_or(0.0),
-                ratio.median,
-                ratio.min,
-                ratio.max,
+                ratio.text(2),
                 l.cpu_ratio.unwrap_or(0.0),
             );
         }
         if let Some(one) = &l.one_outstanding {
             let _ = writeln!(
                 out,
-                "         lone p50 {} by {} echoes of {} and a write of {}: {:.2} ({:.2} to {:.2})",
+                "         lone p50 {} by {} echoes of {} and a write of {}: {}",
                 micros(one.p50_us.median),
                 one.hops,
                 micros(one.echo_p50_us.median),
                 micros(one.write_p50_us.median),
-                one.ratio.median,
-                one.ratio.min,
-                one.ratio.max,
+                one.ratio.text(2),
             );
         }
     }

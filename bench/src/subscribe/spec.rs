@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::check::FanoutVerify;
+use super::idle::IdleReport;
 use crate::client::Protocol;
 use crate::meter::Latency;
 
-/// One run.
 #[derive(Clone)]
-pub struct FanSpec {
+pub(super) struct FanSpec {
     /// Broker or bare fan-out.
     pub protocol: Protocol,
     /// The server's address.
@@ -43,13 +43,11 @@ pub struct FanSpec {
     pub duration: Duration,
     /// The CPU of the core.
     pub cpu: usize,
-    /// The run id, which every record carries.
-    pub run: u64,
 }
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub struct FanReport {
+pub(super) struct FanReport {
     /// Latency from sending a batch to its arrival, with one sample per subscriber.
     pub latency: Latency,
     /// Records received in the measured time, summed over the subscribers.
@@ -63,26 +61,5 @@ pub struct FanReport {
     /// CPU seconds of the load generator in the measured time.
     pub client_cpu_s: f64,
     /// The server's memory and CPU while nothing was published.
-    pub idle: IdleAccount,
-}
-
-/// The server's memory and CPU time for idle connections and subscriptions.
-#[derive(Debug, Default, Clone, Copy)]
-pub struct IdleAccount {
-    /// Resident bytes before the first connection.
-    pub rss_start_bytes: u64,
-    /// Resident bytes once all connections and their streams are open.
-    pub rss_connected_bytes: u64,
-    /// Resident bytes once all subscriptions exist.
-    pub rss_subscribed_bytes: u64,
-    /// Resident bytes after the idle period.
-    pub rss_quiet_bytes: u64,
-    /// Seconds until every connection was up.
-    pub connect_s: f64,
-    /// Further seconds until every subscription was active.
-    pub subscribe_s: f64,
-    /// CPU seconds in the idle period.
-    pub quiet_cpu_s: f64,
-    /// Seconds from publishing one final batch until the last subscriber had it.
-    pub last_delivery_s: f64,
+    pub idle: IdleReport,
 }

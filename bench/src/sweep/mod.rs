@@ -144,7 +144,7 @@ impl Sweep {
                     ..self.load.clone()
                 };
                 load.output.work_dir(1)?.sync().map_err(failed)?;
-                let run = measure(&load, &self.launch)?;
+                let run = measure(&load, &self.launch)?.report;
                 eprintln!(
                     "round {round}, {}: {} records/s",
                     config.flags(),

@@ -16,7 +16,7 @@ const NEARLY: f64 = 0.95;
 const KNEE_FACTOR: f64 = 3.0;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub struct Config {
+pub(crate) struct Config {
     pub cores: u16,
     pub queue_depth: u32,
     /// Null for a closed loop.
@@ -24,14 +24,14 @@ pub struct Config {
 }
 
 impl Config {
-    pub fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         format!("--cores {} --queue-depth {}", self.cores, self.queue_depth)
     }
 }
 
 /// The medians of one configuration's runs.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Point {
+pub(crate) struct Point {
     #[serde(flatten)]
     pub config: Config,
     pub records_per_s: Spread,
@@ -44,7 +44,7 @@ pub struct Point {
 }
 
 impl Point {
-    pub fn new(config: Config, runs: &[RunReport]) -> Self {
+    pub(crate) fn new(config: Config, runs: &[RunReport]) -> Self {
         let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(of));
         let (broker, load) = (&runs[0].host.placement[0], &runs[0].host.placement[1]);
         Self {
@@ -59,7 +59,7 @@ impl Point {
         }
     }
 
-    /// A hopelessly overloaded run never gets to the batches of the measured time.
+    /// False for a run so overloaded that it never sent a batch that was due after the warm-up.
     fn has_latency(&self) -> bool {
         self.p99_us > 0.0
     }
@@ -88,8 +88,8 @@ impl Point {
     }
 }
 
-/// Of the points near the highest throughput: the fewest cores, then the depth nearest the default.
-pub fn best(points: &[Point]) -> Option<&Point> {
+/// Picks, among the points near the highest throughput, the fewest cores and then the queue depth nearest the default.
+pub(super) fn best(points: &[Point]) -> Option<&Point> {
     let top = points
         .iter()
         .map(|point| point.records_per_s.median)
@@ -107,7 +107,7 @@ pub fn best(points: &[Point]) -> Option<&Point> {
 
 /// One configuration at rising rates.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Curve {
+pub(crate) struct Curve {
     config: Config,
     points: Vec<Point>,
     /// Index of the knee; null if no rate was served.
@@ -115,7 +115,7 @@ pub struct Curve {
 }
 
 impl Curve {
-    pub fn new(config: Config, points: Vec<Point>) -> Self {
+    pub(crate) fn new(config: Config, points: Vec<Point>) -> Self {
         let lowest = points
             .iter()
             .filter(|point| point.is_served())
@@ -169,7 +169,7 @@ fn crossing_us(one: &Point, more: &Point) -> f64 {
 }
 
 impl SweepReport {
-    pub fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
+    pub(crate) fn print(&self, out: &mut dyn Write) -> std::io::Result<()> {
         writeln!(out, "{}\n", self.shape)?;
         writeln!(
             out,
@@ -215,7 +215,7 @@ impl SweepReport {
         writeln!(out, "\nrecommended: felix-uring serve {}", self.recommended)
     }
 
-    pub fn draw(&self) -> anyhow::Result<String> {
+    pub(crate) fn draw(&self) -> anyhow::Result<String> {
         let panel = |caption, latency: fn(&Point) -> f64| Lines {
             caption,
             x_label: count,

@@ -1,4 +1,4 @@
-//! The kinds of requests with which the noisy tenant does its worst.
+//! The kinds of requests with which the noisy tenant overloads the brokers.
 
 use base64::prelude::{Engine, BASE64_STANDARD};
 use bytes::Bytes;
@@ -17,15 +17,15 @@ const SMALL: [u8; 100] = [7; 100];
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kind {
     pub name: &'static str,
-    /// Whether a broker that does not lead the shard forwards it.
+    /// Whether a broker that does not lead the shard forwards the request.
     pub is_forwardable: bool,
-    /// Whether a stream carries only one, as with the published clients.
+    /// Whether a stream carries only one request, as with the published clients.
     pub is_one_shot: bool,
-    /// The request with a number.
+    /// Encodes the nth request.
     pub frame: fn(&Data, u64) -> Bytes,
 }
 
-/// What requests are made of.
+/// The key count and the large payload from which requests are built.
 pub(super) struct Data {
     pub keys: u64,
     large: Vec<u8>,
@@ -33,7 +33,7 @@ pub(super) struct Data {
 }
 
 impl Data {
-    pub fn new(keys: u64, large_bytes: usize) -> Self {
+    pub(super) fn new(keys: u64, large_bytes: usize) -> Self {
         let large = vec![7; large_bytes];
         let large_text = BASE64_STANDARD.encode(&large);
         Self {
@@ -44,21 +44,19 @@ impl Data {
     }
 
     /// What is stored before the run.
-    pub fn stored(&self) -> impl Iterator<Item = Bytes> + '_ {
-        let put = |key: String, value: &str| {
-            request("cache_put", STORED, json!({"key": key, "value": value}))
-        };
+    pub(super) fn stored(&self) -> impl Iterator<Item = Bytes> + '_ {
+        let put =
+            |key: String, value: &str| stored("cache_put", json!({"key": key, "value": value}));
         let large = (0..LARGE_COUNT).flat_map(move |n| {
-            let change =
-                json!({"op": "put", "key": format!("large-{n}"), "value": self.large_text});
+            let change = json!({"op": "put", "key": large_key(n), "value": self.large_text});
             let commit = json!({"entity_key": "", "event": "", "changes": [change]});
             [
-                put(format!("large-{n}"), &self.large_text),
+                put(large_key(n), &self.large_text),
                 publish(STORED, n, &self.large),
-                request("commit", STORED, commit),
+                stored("commit", commit),
             ]
         });
-        large.chain((0..self.keys).map(move |n| put(format!("key-{n:09}"), "eA==")))
+        large.chain((0..self.keys).map(move |n| put(small_key(n), "eA==")))
     }
 }
 
@@ -70,7 +68,8 @@ pub(super) fn json_frame(message: &Value) -> Bytes {
         .into()
 }
 
-fn request(kind: &str, name: &str, mut fields: Value) -> Bytes {
+/// A JSON request of type `kind` for the stream or cache `name` of the standard tenant.
+pub(crate) fn request(kind: &str, name: &str, mut fields: Value) -> Bytes {
     let is_for_cache = kind.starts_with("cache_") || kind.starts_with("counter_");
     let of = if is_for_cache { "cache" } else { "stream" };
     for (field, text) in [
@@ -81,7 +80,9 @@ fn request(kind: &str, name: &str, mut fields: Value) -> Bytes {
     ] {
         fields[field] = text.into();
     }
-    fields["request_id"] = 1.into();
+    if fields["request_id"].is_null() {
+        fields["request_id"] = 1.into();
+    }
     json_frame(&fields)
 }
 
@@ -125,122 +126,102 @@ const fn one_shot(name: &'static str, frame: fn(&Data, u64) -> Bytes) -> Kind {
     }
 }
 
-/// Those that leave work behind for the brokers, such as compaction, come last.
+fn stored(kind: &str, fields: Value) -> Bytes {
+    request(kind, STORED, fields)
+}
+
+fn flooded(kind: &str, fields: Value) -> Bytes {
+    request(kind, FLOODED, fields)
+}
+
+fn small_key(n: u64) -> String {
+    format!("key-{n:09}")
+}
+
+fn large_key(n: u64) -> String {
+    format!("large-{}", n % LARGE_COUNT)
+}
+
+/// The kinds that leave work behind for the brokers, such as compaction, come last.
 pub(super) const KINDS: [Kind; 18] = [
     forwardable("get", |data, n| {
-        request(
-            "cache_get",
-            STORED,
-            json!({"key": format!("key-{:09}", n % data.keys)}),
-        )
+        stored("cache_get", json!({"key": small_key(n % data.keys)}))
     }),
     forwardable("get-large", |_, n| {
-        request(
-            "cache_get",
-            STORED,
-            json!({"key": format!("large-{}", n % LARGE_COUNT)}),
-        )
+        stored("cache_get", json!({"key": large_key(n)}))
     }),
     at_leader("state-get", |_, n| {
-        request(
-            "state_get",
-            STORED,
-            json!({"entity_key": "", "key": format!("large-{}", n % LARGE_COUNT)}),
-        )
+        stored("state_get", json!({"entity_key": "", "key": large_key(n)}))
     }),
     at_leader("read", |_, n| {
-        request(
-            "stream_read",
-            STORED,
-            json!({"shard": 0, "from": n % LARGE_COUNT}),
-        )
+        stored("stream_read", json!({"shard": 0, "from": n % LARGE_COUNT}))
     }),
     at_leader("offset-for-time", |_, n| {
-        request(
-            "offset_for_time",
-            STORED,
-            json!({"shard": 0, "at_micros": n}),
-        )
+        stored("offset_for_time", json!({"shard": 0, "at_micros": n}))
     }),
     one_shot("subscribe", |_, _| {
-        request("subscribe", STORED, json!({"start": "earliest"}))
+        stored("subscribe", json!({"start": "earliest"}))
     }),
     one_shot("watch", |data, n| {
-        // Ten keys, and every so often all of them.
+        // The prefix usually matches ten keys, and every 64th time all keys.
         let prefix = match n % 64 {
             0 => "key-".to_owned(),
             _ => format!("key-{:08}", n % data.keys.div_ceil(10)),
         };
-        request(
-            "cache_watch",
-            STORED,
-            json!({"prefix": prefix, "retained": true}),
-        )
+        stored("cache_watch", json!({"prefix": prefix, "retained": true}))
     }),
     at_leader("metadata", |_, _| {
-        request(
-            "shard_owners",
-            STORED,
-            json!({"name": STORED, "kind": "stream"}),
-        )
+        stored("shard_owners", json!({"name": STORED, "kind": "stream"}))
     }),
     one_shot("poll", |_, n| {
-        request(
+        stored(
             "group_poll",
-            STORED,
             json!({"shard": 0, "group": format!("poll-{}", n % 1000), "max_records": 1000}),
         )
     }),
     one_shot("new-groups", |_, n| {
-        request(
+        stored(
             "group_dead_letters",
-            STORED,
             json!({"shard": 0, "group": format!("group-{n}")}),
         )
     }),
     forwardable("publish", |_, n| publish(FLOODED, n, &SMALL)),
     forwardable("publish-large", |data, n| publish(FLOODED, n, &data.large)),
     at_leader("new-producers", |_, n| {
-        request(
+        flooded(
             "publish_idempotent",
-            FLOODED,
             json!({"payloads": ["eA=="], "producer_id": n, "sequence": 0}),
         )
     }),
     at_leader("commit", |_, n| {
         let change = json!({"op": "put", "key": format!("key-{}", n % 100_000), "value": "eA=="});
-        request(
+        flooded(
             "commit",
-            FLOODED,
             json!({"entity_key": "", "event": "", "changes": [change]}),
         )
     }),
     forwardable("counter-add", |_, n| {
-        request(
+        flooded(
             "counter_add",
-            FLOODED,
             json!({"key": format!("key-{n}"), "delta": 1}),
         )
     }),
     forwardable("put", |_, n| {
-        request(
+        flooded(
             "cache_put",
-            FLOODED,
             json!({"key": format!("key-{n}"), "value": "eA=="}),
         )
     }),
     at_leader("put-if", |_, n| match n % 2 {
-        0 => request(
+        0 => flooded(
             "cache_put_if",
-            FLOODED,
             json!({"key": "lock", "value": "eA==", "condition": "absent"}),
         ),
-        _ => request("cache_delete", FLOODED, json!({"key": "lock"})),
+        _ => flooded("cache_delete", json!({"key": "lock"})),
     }),
     forwardable("put-large", |data, n| {
-        request(
+        flooded(
             "cache_put",
-            FLOODED,
             json!({"key": format!("large-{n}"), "value": data.large_text}),
         )
     }),

@@ -1,6 +1,6 @@
-//! `tenants`: one tenant does its worst with each kind of request, while another publishes at a fixed rate.
+//! `tenants`: one tenant overloads the brokers with each kind of request, while another publishes at a fixed rate.
 
-mod kinds;
+pub(crate) mod kinds;
 mod noise;
 mod scene;
 
@@ -10,11 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, Context, Result};
+use anyhow::{anyhow, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{value_parser, Args};
 use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::Cluster;
 use serde::Serialize;
 
 use crate::cache::session::CachePlan;
@@ -86,13 +85,13 @@ struct Row {
     forwarded: bool,
     p99_alone_us: Spread,
     p99_us: Spread,
-    /// Of the two medians.
+    /// The median of `p99_us` divided by that of `p99_alone_us`.
     p99_ratio: f64,
-    /// Of the quiet tenant: refusals, unknown outcomes and lost connections, with their reasons.
+    /// The quiet tenant's refusals, unknown outcomes and lost connections, with their reasons.
     errors: u64,
     reasons: BTreeMap<String, u64>,
     leader_changes: usize,
-    /// Of the largest broker, since its start.
+    /// The highest resident size of any broker since its start.
     peak_memory_bytes: u64,
     noise: Achieved,
 }
@@ -149,22 +148,9 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
         rounds_run: 0,
     };
     let bound = scene::memory_bound_bytes();
-    scene::cap_memory(run.cluster()?, bound)?;
-    noise::fill(&CachePlan::of(run.cluster()?, LEADER)?, &run.data)?;
+    scene::cap_memory(run.quiet.cluster()?, bound)?;
+    noise::fill(&CachePlan::of(run.quiet.cluster()?, LEADER)?, &run.data)?;
     run.publish(&mut Tally::default())?;
-    writeln!(
-        out,
-        "{:<26} {:>9} {:>9} {:>6} {:>7} {:>8} {:>8} {:>9} {:>8}",
-        "noise",
-        "alone ms",
-        "p99 ms",
-        "ratio",
-        "errors",
-        "leaders",
-        "peak MiB",
-        "answers",
-        "refused"
-    )?;
     let mut rows = Vec::new();
     for kind in KINDS
         .into_iter()
@@ -175,7 +161,7 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
             .filter(|it| !it || kind.is_forwardable)
         {
             let row = run.measure_kind(kind, forwarded)?;
-            print(&row, out)?;
+            print(&row, rows.is_empty(), out)?;
             rows.push(row);
         }
     }
@@ -206,10 +192,6 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
 }
 
 impl Run<'_> {
-    fn cluster(&self) -> Result<&Cluster> {
-        self.quiet.own.as_ref().context("no cluster of our own")
-    }
-
     /// One measurement of the quiet tenant. Returns its p99 in microseconds.
     fn publish(&self, tally: &mut Tally) -> Result<f64> {
         let spec = LoadSpec {
@@ -230,8 +212,9 @@ impl Run<'_> {
     }
 
     fn measure_kind(&mut self, kind: Kind, forwarded: bool) -> Result<Row> {
-        let leaders = scene::leaders(self.cluster()?)?;
-        let plan = CachePlan::of(self.cluster()?, (LEADER + usize::from(forwarded)) % BROKERS)?;
+        let leaders = scene::leaders(self.quiet.cluster()?)?;
+        let node = (LEADER + usize::from(forwarded)) % BROKERS;
+        let plan = CachePlan::of(self.quiet.cluster()?, node)?;
         let (mut tally, mut achieved) = (Tally::default(), Achieved::default());
         let (mut alone, mut beside) = (Vec::new(), Vec::new());
         for _ in 0..self.args.rounds {
@@ -258,7 +241,7 @@ impl Run<'_> {
             achieved.absorb(noise.map_err(|_| anyhow!("the noisy client panicked"))??);
             std::thread::sleep(LEAD / 3);
         }
-        let now = scene::leaders(self.cluster()?)?;
+        let now = scene::leaders(self.quiet.cluster()?)?;
         let (alone, beside) = (Spread::of(alone), Spread::of(beside));
         Ok(Row {
             kind: kind.name,
@@ -272,30 +255,25 @@ impl Run<'_> {
                 .iter()
                 .filter(|(shard, node)| now.get(*shard) != Some(node))
                 .count(),
-            peak_memory_bytes: scene::peak_bytes(self.cluster()?),
+            peak_memory_bytes: scene::peak_bytes(self.quiet.cluster()?),
             noise: achieved,
         })
     }
 }
 
-fn print(row: &Row, out: &mut dyn Write) -> std::io::Result<()> {
-    let name = format!(
-        "{}{}",
-        row.kind,
-        if row.forwarded { ", forwarded" } else { "" }
-    );
-    writeln!(
-        out,
-        "{name:<26} {:>9.2} {:>9.2} {:>6.1} {:>7} {:>8} {:>8} {:>9} {:>8}",
-        row.p99_alone_us.median / 1e3,
-        row.p99_us.median / 1e3,
-        row.p99_ratio,
-        row.errors,
-        row.leader_changes,
-        row.peak_memory_bytes >> 20,
-        row.noise.answers,
-        row.noise.refused
-    )?;
+fn print(row: &Row, is_first: bool, out: &mut dyn Write) -> std::io::Result<()> {
+    let path = if row.forwarded { ", forwarded" } else { "" };
+    let line = crate::report::Row::default()
+        .name("noise", 26, &format!("{}{path}", row.kind))
+        .number("alone ms", 9, 2, row.p99_alone_us.median / 1e3)
+        .number("p99 ms", 9, 2, row.p99_us.median / 1e3)
+        .number("ratio", 6, 1, row.p99_ratio)
+        .cell("errors", 7, row.errors)
+        .cell("leaders", 8, row.leader_changes)
+        .cell("peak MiB", 8, row.peak_memory_bytes >> 20)
+        .cell("answers", 9, row.noise.answers)
+        .cell("refused", 8, row.noise.refused);
+    writeln!(out, "{}", line.render(is_first))?;
     row.reasons
         .iter()
         .try_for_each(|(reason, count)| writeln!(out, "    {count} times: {reason}"))

@@ -12,17 +12,18 @@ use bytes::Bytes;
 use felix_uring::wire::client::{FrameReader, ReadEvent, ReadLimits};
 use serde::Serialize;
 use serde_json::json;
-use tokio::task::{spawn_local, LocalSet};
+use tokio::task::spawn_local;
 
 use super::kinds::{json_frame, Data, Kind};
 use crate::cache::session::{connect, CachePlan};
 use crate::cpu::CpuShare;
+use crate::quic::tokio_side::block_on;
 
 pub(super) const CONNECTIONS: usize = 4;
 const STREAMS: usize = 16;
 /// Small requests are written in runs of about this size.
 const RUN_BYTES: usize = 16 << 10;
-/// Requests of the fill that are unanswered at most.
+/// The most requests in flight while the initial data is stored.
 const FILL_WINDOW: usize = 1000;
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -36,7 +37,7 @@ pub(super) struct Achieved {
 }
 
 impl Achieved {
-    pub fn absorb(&mut self, other: Self) {
+    pub(super) fn absorb(&mut self, other: Self) {
         self.answers += other.answers;
         self.refused += other.refused;
         self.received_bytes += other.received_bytes;
@@ -65,17 +66,11 @@ struct Noise {
 }
 
 fn auth_frame(plan: &CachePlan) -> Bytes {
+    let names = &plan.broker.names;
     json_frame(
-        &json!({"type": "auth", "tenant_id": plan.names.tenant, "token": plan.names.token,
+        &json!({"type": "auth", "tenant_id": names.tenant, "token": names.token,
         "client_flags": 0x1fff, "client_features": u32::MAX, "client_features_hi": 15}),
     )
-}
-
-fn block_on<T>(work: impl std::future::Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    LocalSet::new().block_on(&runtime, work)
 }
 
 /// Stores the data that the requests read.
@@ -134,7 +129,7 @@ pub(super) fn make(
             connections.push(connect(plan).await?);
         }
         for (index, (_, connection)) in connections.iter().enumerate() {
-            // A second one would take the tenant's whole share, and so stop its noise.
+            // Only one connection leaves its answers unread. Two would fill the tenant's share of memory and stall it.
             let reads = index > 0;
             for _ in 0..STREAMS {
                 spawn_local(Rc::clone(&noise).send(connection.clone(), reads));
@@ -163,7 +158,7 @@ pub(super) fn make(
 
 impl Noise {
     fn frame(&self) -> Bytes {
-        give_way();
+        yield_cpu();
         (self.kind.frame)(&self.data, self.next.replace(self.next.get() + 1))
     }
 
@@ -206,7 +201,7 @@ impl Noise {
 
 /// Yields the CPU at most every 50 us. Linux also schedules an idle-priority thread now and then, and leaves it running
 /// until the next tick: a broker on the same CPU would wait milliseconds for this client.
-fn give_way() {
+fn yield_cpu() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
     if LAST.get().elapsed() >= Duration::from_micros(50) {
         std::thread::yield_now();
@@ -217,7 +212,7 @@ fn give_way() {
 async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
     let (mut reader, mut is_greeted) = (FrameReader::new(ReadLimits::AUTHENTICATED), false);
     while let Ok(Some(chunk)) = recv.read_chunk(1 << 20, true).await {
-        give_way();
+        yield_cpu();
         let mut achieved = achieved.borrow_mut();
         achieved.received_bytes += chunk.bytes.len() as u64;
         reader.push(chunk.bytes);

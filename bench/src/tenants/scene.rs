@@ -2,21 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{ensure, Context, Result};
+use anyhow::{Context, Result};
 use felix_uring::auth::{mint, MintRequest};
 use felix_uring::cluster::{
     open_or_create_signing_key, Cluster, EtcdSpec, ShardedSpec, KEY_ID, NAMESPACE,
 };
-use felix_uring::wire::routing::Routing;
 
 use super::kinds::{FLOODED, STORED};
 use super::noise::CONNECTIONS;
-use crate::client::{trust, FelixNames, Target};
+use crate::client::FelixNames;
 use crate::cpu::CpuPlan;
-use crate::forward::{keys_for, spec_of_own, Destination};
+use crate::forward::{manage, spec_of_own, Destination};
 
 pub(super) const BROKERS: usize = 3;
 /// The broker that leads the noisy tenant's shards.
@@ -27,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// `client-queued-bytes` and `client-buffered-bytes`: low enough for the noisy tenant to reach.
 const CLIENT_MIB: u64 = 64;
-/// Allowed for the noisy tenant's keys, producers and groups.
+/// The memory allowed for the noisy tenant's keys, producers and groups.
 const DATA_MIB: u64 = 256;
 
 /// The bound of `docs/tuning.md` for one broker of this cluster, whose other settings are the defaults.
@@ -57,51 +55,22 @@ pub(super) fn start(dir: &Path, plan: &CpuPlan, serve_flags: &[String]) -> Resul
     let cluster = Cluster::start(&spec)?;
     let names = add_quiet_tenant(&cluster)?;
     cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?;
-    let shards = BROKERS as u32;
     Ok(Destination {
-        tls: trust(cluster.ca())?,
-        server_name: "localhost".into(),
         names,
-        targets: vec![Target {
-            addr: cluster.node(LEADER).client_addr(),
-            shards: (0..shards).collect(),
-        }],
-        shards,
-        keys: keys_for(shards, Routing::Modulo),
-        owner_of: Vec::new(),
-        admins: Vec::new(),
-        own: Some(cluster),
+        ..Destination::of_own(cluster, LEADER, BROKERS as u32)?
     })
 }
 
 fn add_quiet_tenant(cluster: &Cluster) -> Result<FelixNames> {
-    let url = cluster.etcd().context("no etcd")?.url();
-    let create = |name: &str, flags: &[&str]| {
-        let output = Command::new(std::env::current_exe()?)
-            .args(["broker-cluster", "create", name, "--yes", "--catalog", &url])
-            .args(flags)
-            .output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "cannot create {name}: {said}");
-        Ok(())
-    };
+    let create = |name: &str, flags: &[&str]| manage(cluster, &[&["create", name], flags].concat());
     let keys = cluster.dir().join(format!("{KEY_ID}.jwks.json"));
     create(
         &format!("tenant/{QUIET_TENANT}"),
         &["--jwks-file", &keys.to_string_lossy()],
     )?;
-    let (stream, brokers) = (
-        format!("{QUIET_TENANT}/{NAMESPACE}/{QUIET_STREAM}"),
-        BROKERS.to_string(),
-    );
-    let flags = [
-        "--shards",
-        &brokers,
-        "--replicas",
-        &brokers,
-        "--consistency=quorum",
-        "--wait",
-    ];
+    let stream = format!("{QUIET_TENANT}/{NAMESPACE}/{QUIET_STREAM}");
+    let [shards, replicas] = ["shards", "replicas"].map(|flag| format!("--{flag}={BROKERS}"));
+    let flags = [&shards, &replicas, "--consistency=quorum", "--wait"];
     create(&format!("stream/{stream}"), &flags)?;
     let iat = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let request = MintRequest {
@@ -124,7 +93,7 @@ fn add_quiet_tenant(cluster: &Cluster) -> Result<FelixNames> {
     })
 }
 
-/// By shard, its leader.
+/// The leader of each shard, by the shard's key in etcd.
 pub(super) fn leaders(cluster: &Cluster) -> Result<BTreeMap<String, String>> {
     let keys = cluster.etcd().context("no etcd")?.keys()?.into_iter();
     let shards = keys.filter(|(key, _)| key.starts_with("shard/"));
@@ -149,11 +118,7 @@ pub(super) fn cap_memory(cluster: &Cluster, bytes: u64) -> Result<()> {
     for pid in pids(cluster) {
         // SAFETY: the call reads one `rlimit`, and is asked to write none.
         let status = unsafe { libc::prlimit(pid, libc::RLIMIT_DATA, &limit, std::ptr::null_mut()) };
-        ensure!(
-            status == 0,
-            "cannot limit a broker's memory: {}",
-            std::io::Error::last_os_error()
-        );
+        crate::sys::os_result(status).context("cannot limit a broker's memory")?;
     }
     Ok(())
 }

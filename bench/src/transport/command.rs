@@ -14,7 +14,7 @@ use super::server::{ServerProcess, Side};
 use crate::cpu::usable_cpus;
 use crate::meter::Spread;
 use crate::place::WorkDir;
-use crate::report::write_json;
+use crate::report::{write_json, Row};
 
 /// Flags of `quic`.
 #[derive(Debug, Clone, Args)]
@@ -42,7 +42,7 @@ pub struct QuicArgs {
 
 /// One metric, measured on both drivers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Figure {
+pub(super) struct Figure {
     /// The metric's name and unit.
     pub name: String,
     /// Whether more is better.
@@ -57,7 +57,7 @@ pub struct Figure {
 
 /// The report of `quic`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct QuicReport {
+pub(super) struct QuicReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Every figure.
@@ -66,22 +66,17 @@ pub struct QuicReport {
     pub rounds: u32,
 }
 
-const SHAPES: &[(&str, Shape)] = &[
+const fn echo(bytes: usize) -> Shape {
+    Shape::Echo {
+        bytes,
+        outstanding: 1,
+    }
+}
+
+const SHAPES: [(&str, Shape); 4] = [
     ("bulk", Shape::Bulk),
-    (
-        "echo 64 B x 1",
-        Shape::Echo {
-            bytes: 64,
-            outstanding: 1,
-        },
-    ),
-    (
-        "echo 16 KiB x 1",
-        Shape::Echo {
-            bytes: 16 * 1024,
-            outstanding: 1,
-        },
-    ),
+    ("echo 64 B x 1", echo(64)),
+    ("echo 16 KiB x 1", echo(16 * 1024)),
     ("handshake", Shape::Handshakes),
 ];
 
@@ -92,52 +87,25 @@ pub fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
     let client_cpu = cpus.first().copied().unwrap_or(0);
     let server_cpu = cpus.last().copied().unwrap_or(0);
     let sides = [Side::Felix, Side::Tokio];
-    let mut servers = Vec::new();
-    for side in sides {
-        servers.push(ServerProcess::start(
-            dir.path(),
-            side,
-            server_cpu,
-            args.spin_us,
-        )?);
-    }
-    let mut samples: Vec<Sample> = Vec::new();
-    for round in 0..args.rounds {
+    let start = |side| ServerProcess::start(dir.path(), side, server_cpu, args.spin_us);
+    let mut servers = [start(sides[0])?, start(sides[1])?];
+    // For each driver and round, the same metrics in the same order.
+    let mut rounds = sides.map(|_| vec![Vec::new(); args.rounds as usize]);
+    for round in 0..args.rounds as usize {
         for (name, shape) in SHAPES {
-            for turn in 0..2 {
-                // Alternate which driver goes first.
-                let which = (turn + round as usize) % 2;
+            // Alternate which driver goes first.
+            for which in [round % 2, 1 - round % 2] {
                 let (side, server) = (sides[which], &mut servers[which]);
-                server.skip_told()?;
-                let report = measure(
-                    side,
-                    server,
-                    client_cpu,
-                    args.spin_us,
-                    *shape,
-                    args.duration,
-                )?;
-                let server_cpu_per_gb = match shape {
-                    Shape::Bulk => {
-                        let served = server.last_connection()?;
-                        served.cpu_s / (served.bytes.max(1) as f64 / 1e9)
-                    }
-                    Shape::Echo { .. } | Shape::Handshakes => 0.0,
-                };
-                collect(
-                    &mut samples,
-                    which,
-                    name,
-                    *shape,
-                    &report,
-                    server_cpu_per_gb,
-                );
+                server.discard_reports()?;
+                let report = measure(side, server, client_cpu, args.spin_us, shape, args.duration)?;
+                rounds[which][round].extend(samples(name, shape, &report, server)?);
             }
         }
     }
+    let metrics = rounds[0].first().map_or(0, Vec::len);
     let report = QuicReport {
         schema: "felix-bench-quic/1".into(),
-        figures: samples.iter().map(Sample::figure).collect(),
+        figures: (0..metrics).map(|metric| figure(&rounds, metric)).collect(),
         rounds: args.rounds,
     };
     print(&report, out)?;
@@ -147,101 +115,69 @@ pub fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
     Ok(())
 }
 
+#[derive(Clone)]
 struct Sample {
     name: String,
     more_is_better: bool,
-    by_side: [Vec<f64>; 2],
+    value: f64,
 }
 
-impl Sample {
-    fn figure(&self) -> Figure {
-        let [felix, tokio] = &self.by_side;
-        let ratios = felix.iter().zip(tokio).filter(|(_, t)| **t > 0.0);
-        Figure {
-            name: self.name.clone(),
-            more_is_better: self.more_is_better,
-            felix: Spread::of(felix.iter().copied()),
-            tokio: Spread::of(tokio.iter().copied()),
-            ratio: Spread::of(ratios.map(|(f, t)| f / t)),
-        }
+fn figure([felix, tokio]: &[Vec<Vec<Sample>>; 2], metric: usize) -> Figure {
+    let value = |round: &Vec<Sample>| round[metric].value;
+    let pairs = felix.iter().map(value).zip(tokio.iter().map(value));
+    Figure {
+        name: felix[0][metric].name.clone(),
+        more_is_better: felix[0][metric].more_is_better,
+        felix: Spread::of(felix.iter().map(value)),
+        tokio: Spread::of(tokio.iter().map(value)),
+        ratio: Spread::of(pairs.filter(|(_, t)| *t > 0.0).map(|(f, t)| f / t)),
     }
 }
 
-fn collect(
-    samples: &mut Vec<Sample>,
-    side: usize,
+fn samples(
     name: &str,
     shape: Shape,
     report: &ProbeReport,
-    server_cpu_per_gb: f64,
-) {
-    let mut add = |what: &str, more_is_better: bool, value: f64| {
-        let name = format!("{name}: {what}");
-        let at = samples
-            .iter()
-            .position(|s| s.name == name)
-            .unwrap_or_else(|| {
-                samples.push(Sample {
-                    name,
-                    more_is_better,
-                    by_side: [Vec::new(), Vec::new()],
-                });
-                samples.len() - 1
-            });
-        samples[at].by_side[side].push(value);
+    server: &mut ServerProcess,
+) -> Result<Vec<Sample>> {
+    let sample = |what: &str, more_is_better, value| Sample {
+        name: format!("{name}: {what}"),
+        more_is_better,
+        value,
     };
-    let per_s = report.operations as f64 / report.seconds.max(1e-9);
-    match shape {
+    let rate = |what, count| sample(what, true, count / report.seconds.max(1e-9));
+    let latency = |what, quantile| sample(what, false, report.latency_ns(quantile) as f64 / 1e3);
+    let operations = report.operations as f64;
+    Ok(match shape {
         Shape::Bulk => {
-            add(
-                "MB/s",
-                true,
-                report.bytes as f64 / report.seconds.max(1e-9) / 1e6,
-            );
-            let sender = report.cpu_s_per_gb();
-            add("CPU s/GB, both ends", false, sender + server_cpu_per_gb);
-            add("CPU s/GB, sender", false, sender);
-            add("CPU s/GB, receiver", false, server_cpu_per_gb);
+            let (sender, served) = (report.cpu_s_per_gb(), server.last_connection()?);
+            let receiver = served.cpu_s / (served.bytes.max(1) as f64 / 1e9);
+            vec![
+                rate("MB/s", report.bytes as f64 / 1e6),
+                sample("CPU s/GB, both ends", false, sender + receiver),
+                sample("CPU s/GB, sender", false, sender),
+                sample("CPU s/GB, receiver", false, receiver),
+            ]
         }
-        Shape::Echo { .. } => {
-            add("round trips/s", true, per_s);
-            add("p50 us", false, report.latency_ns(0.5) as f64 / 1e3);
-            add("p99 us", false, report.latency_ns(0.99) as f64 / 1e3);
-        }
-        Shape::Handshakes => {
-            add("per s", true, per_s);
-            add("p50 us", false, report.latency_ns(0.5) as f64 / 1e3);
-        }
-    }
+        Shape::Echo { .. } => vec![
+            rate("round trips/s", operations),
+            latency("p50 us", 0.5),
+            latency("p99 us", 0.99),
+        ],
+        Shape::Handshakes => vec![rate("per s", operations), latency("p50 us", 0.5)],
+    })
 }
 
 fn print(report: &QuicReport, out: &mut dyn Write) -> Result<()> {
-    writeln!(
-        out,
-        "{:<36} {:>22} {:>22} {:>20}",
-        "median (smallest to largest)", "felix", "tokio+quinn", "ratio"
-    )?;
-    for f in &report.figures {
-        let spread = |s: &Spread, digits: usize| {
-            format!(
-                "{:.digits$} ({:.digits$}-{:.digits$})",
-                s.median, s.min, s.max
-            )
-        };
-        let digits = if f.felix.median < 20.0 { 2 } else { 0 };
-        writeln!(
-            out,
-            "{:<36} {:>22} {:>22} {:>20}{}",
-            f.name,
-            spread(&f.felix, digits),
-            spread(&f.tokio, digits),
-            spread(&f.ratio, 2),
-            if f.more_is_better {
-                "  more is better"
-            } else {
-                "  less is better"
-            },
-        )?;
+    for (index, f) in report.figures.iter().enumerate() {
+        let decimals = if f.felix.median < 20.0 { 2 } else { 0 };
+        let row = Row::default()
+            .name("median (smallest to largest)", 36, &f.name)
+            .cell("felix", 22, f.felix.cell(decimals))
+            .cell("tokio+quinn", 22, f.tokio.cell(decimals))
+            .cell("ratio", 20, f.ratio.cell(2));
+        let better = if f.more_is_better { "more" } else { "less" };
+        writeln!(out, "{}  {better} is better", row.render(index == 0))?;
     }
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use felix_uring::driver::quic::probe::{self, ProbeReport};
 use felix_uring::driver::quic::{bind_udp, TransportSettings};
-use shard_executor::rt;
 
 use super::server::{ServerProcess, Side};
 use crate::client::any_local;
+use crate::cpu::on_executor;
 use crate::quic::tokio_side;
 
 /// Not measured at the start of a bulk transfer.
@@ -42,24 +42,19 @@ pub fn measure(
     let (addr, certificate) = (server.addr, server.certificate.clone());
     let settings = TransportSettings::peer_link();
     match side {
-        Side::Felix => {
-            let mut core = rt::CoreSpec::new(0);
-            core.cpu = Some(cpu);
+        Side::Felix => on_executor("quic-client", Some(cpu), async move || {
             let spin = Duration::from_micros(spin_us);
-            let measured = rt::spawn_core(core, move || async move {
-                let mut client = probe::Client::new(addr, &certificate, &settings, spin)?;
-                let report = match shape {
-                    Shape::Bulk => client.bulk(BULK_WARM_UP, duration).await,
-                    Shape::Echo { bytes, outstanding } => {
-                        client.echo(bytes, outstanding, duration).await
-                    }
-                    Shape::Handshakes => client.handshakes(duration).await,
-                };
-                client.shut_down().await;
-                anyhow::Ok(report?)
-            })?;
-            measured.join()?
-        }
+            let mut client = probe::Client::new(addr, &certificate, &settings, spin)?;
+            let report = match shape {
+                Shape::Bulk => client.bulk(BULK_WARM_UP, duration).await,
+                Shape::Echo { bytes, outstanding } => {
+                    client.echo(bytes, outstanding, duration).await
+                }
+                Shape::Handshakes => client.handshakes(duration).await,
+            };
+            client.shut_down().await;
+            Ok(report?)
+        })?,
         Side::Tokio => tokio_side::block_on_cpu(cpu, async || {
             let socket = bind_udp(any_local(addr.is_ipv4())).context("cannot bind a UDP socket")?;
             let client = tokio_side::Client::new(socket, addr, &certificate, &settings)?;

@@ -1,7 +1,6 @@
 //! The server half of a transport measurement, in a process of its own.
 
-use std::ffi::OsString;
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -9,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::{Args, ValueEnum};
-use felix_uring::cluster::{ChildProcess, ChildSpec};
+use felix_uring::cluster::ChildProcess;
 use felix_uring::driver::quic::probe::{self, ProbeIdentity, ProbeReport};
-use felix_uring::driver::quic::{bind_reuseport, TransportSettings, UdpIo};
+use felix_uring::driver::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};
-use shard_executor::rt;
-use shard_executor::topology::pin_current_thread;
 
+use crate::cpu::on_executor;
 use crate::quic::tokio_side;
-use crate::relay::net::announce;
+use crate::relay::net::{announce, bind};
+use crate::relay::start_server;
 
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The driver under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -75,33 +74,22 @@ pub struct ServedConnection {
 pub fn run_server(args: ServerArgs) -> Result<()> {
     static NEVER: AtomicBool = AtomicBool::new(false);
     let identity = ProbeIdentity::generate()?;
-    let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let socket = bind_reuseport(addr, 1)?.pop().context("no socket")?;
+    let socket = bind((Ipv4Addr::LOCALHOST, 0).into())?;
     std::fs::write(args.dir.join("certificate"), identity.certificate())?;
     announce(&args.dir.join("ready"), socket.local_addr()?)?;
     let settings = TransportSettings::peer_link();
     match args.side {
-        Side::Felix => {
-            let mut core = rt::CoreSpec::new(0);
-            core.cpu = Some(args.cpu);
-            let spin = Duration::from_micros(args.spin_us);
-            let served = rt::spawn_core(core, move || async move {
-                let io = UdpIo::new(socket)?;
-                probe::serve(io, &identity, &settings, spin, &NEVER, |r| print_report(&r)).await?;
-                anyhow::Ok(())
-            })?;
-            served.join()?
-        }
-        Side::Tokio => {
-            pin_current_thread(&[args.cpu])?;
-            let serve =
-                tokio_side::serve(socket, &identity, &settings, &NEVER, |r| print_report(&r));
-            tokio_side::block_on(serve)
-        }
+        Side::Felix => on_executor("quic-server", Some(args.cpu), async move || {
+            let (io, spin) = (UdpIo::new(socket)?, Duration::from_micros(args.spin_us));
+            Ok(probe::serve(io, &identity, &settings, spin, &NEVER, print_report).await?)
+        })?,
+        Side::Tokio => tokio_side::block_on_cpu(args.cpu, async || {
+            tokio_side::serve(socket, &identity, &settings, &NEVER, print_report).await
+        }),
     }
 }
 
-fn print_report(report: &ProbeReport) {
+fn print_report(report: ProbeReport) {
     let served = ServedConnection {
         bytes: report.bytes,
         cpu_s: report.cpu_s,
@@ -130,55 +118,28 @@ impl ServerProcess {
     pub fn start(dir: &Path, side: Side, cpu: usize, spin_us: u64) -> Result<Self> {
         let home = dir.join(format!("quic-{}", side.name()));
         std::fs::create_dir_all(&home)?;
-        // Remove the stale address that an earlier server may have left here.
-        match std::fs::remove_file(home.join("ready")) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
-        let log = home.join("log");
-        let args: Vec<OsString> = vec![
+        let args = vec![
             "quic-server".into(),
-            "--side".into(),
-            side.name().into(),
-            "--cpu".into(),
-            cpu.to_string().into(),
-            "--spin-us".into(),
-            spin_us.to_string().into(),
+            format!("--side={}", side.name()).into(),
+            format!("--cpu={cpu}").into(),
+            format!("--spin-us={spin_us}").into(),
             "--dir".into(),
             home.clone().into(),
         ];
-        let mut child = ChildProcess::start(&ChildSpec {
-            program: std::env::current_exe()?,
-            args,
-            env: Vec::new(),
-            log: log.clone(),
-        })?;
-        let give_up = Instant::now() + START_PATIENCE;
-        let addr = loop {
-            if let Ok(text) = std::fs::read_to_string(home.join("ready")) {
-                break text.trim().parse()?;
-            }
-            if child.poll_exit()?.is_some() || Instant::now() > give_up {
-                bail!(
-                    "the {} server does not start: {}",
-                    side.name(),
-                    child.log_tail()
-                );
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        };
+        let (child, addr) = start_server(args, &home)
+            .with_context(|| format!("the {} server does not start", side.name()))?;
         Ok(Self {
             certificate: std::fs::read(home.join("certificate"))?,
             child,
             addr,
-            log,
+            log: home.join("log"),
             lines_seen: 0,
         })
     }
 
     /// Waits for the statistics of the connection that ended last.
     pub fn last_connection(&mut self) -> Result<ServedConnection> {
-        let give_up = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + REPORT_TIMEOUT;
         loop {
             let text = std::fs::read_to_string(&self.log)?;
             let lines: Vec<&str> = text.lines().filter(|l| l.starts_with('{')).collect();
@@ -186,9 +147,9 @@ impl ServerProcess {
                 self.lines_seen = lines.len();
                 return Ok(serde_json::from_str(lines[lines.len() - 1])?);
             }
-            if self.child.poll_exit()?.is_some() || Instant::now() > give_up {
+            if self.child.poll_exit()?.is_some() || Instant::now() > deadline {
                 bail!(
-                    "the server says nothing of its connection: {}",
+                    "the server did not report on its connection: {}",
                     self.child.log_tail()
                 );
             }
@@ -196,8 +157,13 @@ impl ServerProcess {
         }
     }
 
-    /// Discards the statistics of all connections so far.
+    #[deprecated(since = "0.2.0", note = "renamed to `discard_reports`")]
     pub fn skip_told(&mut self) -> Result<()> {
+        self.discard_reports()
+    }
+
+    /// Discards the statistics of all connections so far.
+    pub fn discard_reports(&mut self) -> Result<()> {
         let text = std::fs::read_to_string(&self.log)?;
         self.lines_seen = text.lines().filter(|l| l.starts_with('{')).count();
         Ok(())

@@ -135,7 +135,7 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
         };
         self.counts.checked += 1;
         let writer = ledger.writer(shard, id.writer);
-        let Some(told) = writer.filter(|w| id.shard == shard && id.sequence < w.sent_to) else {
+        let Some(outcomes) = writer.filter(|w| id.shard == shard && id.sequence < w.sent_to) else {
             self.counts.corrupt += 1;
             self.counts.find(format!(
                 "shard {shard} offset {offset}: writer {} sent sequence {} to shard {}, not here",
@@ -143,13 +143,13 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
             ));
             return;
         };
-        if told.refused.contains(id.sequence) {
+        if outcomes.refused.contains(id.sequence) {
             self.counts.refused_present += 1;
             self.counts.find(format!(
                 "shard {shard} offset {offset}: writer {} sequence {} was refused and is here",
                 id.writer, id.sequence
             ));
-        } else if !told.acked.contains(id.sequence) {
+        } else if !outcomes.acked.contains(id.sequence) {
             self.counts.unknown_present += 1;
         } else if id.sequence % u64::from(ledger.batch()) == 0 {
             self.placement_sum =
@@ -187,9 +187,9 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
     pub fn finish(mut self) -> VerifyCounts {
         let none = RangeSet::default();
         let ledger: &Ledger = self.ledger.borrow();
-        for (writer, told) in ledger.writers_of(self.shard) {
+        for (writer, outcomes) in ledger.writers_of(self.shard) {
             let seen = self.seen.get(&writer).map_or(&none, |s| &s.sequences);
-            let missing = told.acked.missing_from(seen);
+            let missing = outcomes.acked.missing_from(seen);
             if missing > 0 {
                 self.counts.missing += missing;
                 self.counts.find(format!(
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_may_be_there_or_not_and_refused_may_not() {
+    fn records_of_unknown_outcome_may_be_stored_and_refused_ones_may_not() {
         let (mut ledger, mut log) = run();
         ledger.on_sent(0, 0, 10 * BATCH);
         assert_eq!(ledger.unknown_records(), BATCH);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_others_are_not_ours_to_judge() {
+    fn records_of_other_runs_are_ignored() {
         let (ledger, mut log) = run();
         let mut other = BytesMut::new();
         RecordMaker::new(78, 64).put(&mut other, 0, 0, 0);

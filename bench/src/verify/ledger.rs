@@ -143,7 +143,7 @@ impl Ledger {
 }
 
 /// A hash of a batch's writer, first sequence and offset.
-pub fn placement(writer: u32, first_sequence: u64, offset: u64) -> u64 {
+pub(super) fn placement(writer: u32, first_sequence: u64, offset: u64) -> u64 {
     let mut hash = u64::from(writer).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     for word in [first_sequence, offset] {
         hash = (hash ^ word).wrapping_mul(0xBF58_476D_1CE4_E5B9);

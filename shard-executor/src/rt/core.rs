@@ -98,7 +98,7 @@ impl<R: Send + 'static> CoreHandle<R> {
         self.core
     }
 
-    /// Its pulse, for a [`crate::StallMonitor`].
+    /// The core's heartbeat, for a [`crate::StallMonitor`].
     pub fn heartbeat(&self) -> Arc<Heartbeat> {
         self.heartbeat.clone()
     }
@@ -190,7 +190,7 @@ fn start(
     Ok(join)
 }
 
-/// glommio refuses by itself, but in a shape that cannot be told from other failures.
+/// glommio checks this limit too, but its error cannot be distinguished from other failures.
 fn require_locked_memory(core: usize) -> Result<(), StartError> {
     match memlock::limit_bytes() {
         Some(current_bytes) if current_bytes < EXECUTOR_MINIMUM_BYTES => {
@@ -232,7 +232,7 @@ async fn run_core(
         Ok(reactor) => reactor,
         Err(error) => {
             let cause = error.to_string();
-            // Fails only when the starter gave up waiting.
+            // The send fails only if `spawn_core` has timed out.
             let _ = ready.send(Err(StartError::Executor { core, cause }));
             return;
         }

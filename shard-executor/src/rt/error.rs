@@ -61,7 +61,7 @@ pub enum StartError {
     TimedOut {
         /// The core.
         core: usize,
-        /// How long was waited.
+        /// The timeout, in seconds.
         seconds: u64,
     },
 }
@@ -83,7 +83,7 @@ pub enum CoreError {
     Executor {
         /// The core.
         core: usize,
-        /// What it said.
+        /// The executor's error message.
         cause: String,
     },
 }

@@ -47,7 +47,7 @@ pub(super) struct Reactor {
 
 impl Reactor {
     /// Makes the reactor of the calling thread.
-    pub fn install() -> io::Result<Rc<Self>> {
+    pub(super) fn install() -> io::Result<Rc<Self>> {
         let reactor = Rc::new(Self {
             tasks: Tasks::new()?,
             timers: RefCell::default(),
@@ -61,30 +61,30 @@ impl Reactor {
         Ok(CURRENT.with(|current| Rc::clone(current.get_or_init(|| reactor))))
     }
 
-    pub fn try_current() -> Option<Rc<Self>> {
+    pub(super) fn try_current() -> Option<Rc<Self>> {
         CURRENT.try_with(|it| it.get().cloned()).ok().flatten()
     }
 
-    pub fn current() -> Rc<Self> {
+    pub(super) fn current() -> Rc<Self> {
         Self::try_current().expect("called on a thread that spawn_core did not start")
     }
 
-    pub fn is_slice_over(&self) -> bool {
+    pub(super) fn is_slice_over(&self) -> bool {
         Instant::now() >= self.slice_end.get()
     }
 
-    pub fn add_timer(&self, deadline: Instant, waker: Waker) -> TimerKey {
+    pub(super) fn add_timer(&self, deadline: Instant, waker: Waker) -> TimerKey {
         let serial = self.timer_serial.replace(self.timer_serial.get() + 1);
         self.timers.borrow_mut().insert((deadline, serial), waker);
         (deadline, serial)
     }
 
-    pub fn remove_timer(&self, key: TimerKey) -> Option<Waker> {
+    pub(super) fn remove_timer(&self, key: TimerKey) -> Option<Waker> {
         self.timers.borrow_mut().remove(&key)
     }
 
     /// The caller keeps `fd` open until [`Reactor::unwatch`].
-    pub fn watch(&self, fd: RawFd) -> usize {
+    pub(super) fn watch(&self, fd: RawFd) -> usize {
         self.watched.borrow_mut().insert(Watched {
             fd,
             events: 0,
@@ -92,13 +92,13 @@ impl Reactor {
         })
     }
 
-    pub fn unwatch(&self, key: usize) {
+    pub(super) fn unwatch(&self, key: usize) {
         let removed = self.watched.borrow_mut().remove(key);
         drop(removed);
     }
 
     /// Takes the `poll` events of a watched descriptor, or registers the task for the next ones.
-    pub fn poll_events(&self, key: usize, cx: &mut Context<'_>) -> Poll<libc::c_short> {
+    pub(super) fn poll_events(&self, key: usize, cx: &mut Context<'_>) -> Poll<libc::c_short> {
         let watched = &mut self.watched.borrow_mut()[key];
         if watched.events != 0 {
             return Poll::Ready(std::mem::take(&mut watched.events));
@@ -111,7 +111,12 @@ impl Reactor {
 
     /// Runs until it is cancelled. A busy core polls its descriptors once a `slice`; an idle one polls them
     /// for `spin` and then sleeps.
-    pub async fn run(self: Rc<Self>, slice: Duration, spin: Duration, heartbeat: Arc<Heartbeat>) {
+    pub(super) async fn run(
+        self: Rc<Self>,
+        slice: Duration,
+        spin: Duration,
+        heartbeat: Arc<Heartbeat>,
+    ) {
         let mut poller = Poller::default();
         let mut last_active = Instant::now();
         loop {

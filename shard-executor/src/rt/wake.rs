@@ -51,7 +51,7 @@ impl Wake for Interrupt {
 }
 
 struct TaskWaker {
-    /// May name a later task once this one has finished, which then is polled once in vain.
+    /// Once this task has finished, a later task may reuse its key and get one spurious poll.
     key: usize,
     is_queued: AtomicBool,
     remote: Arc<Remote>,
@@ -78,7 +78,7 @@ impl Wake for TaskWaker {
 }
 
 impl Tasks {
-    pub fn new() -> io::Result<Self> {
+    pub(super) fn new() -> io::Result<Self> {
         // SAFETY: a system call without pointers.
         let eventfd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
         if eventfd < 0 {
@@ -104,32 +104,32 @@ impl Tasks {
     }
 
     /// Schedules the tasks that other threads have woken.
-    pub fn take_remote_wakes(&self) {
+    pub(super) fn take_remote_wakes(&self) {
         // Bounded by the length at the start: another thread may wake the same task without end.
         for waker in self.remote_wakes.try_iter().take(self.remote_wakes.len()) {
-            // A swap, so that the task sees what a waker wrote who found it queued already.
+            // A swap, so that the task sees the writes of a waker that found it already queued.
             waker.is_queued.swap(false, Ordering::AcqRel);
             self.schedule(waker.key);
         }
     }
 
     /// Whether a task ran or was woken since the last call.
-    pub fn take_activity(&self) -> bool {
+    pub(super) fn take_activity(&self) -> bool {
         self.is_active.take()
     }
 
     /// Readable when another thread has woken a task during [`Tasks::park`].
-    pub fn interrupt_fd(&self) -> RawFd {
+    pub(super) fn interrupt_fd(&self) -> RawFd {
         self.interrupt.0.as_raw_fd()
     }
 
-    pub fn clear_interrupt(&self) {
+    pub(super) fn clear_interrupt(&self) {
         // Fails only when the counter is zero already.
         let _ = (&self.interrupt.0).read(&mut [0; 8]);
     }
 
     /// Calls `sleep`, unless another thread has woken a task already.
-    pub fn park(&self, sleep: impl FnOnce()) {
+    pub(super) fn park(&self, sleep: impl FnOnce()) {
         let interrupt = Waker::from(Arc::clone(&self.interrupt));
         self.remote.bell.park(&mut Context::from_waker(&interrupt));
         if self.remote_wakes.is_empty() {
@@ -139,7 +139,7 @@ impl Tasks {
     }
 
     /// Schedules nothing any more. glommio then drops the detached tasks and ends the executor.
-    pub fn finish(&self) {
+    pub(super) fn finish(&self) {
         drop(self.schedulers.take());
     }
 }

@@ -29,7 +29,7 @@ pub enum PlacementError {
         wanted: usize,
         /// CPUs that are online and allowed.
         usable: usize,
-        /// Which.
+        /// The CPUs that the process may use.
         allowed: Vec<usize>,
     },
     /// A listed CPU is not online.
@@ -37,7 +37,7 @@ pub enum PlacementError {
     NotOnline {
         /// The CPU.
         cpu: usize,
-        /// The CPUs that are.
+        /// The CPUs that are online.
         online: Vec<usize>,
     },
     /// A listed CPU is outside the process's mask.
@@ -195,8 +195,8 @@ fn preference(usable: &[&Cpu]) -> Vec<usize> {
     order.iter().map(|cpu| cpu.id).collect()
 }
 
-/// Everything not used by a data core nor by its sibling thread; failing that everything not used;
-/// failing that all.
+/// The control CPUs: those that share no physical core with a data core; if there are none, those without a data core;
+/// if there are none either, all.
 fn control_cpus(data: &[usize], usable: &[&Cpu]) -> Vec<usize> {
     let ids = |keep: &dyn Fn(&Cpu) -> bool| -> Vec<usize> {
         usable
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn hyperthreads_come_last_and_are_told() {
+    fn hyperthreads_come_last_and_cause_a_warning() {
         let machine = machine(1, 2);
         let placed = place(&CoreRequest::Count(3), &machine, &every(&machine)).expect("fits");
         assert_eq!(placed.data, [0, 1, 3]);

@@ -18,7 +18,7 @@ pub enum CoreRequest {
     List(Vec<usize>),
 }
 
-/// A `--cores` value that means nothing.
+/// An invalid `--cores` value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CoreRequestError {
     /// Not a number, nor a list of numbers and ranges.
@@ -61,7 +61,7 @@ impl fmt::Display for CoreRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
-            // A list of one must not read as a count.
+            // A list of one CPU is printed as a range, because a bare number would parse as a count.
             Self::List(cpus) if cpus.len() == 1 => write!(f, "{0}-{0}", cpus[0]),
             Self::List(cpus) => {
                 let text: Vec<String> = cpus.iter().map(ToString::to_string).collect();

@@ -56,7 +56,7 @@ impl Topology {
                 Cpu { id, node, siblings }
             })
             .collect();
-        // Without `isolcpus` the file is empty, which is no list.
+        // Without `isolcpus` the file is empty and does not parse, which means that no CPU is isolated.
         let isolated = read_list(&system.join("cpu/isolated")).unwrap_or_default();
         Ok(Self::from_cpus(cpus).with_isolated(isolated))
     }
@@ -103,7 +103,7 @@ fn read_nodes(dir: &Path) -> Vec<(usize, Vec<usize>)> {
                 .strip_prefix("node")?
                 .parse()
                 .ok()?;
-            // A node without CPUs has an empty list, which is no list: it is left out.
+            // A memory node without CPUs has an empty list, which does not parse, so the node is skipped.
             Some((number, read_list(&path.join("cpulist")).ok()?))
         })
         .collect()
@@ -128,7 +128,7 @@ pub fn usable_cpus(topology: &Topology) -> io::Result<Vec<usize>> {
     if topology.isolated.is_empty() {
         return Ok(mask);
     }
-    // A filter may forbid the probe; no core could be pinned outside the mask then.
+    // A seccomp filter may forbid the probe. No core could be pinned outside the affinity mask then.
     let cpuset = cpuset_cpus(topology).unwrap_or_else(|_| mask.clone());
     Ok(widen(mask, cpuset, topology))
 }
@@ -142,8 +142,8 @@ fn widen(mask: Vec<usize>, cpuset: Vec<usize>, topology: &Topology) -> Vec<usize
     }
 }
 
-/// The kernel cuts a requested mask down to the cpuset, under either version of cgroups. A thread of its own
-/// asks, so that the caller's mask stays.
+/// Finds the cpuset by requesting all CPUs, since the kernel reduces an affinity mask to the cpuset under either
+/// version of cgroups. It runs on a new thread, so that the caller's mask is unchanged.
 fn cpuset_cpus(topology: &Topology) -> io::Result<Vec<usize>> {
     let online: Vec<usize> = topology.cpus.iter().map(|cpu| cpu.id).collect();
     let probe = move || pin_thread(0, &online).and_then(|()| allowed_cpus());

@@ -38,7 +38,7 @@ async fn send(port: &mut MeshPort<u64>, to: usize, mut value: u64) {
     }
 }
 
-/// Answers every message by its successor until the burst is through, then waits for the stop.
+/// Answers each number with the next one until the burst ends, then waits for the stop command.
 async fn echo_core(mut port: MeshPort<u64>, mut commands: Inbox<&'static str>) -> u64 {
     for _ in 0..ROUND_TRIPS {
         let value = next_message(&mut port).await;
@@ -121,7 +121,7 @@ async fn alarms_and_signals() {
     assert!(poll_fn(|cx| Poll::Ready(alarm.poll_expired(cx).is_pending())).await);
     alarm.set(Some(start + Duration::from_millis(5)));
     assert!(poll_fn(|cx| Poll::Ready(alarm.poll_expired(cx).is_pending())).await);
-    // Later than armed: the early timer must not count.
+    // Move the deadline later: the alarm must not fire at the earlier one.
     let late = Instant::now() + Duration::from_millis(20);
     alarm.set(Some(late));
     poll_fn(|cx| alarm.poll_expired(cx)).await;

@@ -33,7 +33,7 @@ fn a_panic_reaches_the_one_who_joins() {
 fn a_blocked_core_is_seen_to_stall_and_to_recover() {
     let core = spawn_core(CoreSpec::new(3), || async {
         rt::sleep(Duration::from_millis(200)).await;
-        // The mistake this is about: blocking a core.
+        // Block the core's thread, which the monitor must report as a stall.
         std::thread::sleep(Duration::from_millis(1_000));
         rt::sleep(Duration::from_millis(500)).await;
     })
@@ -54,8 +54,7 @@ fn a_blocked_core_is_seen_to_stall_and_to_recover() {
     assert_eq!(monitor.stalls(), 1);
 }
 
-/// A loop that turns for other reasons asks a quiet socket again and again. Each of those polls must
-/// leave nothing behind.
+/// A busy loop polls an idle socket on every turn. These polls must not accumulate any state.
 #[test]
 fn a_quiet_socket_may_be_asked_any_number_of_times() {
     const POLLS: usize = 70_000;

@@ -207,7 +207,7 @@ fn an_inbox_is_bounded_wakes_and_ends() {
 }
 
 #[test]
-fn every_one_of_many_senders_is_heard() {
+fn items_of_many_senders_all_arrive() {
     const CORES: usize = 130;
     let mut ports = Mesh::<(usize, u32)>::new(CORES, 100);
     for (from, port) in ports.iter_mut().enumerate() {

@@ -5,15 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
-use shard_executor::rt::{sleep, spawn_core, yield_if_needed, yield_now, CoreSpec};
+use shard_executor::rt::{sleep, yield_if_needed, yield_now};
 use shard_executor::Signal;
 
-use super::{failed, open_logs, thread_cpu, Percentiles};
+use super::{failed, in_scratch_dir, thread_cpu, with_storage, Percentiles, Result};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::driver::Storage;
 use crate::error::StorageError;
 use crate::machine::{Completion, LogRef};
-use crate::recovery::recover;
 
 /// Most commit sizes recorded for a raw probe to replay.
 const SIZES_MAX: usize = 1 << 16;
@@ -76,7 +75,7 @@ impl AppendBench {
     }
 }
 
-/// What was measured.
+/// The result of [`bench_append`].
 #[derive(Debug, Clone, Serialize)]
 pub struct AppendReport {
     /// Durable records.
@@ -114,26 +113,24 @@ impl AppendReport {
     }
 
     /// Mean bytes of a commit.
+    #[deprecated(since = "0.2.0", note = "divide `committed_bytes` by `commits`")]
     pub fn bytes_per_commit(&self) -> f64 {
         self.committed_bytes as f64 / self.commits.max(1) as f64
     }
 
     /// Mean records of a commit.
+    #[deprecated(since = "0.2.0", note = "divide `records` by `commits`")]
     pub fn records_per_commit(&self) -> f64 {
         self.records as f64 / self.commits.max(1) as f64
     }
 }
 
 /// Runs closed-loop appends against a storage in a fresh directory below `dir`; blocks the caller.
-pub fn bench_append(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
-    let dir = dir.join(format!("bench-append-{}", std::process::id()));
-    let report = run(&dir, bench);
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    report
+pub fn bench_append(dir: &Path, bench: &AppendBench) -> Result<AppendReport> {
+    in_scratch_dir(dir, "append", |dir| run(dir, bench.clone()))
 }
 
-fn run(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
-    let recovered = recover(dir, 1)?;
+fn run(dir: &Path, bench: AppendBench) -> Result<AppendReport> {
     let mut config = StorageConfig::new(dir, 0, 1);
     config.sync = bench.sync;
     config.commits_in_flight = bench.commits_in_flight;
@@ -144,19 +141,10 @@ fn run(dir: &Path, bench: &AppendBench) -> Result<AppendReport, StorageError> {
         config.prewritten_segments = bench.spares;
         config.refill_below_segments = 1;
     }
-    let spec = CoreSpec {
-        cpu: bench.cpu,
-        name: "bench-append".to_owned(),
-        ..CoreSpec::new(0)
-    };
-    let bench = bench.clone();
-    let core = spawn_core(spec, move || async move {
-        let storage = Storage::open(config, recovered).await?;
-        let report = Load::open(&storage, &bench)?.run().await?;
-        storage.close().await?;
-        Ok(report)
-    });
-    core.map_err(failed)?.join().map_err(failed)?
+    let (cpu, shards) = (bench.cpu, bench.shards);
+    with_storage(config, cpu, shards, async move |storage, logs| {
+        Load::new(storage, logs, &bench).run().await
+    })
 }
 
 /// A number of appends submitted at the same time.
@@ -184,9 +172,8 @@ struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    fn open(storage: &'a Storage, bench: &'a AppendBench) -> Result<Self, StorageError> {
-        let logs = open_logs(storage, bench.shards)?;
-        Ok(Self {
+    fn new(storage: &'a Storage, logs: Vec<LogRef>, bench: &'a AppendBench) -> Self {
+        Self {
             storage,
             bench,
             read_to: vec![0; logs.len()],
@@ -200,10 +187,10 @@ impl<'a> Load<'a> {
             committed: (0, 0),
             tail_records: 0,
             records: 0,
-        })
+        }
     }
 
-    async fn run(mut self) -> Result<AppendReport, StorageError> {
+    async fn run(mut self) -> Result<AppendReport> {
         self.storage.hurry_zeroing(true);
         self.wait_for_spares().await?;
         self.storage.hurry_zeroing(false);
@@ -228,7 +215,7 @@ impl<'a> Load<'a> {
             }
             self.append(&batch, now)?;
             self.storage.kick();
-            self.look(&signal);
+            self.spin(&signal);
             signal.wait_take().await;
             self.storage.poll_completions(&mut done);
             self.take(&done)?;
@@ -265,7 +252,7 @@ impl<'a> Load<'a> {
         Ok(report)
     }
 
-    async fn wait_for_spares(&self) -> Result<(), StorageError> {
+    async fn wait_for_spares(&self) -> Result<()> {
         let wanted = self.bench.spares as u64;
         loop {
             let stats = self.storage.stats();
@@ -285,7 +272,7 @@ impl<'a> Load<'a> {
     }
 
     /// Polls for completions for a while: sleeping and being woken costs more than a short spin.
-    fn look(&self, signal: &Signal) {
+    fn spin(&self, signal: &Signal) {
         if self.bench.spin.is_zero() {
             return;
         }
@@ -296,7 +283,7 @@ impl<'a> Load<'a> {
         }
     }
 
-    fn append(&mut self, batch: &[&[u8]], now: Instant) -> Result<(), StorageError> {
+    fn append(&mut self, batch: &[&[u8]], now: Instant) -> Result<()> {
         let missing = self.bench.outstanding.max(1) - self.outstanding;
         let time_us = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -322,7 +309,7 @@ impl<'a> Load<'a> {
         Ok(())
     }
 
-    fn take(&mut self, done: &[Completion]) -> Result<(), StorageError> {
+    fn take(&mut self, done: &[Completion]) -> Result<()> {
         let now = Instant::now();
         if let Some(error) = done.iter().find_map(|done| done.result.err()) {
             return Err(failed(error));

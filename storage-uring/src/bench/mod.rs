@@ -11,20 +11,27 @@ mod reads;
 mod recovery;
 mod replay;
 
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
+use shard_executor::rt::{spawn_core, CoreSpec};
 
+use crate::config::StorageConfig;
 use crate::driver::Storage;
 use crate::error::StorageError;
 use crate::machine::LogRef;
 use crate::name::{LogKind, LogName};
+use crate::recovery::recover;
 
 pub use load::{bench_append, AppendBench, AppendReport};
+#[allow(deprecated)]
 pub use probes::{per_shard_probe, RawFiles, RawReport};
 pub use reads::{bench_read, ReadBench, ReadReport};
 pub use recovery::{bench_recovery, RecoveryBench, RecoveryRun};
 pub use replay::{bench_replay, bench_sharded_replay, ReplayReport, ShardedReplayReport};
+
+type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
@@ -40,12 +47,6 @@ pub struct Percentiles {
 }
 
 impl Percentiles {
-    /// The percentiles of single samples.
-    pub(crate) fn of(samples: &[u32]) -> Self {
-        let mut runs: Vec<(u32, u32)> = samples.iter().map(|us| (*us, 1)).collect();
-        Self::of_runs(&mut runs)
-    }
-
     /// The percentiles of `(value, count)` pairs.
     pub(crate) fn of_runs(runs: &mut [(u32, u32)]) -> Self {
         runs.sort_unstable();
@@ -76,7 +77,7 @@ pub(crate) fn thread_cpu() -> Duration {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the struct is ours.
+    // SAFETY: the call writes only to `time`, which outlives it.
     let answer = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     if answer != 0 {
         return Duration::ZERO;
@@ -87,21 +88,43 @@ pub(crate) fn thread_cpu() -> Duration {
     )
 }
 
-/// The name of a benchmark shard's log.
-pub(crate) fn log_name(shard: u32) -> LogName {
-    LogName {
-        kind: LogKind::Stream,
-        tenant: "t1".to_owned(),
-        namespace: "default".to_owned(),
-        name: "bench".to_owned(),
-        shard,
-    }
+/// Runs `work` on a path below `dir`, and removes the directory that it makes there.
+fn in_scratch_dir<T>(dir: &Path, name: &str, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+    let dir = dir.join(format!("bench-{name}-{}", std::process::id()));
+    let result = work(&dir);
+    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
+    result
 }
 
-/// Opens the logs of `shards` shards, at least one.
-pub(crate) fn open_logs(storage: &Storage, shards: u32) -> Result<Vec<LogRef>, StorageError> {
-    let opened = (0..shards.max(1)).map(|shard| storage.open_log(&log_name(shard)));
-    opened.map(|log| log.map_err(failed)).collect()
+/// Recovers and opens a storage with the logs of `shards` shards, runs `work` on its core, and closes it.
+fn with_storage<T: Send + 'static>(
+    config: StorageConfig,
+    cpu: Option<usize>,
+    shards: u32,
+    work: impl AsyncFnOnce(&Storage, Vec<LogRef>) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let recovered = recover(&config.dir, 1)?;
+    let spec = CoreSpec {
+        cpu,
+        name: "bench-storage".to_owned(),
+        ..CoreSpec::new(0)
+    };
+    let core = spawn_core(spec, move || async move {
+        let storage = Storage::open(config, recovered).await?;
+        let logs = (0..shards.max(1)).map(|shard| {
+            storage.open_log(&LogName {
+                kind: LogKind::Stream,
+                tenant: "t1".to_owned(),
+                namespace: "default".to_owned(),
+                name: "bench".to_owned(),
+                shard,
+            })
+        });
+        let result = work(&storage, logs.collect::<Result<_, _>>().map_err(failed)?).await?;
+        storage.close().await?;
+        Ok(result)
+    });
+    core.map_err(failed)?.join().map_err(failed)?
 }
 
 fn failed(error: impl std::fmt::Display) -> StorageError {

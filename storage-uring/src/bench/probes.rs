@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use io_uring::{opcode, squeue, types, IoUring};
@@ -12,7 +11,7 @@ use serde::Serialize;
 use shard_executor::topology::pin_current_thread;
 use std::os::fd::AsRawFd;
 
-use super::{failed, thread_cpu, Percentiles};
+use super::{failed, thread_cpu, Percentiles, Result};
 use crate::error::StorageError;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::group::GROUP_HEADER_BYTES;
@@ -41,16 +40,16 @@ pub struct RawReport {
 struct ProbeDir(PathBuf);
 
 impl ProbeDir {
-    fn new(dir: &Path, what: &str) -> Result<Self, StorageError> {
+    fn new(dir: &Path, what: &str) -> Result<Self> {
         let dir = dir.join(format!("probe-{what}-{}", std::process::id()));
         std::fs::create_dir_all(&dir).map_err(|error| StorageError::io("creating", &dir, error))?;
         Ok(Self(dir))
     }
 
     /// A fully written file, open with O_DIRECT and O_DSYNC.
-    fn written_file(&self, index: usize, bytes: u64) -> Result<Arc<File>, StorageError> {
+    fn written_file(&self, index: usize, bytes: u64) -> Result<File> {
         let path = self.0.join(format!("file-{index}"));
-        let write = || -> std::io::Result<Arc<File>> {
+        let write = || -> std::io::Result<File> {
             let file = OpenOptions::new()
                 .write(true)
                 .create(true)
@@ -66,13 +65,10 @@ impl ProbeDir {
             }
             file.sync_all()?;
             let flags = libc::O_DIRECT | libc::O_DSYNC;
-            Ok(Arc::new(
-                OpenOptions::new()
-                    .read(true)
-                    .write(true)
-                    .custom_flags(flags)
-                    .open(&path)?,
-            ))
+            OpenOptions::new()
+                .write(true)
+                .custom_flags(flags)
+                .open(&path)
         };
         write().map_err(|error| StorageError::io("writing", &path, error))
     }
@@ -92,7 +88,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(entries: u32, buffer_bytes: usize) -> Result<Self, StorageError> {
+    fn new(entries: u32, buffer_bytes: usize) -> Result<Self> {
         let ring = IoUring::builder()
             .setup_clamp()
             .build(entries)
@@ -103,13 +99,7 @@ impl Writer {
         Ok(Self { ring, buffer })
     }
 
-    fn push(
-        &mut self,
-        file: &File,
-        position: u64,
-        len: usize,
-        tag: u64,
-    ) -> Result<(), StorageError> {
+    fn write(&mut self, file: &File, position: u64, len: usize, tag: u64) -> Result<()> {
         let start = self.buffer.tail().as_ptr();
         let entry = opcode::Write::new(types::Fd(file.as_raw_fd()), start, len as u32)
             .offset(position)
@@ -118,13 +108,7 @@ impl Writer {
     }
 
     /// A read into the part of the buffer that belongs to `tag`.
-    fn pull(
-        &mut self,
-        file: &File,
-        position: u64,
-        len: usize,
-        tag: u64,
-    ) -> Result<(), StorageError> {
+    fn read(&mut self, file: &File, position: u64, len: usize, tag: u64) -> Result<()> {
         let at = tag as usize * len;
         let start = self.buffer.tail()[at..at + len].as_mut_ptr();
         let entry = opcode::Read::new(types::Fd(file.as_raw_fd()), start, len as u32)
@@ -133,7 +117,7 @@ impl Writer {
         self.queue(&entry, tag)
     }
 
-    fn queue(&mut self, entry: &squeue::Entry, tag: u64) -> Result<(), StorageError> {
+    fn queue(&mut self, entry: &squeue::Entry, tag: u64) -> Result<()> {
         loop {
             // SAFETY: file and buffer outlive every completion: the probes wait for all before they end.
             let pushed = unsafe { self.ring.submission().push(&entry.clone().user_data(tag)) };
@@ -146,7 +130,7 @@ impl Writer {
 
     /// Waits for at least one operation, and calls `on_done` with the tag and byte count of each. If that returns
     /// false, the transfer was short and the probe fails.
-    fn wait(&mut self, mut on_done: impl FnMut(u64, usize) -> bool) -> Result<(), StorageError> {
+    fn wait(&mut self, mut on_done: impl FnMut(u64, usize) -> bool) -> Result<()> {
         loop {
             match self.ring.submit_and_wait(1) {
                 Ok(_) => break,
@@ -154,12 +138,8 @@ impl Writer {
                 Err(error) => return Err(StorageError::Ring(error)),
             }
         }
-        let done: Vec<(u64, i32)> = self
-            .ring
-            .completion()
-            .map(|entry| (entry.user_data(), entry.result()))
-            .collect();
-        for (tag, result) in done {
+        for entry in self.ring.completion() {
+            let (tag, result) = (entry.user_data(), entry.result());
             if !on_done(tag, usize::try_from(result).unwrap_or(0)) {
                 return Err(failed(format!("a probe's I/O operation returned {result}")));
             }
@@ -171,7 +151,7 @@ impl Writer {
 /// Files prepared like segments: every block written with zeros and synced. The rate of plain writes to them is the
 /// upper bound for a core log with commits of the same sizes.
 pub struct RawFiles {
-    files: Vec<Arc<File>>,
+    files: Vec<File>,
     /// CPU the writing thread is bound to.
     cpu: Option<usize>,
     file_bytes: u64,
@@ -183,12 +163,7 @@ pub struct RawFiles {
 
 impl RawFiles {
     /// Prepares `count` files of `file_bytes` below `dir`, to be written from `cpu`.
-    pub fn prepare(
-        dir: &Path,
-        count: usize,
-        file_bytes: u64,
-        cpu: Option<usize>,
-    ) -> Result<Self, StorageError> {
+    pub fn prepare(dir: &Path, count: usize, file_bytes: u64, cpu: Option<usize>) -> Result<Self> {
         let place = ProbeDir::new(dir, "raw")?;
         let files = (0..count.max(1))
             .map(|index| place.written_file(index, file_bytes))
@@ -203,6 +178,7 @@ impl RawFiles {
     }
 
     /// Whether `bytes` more can be written before the writes wrap around to the first file.
+    #[deprecated(since = "0.2.0", note = "`write` wraps around by itself")]
     pub fn has_fresh(&self, bytes: u64) -> bool {
         let (file, position) = self.next;
         let left = (self.files.len() - file) as u64 * self.file_bytes;
@@ -211,12 +187,7 @@ impl RawFiles {
 
     /// Writes front to back, file after file and then from the first one again, `depth` at once, in the
     /// given sizes over and over, until `duration` is over.
-    pub fn write(
-        &mut self,
-        sizes: &[u32],
-        depth: usize,
-        duration: Duration,
-    ) -> Result<RawReport, StorageError> {
+    pub fn write(&mut self, sizes: &[u32], depth: usize, duration: Duration) -> Result<RawReport> {
         let aligned = |size: &u32| align_up(u64::from(*size).max(1)) as usize;
         let sizes: Vec<usize> = sizes.iter().map(aligned).collect();
         let Some(&largest) = sizes.iter().max() else {
@@ -230,7 +201,7 @@ impl RawFiles {
             run(&mut writer, depth, duration, |writer, nth, tag| {
                 let len = sizes[nth % sizes.len()];
                 let (file, position) = self.place(len as u64);
-                writer.push(&self.files[file], position, len, tag)?;
+                writer.write(&self.files[file], position, len, tag)?;
                 Ok(len)
             })
         })
@@ -248,10 +219,7 @@ impl RawFiles {
 }
 
 /// Runs `work` on a thread bound to a CPU, as the core it is compared with is.
-fn on_cpu<T: Send>(
-    cpu: Option<usize>,
-    work: impl FnOnce() -> Result<T, StorageError> + Send,
-) -> Result<T, StorageError> {
+fn on_cpu<T: Send>(cpu: Option<usize>, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             if let Some(cpu) = cpu {
@@ -266,28 +234,26 @@ fn on_cpu<T: Send>(
 
 /// Reads files front to back, `depth` reads of `len` bytes at once, until all are read.
 pub(super) fn raw_read(
-    files: &[Arc<File>],
+    files: &[File],
     len: usize,
     depth: usize,
     cpu: Option<usize>,
-) -> Result<RawReport, StorageError> {
-    on_cpu(cpu, move || raw_read_here(files, len, depth))
-}
-
-fn raw_read_here(files: &[Arc<File>], len: usize, depth: usize) -> Result<RawReport, StorageError> {
+) -> Result<RawReport> {
     let len = align_up(len.max(1) as u64) as usize;
     let mut places = VecDeque::new();
     for file in files {
         let size = file.metadata().map_err(StorageError::Ring)?.len();
-        places.extend((0..size / len as u64).map(|nth| (Arc::clone(file), nth * len as u64)));
+        places.extend((0..size / len as u64).map(|nth| (file, nth * len as u64)));
     }
-    let mut reader = Writer::new(256, len * depth)?;
-    run(&mut reader, depth, Duration::MAX, |reader, _, tag| {
-        let Some((file, position)) = places.pop_front() else {
-            return Ok(0);
-        };
-        reader.pull(&file, position, len, tag)?;
-        Ok(len)
+    on_cpu(cpu, || {
+        let mut reader = Writer::new(256, len * depth)?;
+        run(&mut reader, depth, Duration::MAX, |reader, _, tag| {
+            let Some((file, position)) = places.pop_front() else {
+                return Ok(0);
+            };
+            reader.read(file, position, len, tag)?;
+            Ok(len)
+        })
     })
 }
 
@@ -296,8 +262,8 @@ fn run(
     ring: &mut Writer,
     depth: usize,
     duration: Duration,
-    mut start: impl FnMut(&mut Writer, usize, u64) -> Result<usize, StorageError>,
-) -> Result<RawReport, StorageError> {
+    mut start: impl FnMut(&mut Writer, usize, u64) -> Result<usize>,
+) -> Result<RawReport> {
     let (started, cpu) = (Instant::now(), thread_cpu());
     let mut in_progress = vec![(started, 0usize); depth];
     let mut samples = Vec::new();
@@ -334,13 +300,14 @@ fn run(
 
 /// Measures the rejected layout with one pre-written O_DSYNC file per shard. Each round makes one write for every
 /// active shard, with one record for each of its share of `producers`. A round ends when all its writes are durable.
+#[deprecated(since = "0.2.0", note = "the layout that it measures was rejected")]
 pub fn per_shard_probe(
     dir: &Path,
     shards: usize,
     payload_bytes: usize,
     producers: usize,
     duration: Duration,
-) -> Result<RawReport, StorageError> {
+) -> Result<RawReport> {
     let active = shards.min(producers).max(1);
     let per_shard = producers.div_ceil(active);
     let used = GROUP_HEADER_BYTES
@@ -362,7 +329,7 @@ pub fn per_shard_probe(
         let round = Instant::now();
         for (tag, file) in files.iter().enumerate() {
             fill(&mut writer.buffer, per_shard, &payload);
-            writer.push(file, position, len, tag as u64)?;
+            writer.write(file, position, len, tag as u64)?;
         }
         let mut left = files.len();
         while left > 0 {
@@ -402,12 +369,13 @@ fn fill(buffer: &mut SlabWriter, records: usize, payload: &[u8]) {
 
 fn report(started: Instant, cpu: Duration, bytes: u64, writes: u64, samples: &[u32]) -> RawReport {
     let seconds = started.elapsed().as_secs_f64();
+    let mut runs: Vec<_> = samples.iter().map(|us| (*us, 1)).collect();
     RawReport {
         writes,
         writes_per_s: writes as f64 / seconds,
         mb_per_s: bytes as f64 / seconds / 1e6,
         records_per_s: 0.0,
-        latency_us: Percentiles::of(samples),
+        latency_us: Percentiles::of_runs(&mut runs),
         cpu_share: (thread_cpu() - cpu).as_secs_f64() / seconds,
     }
 }

@@ -1,16 +1,15 @@
 //! Measures reads of a log from the disk, compared with raw reads of the same files, and the time of recovery.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 
 use serde::Serialize;
-use shard_executor::rt::{spawn_core, yield_if_needed, CoreSpec};
+use shard_executor::rt::yield_if_needed;
 
 use super::probes::raw_read;
-use super::{failed, open_logs, thread_cpu, RawReport};
+use super::{failed, in_scratch_dir, thread_cpu, with_storage, RawReport, Result};
 use crate::config::StorageConfig;
 use crate::datadir::Layout;
 use crate::driver::Storage;
@@ -35,7 +34,7 @@ pub struct ReadBench {
     pub cpu: Option<usize>,
 }
 
-/// What was measured.
+/// The result of [`bench_read`].
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ReadReport {
     /// Records read.
@@ -69,21 +68,13 @@ impl ReadReport {
 }
 
 /// Writes logs to a fresh directory below `dir`, recovers them, and reads them; blocks the caller.
-pub fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {
-    let dir = dir.join(format!("bench-read-{}", std::process::id()));
-    let report = run(&dir, bench);
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    report
+pub fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport> {
+    in_scratch_dir(dir, "read", |dir| run(dir, bench))
 }
 
-fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {
+fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport> {
     on_core(dir, bench, write)?;
-    let files = segments(dir)?;
-    let recovery_bytes = files
-        .iter()
-        .filter_map(|file| file.metadata().ok())
-        .map(|meta| meta.len())
-        .sum();
+    let (files, recovery_bytes) = segments(dir)?;
     let started = Instant::now();
     drop(recover(dir, 1)?);
     let recovery_s = started.elapsed().as_secs_f64();
@@ -99,41 +90,26 @@ fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport, StorageError> {
     Ok(report)
 }
 
-pub(super) fn on_core<T, F>(dir: &Path, bench: &ReadBench, work: F) -> Result<T, StorageError>
+pub(super) fn on_core<T, F>(dir: &Path, bench: &ReadBench, work: F) -> Result<T>
 where
     T: Send + 'static,
-    F: AsyncFnOnce(&Storage, &[LogRef], &ReadBench) -> Result<T, StorageError> + Send + 'static,
+    F: AsyncFnOnce(&Storage, &[LogRef], &ReadBench) -> Result<T> + Send + 'static,
 {
-    let recovered = recover(dir, 1)?;
     let config = StorageConfig {
         recent_bytes: 0,
         ..StorageConfig::new(dir, 0, 1)
     };
-    let spec = CoreSpec {
-        cpu: bench.cpu,
-        name: "bench-read".to_owned(),
-        ..CoreSpec::new(0)
-    };
-    let bench = bench.clone();
-    let core = spawn_core(spec, move || async move {
-        let storage = Storage::open(config, recovered).await?;
-        let logs = open_logs(&storage, bench.shards)?;
-        let done = work(&storage, &logs, &bench).await?;
-        storage.close().await?;
-        Ok(done)
-    });
-    core.map_err(failed)?.join().map_err(failed)?
+    let (cpu, shards, bench) = (bench.cpu, bench.shards, bench.clone());
+    with_storage(config, cpu, shards, async move |storage, logs| {
+        work(storage, &logs, &bench).await
+    })
 }
 
 pub(super) fn payload(bench: &ReadBench) -> Vec<u8> {
     vec![0x5a; bench.payload_bytes]
 }
 
-pub(super) async fn write(
-    storage: &Storage,
-    logs: &[LogRef],
-    bench: &ReadBench,
-) -> Result<(), StorageError> {
+pub(super) async fn write(storage: &Storage, logs: &[LogRef], bench: &ReadBench) -> Result<()> {
     let payload = payload(bench);
     let batch = vec![payload.as_slice(); bench.batch.max(1) as usize];
     let appends = bench.total_bytes / (bench.payload_bytes * batch.len()).max(1) as u64;
@@ -161,11 +137,7 @@ pub(super) async fn write(
     Ok(())
 }
 
-async fn read(
-    storage: &Storage,
-    logs: &[LogRef],
-    bench: &ReadBench,
-) -> Result<ReadReport, StorageError> {
+async fn read(storage: &Storage, logs: &[LogRef], bench: &ReadBench) -> Result<ReadReport> {
     let (started, cpu) = (Instant::now(), thread_cpu());
     let before = storage.stats();
     let (mut records, mut bytes) = (0u64, 0u64);
@@ -200,28 +172,16 @@ async fn read(
     })
 }
 
-/// The segments with records in them, open for direct reads.
-pub(super) fn segments(dir: &Path) -> Result<Vec<Arc<std::fs::File>>, StorageError> {
-    let core = Layout::new(dir).core(0);
-    let io = |error| StorageError::io("reading", &core, error);
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(&core).map_err(io)? {
-        let path = entry.map_err(io)?.path();
-        if path.extension().is_some_and(|ext| ext == "fxl") {
-            paths.push(path);
-        }
+/// The segment files, open for direct reads, and their total size.
+pub(super) fn segments(dir: &Path) -> Result<(Vec<File>, u64)> {
+    let (layout, mut files, mut bytes) = (Layout::new(dir), Vec::new(), 0);
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(libc::O_DIRECT);
+    for sequence in layout.segments(0)? {
+        let path = layout.segment(0, sequence);
+        let io = |error| StorageError::io("reading", &path, error);
+        bytes += path.metadata().map_err(io)?.len();
+        files.push(options.open(&path).map_err(io)?);
     }
-    paths.sort();
-    let open = |path| {
-        OpenOptions::new()
-            .read(true)
-            .custom_flags(libc::O_DIRECT)
-            .open(path)
-            .map(Arc::new)
-    };
-    paths
-        .into_iter()
-        .map(open)
-        .collect::<Result<_, _>>()
-        .map_err(io)
+    Ok((files, bytes))
 }

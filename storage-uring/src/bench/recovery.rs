@@ -6,14 +6,13 @@ use std::time::Instant;
 use serde::Serialize;
 
 use super::reads::{on_core, segments, write};
-use super::{failed, ReadBench};
-use crate::error::StorageError;
+use super::{failed, in_scratch_dir, ReadBench, Result};
 use crate::recovery::{recover, release_free_memory};
 
 /// Parameters of `bench_recovery`.
 #[derive(Debug, Clone)]
 pub struct RecoveryBench {
-    /// Logs.
+    /// The number of logs.
     pub shards: u32,
     /// Payload written in all; at least one record a log.
     pub total_bytes: u64,
@@ -23,7 +22,7 @@ pub struct RecoveryBench {
     pub cpu: Option<usize>,
 }
 
-/// What was measured.
+/// The result of [`bench_recovery`].
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct RecoveryRun {
     /// Logs found.
@@ -32,7 +31,7 @@ pub struct RecoveryRun {
     pub records: u64,
     /// Bytes of the segments.
     pub bytes: u64,
-    /// Seconds of the recovery: locking, scanning, settling.
+    /// Seconds of the recovery: locking the directory, scanning the segments and truncating torn tails.
     pub recovery_s: f64,
     /// Seconds of a whole start: recovery, threads, all logs opened.
     pub start_s: f64,
@@ -47,15 +46,12 @@ impl RecoveryRun {
     }
 }
 
-/// Writes logs to a fresh directory below `dir`, stops in order, and measures the restart; blocks the caller.
-pub fn bench_recovery(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
-    let dir = dir.join(format!("bench-recovery-{}", std::process::id()));
-    let run = run(&dir, bench);
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    run
+/// Writes logs to a fresh directory below `dir`, closes the storage, and measures the restart; blocks the caller.
+pub fn bench_recovery(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun> {
+    in_scratch_dir(dir, "recovery", |dir| run(dir, bench))
 }
 
-fn run(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
+fn run(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun> {
     let least = u64::from(bench.shards) * bench.payload_bytes as u64;
     let load = ReadBench {
         shards: bench.shards,
@@ -66,11 +62,7 @@ fn run(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
         cpu: bench.cpu,
     };
     on_core(dir, &load, write)?;
-    let lengths = segments(dir)?
-        .iter()
-        .filter_map(|file| file.metadata().ok())
-        .map(|meta| meta.len())
-        .sum();
+    let (_, bytes) = segments(dir)?;
     let started = Instant::now();
     let recovered = recover(dir, 1)?;
     let recovery_s = started.elapsed().as_secs_f64();
@@ -89,7 +81,7 @@ fn run(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun, StorageError> {
     Ok(RecoveryRun {
         shards: bench.shards,
         records,
-        bytes: lengths,
+        bytes,
         recovery_s,
         start_s: (after.0 - started).as_secs_f64(),
         grown_bytes: after.1.saturating_sub(before),

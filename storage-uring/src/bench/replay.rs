@@ -1,4 +1,5 @@
-//! What a replay reads from the device when records are small: each in a commit of its own, or among those of other logs.
+//! Measures how many bytes a replay reads from the device when records are small, and either have a commit each or
+//! alternate with those of other logs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,7 +7,7 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::{sleep, spawn_local, yield_now};
 
 use super::reads::{on_core, payload, write};
-use super::{failed, ReadBench};
+use super::{failed, in_scratch_dir, ReadBench, Result};
 use crate::datadir::Layout;
 use crate::driver::Storage;
 use crate::error::StorageError;
@@ -29,14 +30,11 @@ pub struct ReplayReport {
 
 /// Replays `records` (16,000 at most) of 100 bytes as they were written, and again once their segment is rewritten;
 /// blocks the caller.
-pub fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
-    let dir = dir.join(format!("bench-replay-{}", std::process::id()));
-    let reports = run(&dir, records);
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    reports
+pub fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
+    in_scratch_dir(dir, "replay", |dir| run(dir, records))
 }
 
-fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
+fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
     let one = ReadBench {
         shards: 2,
         payload_bytes: PAYLOAD_BYTES,
@@ -61,7 +59,7 @@ fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2], StorageError> {
     Ok([written, rewritten])
 }
 
-async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayReport, StorageError> {
+async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayReport> {
     let bytes_read = async |at_a_time: usize| {
         let (before, mut from) = (storage.stats().read_bytes, 0);
         while from < storage.durable_tail(log) {
@@ -98,12 +96,7 @@ pub struct ShardedReplayReport {
 ///
 /// # Errors
 /// When the storage fails, or a record comes back other than it was written.
-pub fn bench_sharded_replay(
-    dir: &Path,
-    logs: u32,
-    records: u64,
-) -> Result<ShardedReplayReport, StorageError> {
-    let dir = dir.join(format!("bench-sharded-replay-{}", std::process::id()));
+pub fn bench_sharded_replay(dir: &Path, logs: u32, records: u64) -> Result<ShardedReplayReport> {
     let round = ReadBench {
         shards: logs,
         payload_bytes: 200,
@@ -112,16 +105,10 @@ pub fn bench_sharded_replay(
         read_bytes: 1 << 20,
         cpu: None,
     };
-    let report = run_sharded(&dir, &round, records);
-    std::fs::remove_dir_all(&dir).map_err(|error| StorageError::io("removing", &dir, error))?;
-    report
+    in_scratch_dir(dir, "sharded", |dir| run_sharded(dir, &round, records))
 }
 
-fn run_sharded(
-    dir: &Path,
-    round: &ReadBench,
-    records: u64,
-) -> Result<ShardedReplayReport, StorageError> {
+fn run_sharded(dir: &Path, round: &ReadBench, records: u64) -> Result<ShardedReplayReport> {
     let (one_log, all_logs, written) = on_core(dir, round, async move |storage, logs, round| {
         for _ in 0..records {
             write(storage, logs, round).await?;
@@ -146,7 +133,7 @@ fn run_sharded(
     })
 }
 
-async fn until_rewritten(storage: &Storage, segments: u64) -> Result<(), StorageError> {
+async fn until_rewritten(storage: &Storage, segments: u64) -> Result<()> {
     let started = Instant::now();
     while storage.machine_stats().segments_rewritten < segments {
         if started.elapsed() > REWRITE_TIMEOUT {
@@ -158,11 +145,7 @@ async fn until_rewritten(storage: &Storage, segments: u64) -> Result<(), Storage
 }
 
 /// Device bytes for each byte of payload.
-async fn replay_side_by_side(
-    storage: &Storage,
-    logs: &[LogRef],
-    bench: &ReadBench,
-) -> Result<f64, StorageError> {
+async fn replay_side_by_side(storage: &Storage, logs: &[LogRef], bench: &ReadBench) -> Result<f64> {
     let before = storage.stats().read_bytes;
     let start = |&log: &LogRef| {
         let (storage, bench) = (storage.clone(), bench.clone());

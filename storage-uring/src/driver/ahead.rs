@@ -77,14 +77,18 @@ pub(super) struct ReadsAhead {
 
 impl ReadsAhead {
     /// Removes and returns the stretch that begins at `from`, if there is one.
-    pub fn take(&mut self, version: Version, from: u64) -> Option<(Ahead, Rc<RefCell<AheadSlot>>)> {
+    pub(super) fn take(
+        &mut self,
+        version: Version,
+        from: u64,
+    ) -> Option<(Ahead, Rc<RefCell<AheadSlot>>)> {
         let at = self.position(version, from)?;
         let Entry { ahead, slot, .. } = self.entries.swap_remove(at);
         Some((ahead, slot))
     }
 
     /// The stretch that is being read from this offset on, if there is one.
-    pub fn find(&self, version: Version, from: u64) -> Option<Ahead> {
+    pub(super) fn find(&self, version: Version, from: u64) -> Option<Ahead> {
         let at = self.position(version, from)?;
         Some(self.entries[at].ahead)
     }
@@ -95,7 +99,7 @@ impl ReadsAhead {
     }
 
     /// Whether a read of `log` at `from` continues where an earlier one ended. Forgets that end.
-    pub fn goes_on(&mut self, log: LogRef, from: u64) -> bool {
+    pub(super) fn goes_on(&mut self, log: LogRef, from: u64) -> bool {
         let known = self.ends.iter().position(|end| *end == (log, from));
         if let Some(at) = known {
             self.ends.remove(at);
@@ -105,7 +109,7 @@ impl ReadsAhead {
 
     /// Caches a short result. A consumer group takes a few of its records and then reads the rest again, which can
     /// cost a block per record.
-    pub fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
+    pub(super) fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
         let mut sizes = batch
             .records
             .iter()
@@ -121,7 +125,7 @@ impl ReadsAhead {
     }
 
     /// The records from `from` on of a cached result that contains that offset.
-    pub fn rest_of_answer(
+    pub(super) fn rest_of_answer(
         &self,
         version: Version,
         from: u64,
@@ -141,12 +145,12 @@ impl ReadsAhead {
         Some(rest)
     }
 
-    pub fn on_tick(&mut self) {
+    pub(super) fn on_tick(&mut self) {
         self.answers.clear();
     }
 
     /// Notes that a read of `log` ended at `next`.
-    pub fn ended(&mut self, log: LogRef, next: u64) {
+    pub(super) fn ended(&mut self, log: LogRef, next: u64) {
         if self.ends.len() == ENDS_MAX {
             self.ends.pop_front();
         }
@@ -154,7 +158,7 @@ impl ReadsAhead {
     }
 
     /// Registers a read-ahead and returns the slot for its result; `None` if the limits are reached.
-    pub fn begin(&mut self, ahead: Ahead, now_us: u64) -> Option<Rc<RefCell<AheadSlot>>> {
+    pub(super) fn begin(&mut self, ahead: Ahead, now_us: u64) -> Option<Rc<RefCell<AheadSlot>>> {
         while !self.has_room(ahead.bytes) {
             let stale = self.entries.iter().position(|it| it.is_stale(now_us))?;
             self.entries.swap_remove(stale);
@@ -170,7 +174,7 @@ impl ReadsAhead {
     }
 
     /// Keeps the unread rest of a stretch for its reader's next request, if there is room.
-    pub fn keep(&mut self, ahead: Ahead, rest: ReadBatch, now_us: u64) {
+    pub(super) fn keep(&mut self, ahead: Ahead, rest: ReadBatch, now_us: u64) {
         if !self.has_room(ahead.bytes) {
             return;
         }
@@ -187,7 +191,7 @@ impl ReadsAhead {
 
     /// Reserves `more` bytes for a stretch in flight, and returns whether they fit. A stretch that a reader has taken
     /// is not limited.
-    pub fn grow(&mut self, slot: &Rc<RefCell<AheadSlot>>, more: u64) -> bool {
+    pub(super) fn grow(&mut self, slot: &Rc<RefCell<AheadSlot>>, more: u64) -> bool {
         let is_it = |entry: &Entry| Rc::ptr_eq(&entry.slot, slot);
         let Some(at) = self.entries.iter().position(is_it) else {
             return true;
@@ -208,7 +212,11 @@ impl ReadsAhead {
     }
 
     /// Stores the result of a read-ahead and wakes its reader.
-    pub fn end(&mut self, slot: &Rc<RefCell<AheadSlot>>, result: Result<ReadBatch, ReadError>) {
+    pub(super) fn end(
+        &mut self,
+        slot: &Rc<RefCell<AheadSlot>>,
+        result: Result<ReadBatch, ReadError>,
+    ) {
         self.running -= 1;
         let mut slot = slot.borrow_mut();
         slot.result = Some(result);
@@ -218,7 +226,7 @@ impl ReadsAhead {
     }
 
     /// Whether no read-ahead is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.running == 0
     }
 }
@@ -299,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stretch_is_only_for_the_log_as_it_was() {
+    fn read_ahead_is_not_used_after_the_log_has_changed() {
         let mut aheads = ReadsAhead::default();
         let here = ahead(1, 10);
         let slot = aheads.begin(here, 0).expect("there is room");

@@ -31,7 +31,7 @@ pub(super) struct Held {
 
 impl Held {
     /// Joins the cached blocks with `read`, the missing part. A short `read` means end of file, and ends the result.
-    pub fn with(self, read: Bytes) -> Bytes {
+    pub(super) fn with(self, read: Bytes) -> Bytes {
         let is_whole = read.len() as u64 == self.missing.end - self.missing.start;
         let mut parts = self.before;
         parts.extend((!read.is_empty()).then_some(read));
@@ -64,7 +64,7 @@ pub(super) struct SharedBlocks {
 
 impl SharedBlocks {
     /// Looks up the cached blocks at both ends of an aligned range.
-    pub fn look_up(&mut self, file: FileId, range: Range<u64>) -> Held {
+    pub(super) fn look_up(&mut self, file: FileId, range: Range<u64>) -> Held {
         self.was_used = true;
         let block = |position| self.blocks.get(&(file, position)).cloned();
         let (mut before, mut missing, mut after) = (Vec::new(), range, Vec::new());
@@ -88,18 +88,18 @@ impl SharedBlocks {
     }
 
     /// Counts a request and its cache misses. Call it once per request, however often the request is looked up.
-    pub fn count(&mut self, asked: &Range<u64>, missing: &Range<u64>) {
+    pub(super) fn count(&mut self, asked: &Range<u64>, missing: &Range<u64>) {
         self.asked_bytes += asked.end - asked.start;
         self.read_bytes += missing.end - missing.start;
     }
 
     /// Whether more than half of the recently requested bytes came from the cache.
-    pub fn saves_most_reads(&self) -> bool {
+    pub(super) fn saves_most_reads(&self) -> bool {
         self.asked_bytes > 2 * self.read_bytes
     }
 
     /// A read in flight that overlaps `range`.
-    pub fn in_flight(&self, file: FileId, range: &Range<u64>) -> Option<Claim> {
+    pub(super) fn in_flight(&self, file: FileId, range: &Range<u64>) -> Option<Claim> {
         let overlaps = |it: &&Claim| {
             it.file == file && it.range.start.max(range.start) < it.range.end.min(range.end)
         };
@@ -108,7 +108,7 @@ impl SharedBlocks {
     }
 
     /// Ready once the read of `claim` has ended, or a tick has passed.
-    pub fn poll_ended(&mut self, claim: &Claim, waker: &Waker) -> Poll<()> {
+    pub(super) fn poll_ended(&mut self, claim: &Claim, waker: &Waker) -> Poll<()> {
         let Some((_, wakers)) = self.in_flight.iter_mut().find(|(it, _)| it == claim) else {
             return Poll::Ready(());
         };
@@ -119,7 +119,7 @@ impl SharedBlocks {
     }
 
     /// Announces a read of `range`. What lies at or above `written_end` may change, and will not be kept.
-    pub fn claim(&mut self, file: FileId, range: Range<u64>, written_end: u64) -> Claim {
+    pub(super) fn claim(&mut self, file: FileId, range: Range<u64>, written_end: u64) -> Claim {
         let range = range.start..range.end.min(written_end).max(range.start);
         let claim = Claim { file, range };
         self.in_flight.push((claim.clone(), Vec::new()));
@@ -127,7 +127,7 @@ impl SharedBlocks {
     }
 
     /// Caches the blocks of a finished read (`read` is empty after a failure), and wakes the readers that wait for it.
-    pub fn on_read(&mut self, claim: Claim, read: &[u8]) {
+    pub(super) fn on_read(&mut self, claim: Claim, read: &[u8]) {
         if let Some(at) = self.in_flight.iter().position(|(it, _)| *it == claim) {
             let (_, wakers) = self.in_flight.swap_remove(at);
             wakers.into_iter().for_each(Waker::wake);
@@ -149,14 +149,14 @@ impl SharedBlocks {
     }
 
     /// Drops all cached blocks, so that the next reads go to the device.
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.blocks = HashMap::new();
         self.oldest_first = VecDeque::new();
     }
 
     /// Frees the cache after a tick without reads. Also wakes all waiters, since the read they wait for may have been
     /// dropped.
-    pub fn on_tick(&mut self) {
+    pub(super) fn on_tick(&mut self) {
         let is_idle = !std::mem::take(&mut self.was_used) && self.in_flight.is_empty();
         let wakers = self.in_flight.drain(..).flat_map(|(_, wakers)| wakers);
         wakers.for_each(Waker::wake);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn sharing_counts_as_saving_only_while_most_reads_are_others() {
+    fn the_cache_counts_as_useful_only_while_most_requests_hit_it() {
         let mut shared = SharedBlocks::default();
         shared.count(&range(0..8), &range(0..8));
         assert!(!shared.saves_most_reads());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_blocks_make_way_and_all_go_when_nobody_reads() {
+    fn the_oldest_blocks_are_evicted_and_an_idle_cache_is_freed() {
         let mut shared = SharedBlocks::default();
         let end = BLOCKS_MAX as u64 + 2;
         read(&mut shared, 0..end);

@@ -83,7 +83,10 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub fn open(config: StorageConfig, recovered: Arc<RecoveredSet>) -> Result<Self, StorageError> {
+    pub(super) fn open(
+        config: StorageConfig,
+        recovered: Arc<RecoveredSet>,
+    ) -> Result<Self, StorageError> {
         let ring = Ring::new(config.queue_depth).map_err(StorageError::Ring)?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
         let (machine, pool) = recovered.resume_core(&config, move || ring_bell(&bell))?;
@@ -124,20 +127,20 @@ impl Core {
         })
     }
 
-    pub fn clone_eventfd(&self) -> std::io::Result<OwnedFd> {
+    pub(super) fn clone_eventfd(&self) -> std::io::Result<OwnedFd> {
         self.ring.clone_eventfd()
     }
 
-    pub fn recovered(&self) -> &RecoveredSet {
+    pub(super) fn recovered(&self) -> &RecoveredSet {
         &self.recovered
     }
 
-    pub fn has_pool_event(&self) -> bool {
+    pub(super) fn has_pool_event(&self) -> bool {
         self.has_pool_event
     }
 
     /// The monotonic time for an append. Only the commit delay uses it, so without one the clock is not read.
-    pub fn append_time_us(&self) -> u64 {
+    pub(super) fn append_time_us(&self) -> u64 {
         if self.config.commit_max_delay_us == 0 {
             return 0;
         }
@@ -146,29 +149,29 @@ impl Core {
 
     /// Whether a commit should start before the caller is done appending: the device has nothing to do, or
     /// soon will not have, and there is enough to be worth a write.
-    pub fn has_early_commit(&mut self) -> bool {
+    pub(super) fn has_early_commit(&mut self) -> bool {
         self.machine.has_early_commit()
             && (self.machine.has_free_slot() || self.ring.has_completions())
     }
 
-    pub fn now_us(&self) -> u64 {
+    pub(super) fn now_us(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         self.stopped = true;
         self.ring.ring_bell();
     }
 
-    pub fn is_stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    pub fn max_transfer_bytes(&self) -> usize {
+    pub(super) fn max_transfer_bytes(&self) -> usize {
         self.config.max_transfer_bytes
     }
 
-    pub fn open_log(&mut self, name: &LogName) -> Result<LogRef, LogError> {
+    pub(super) fn open_log(&mut self, name: &LogName) -> Result<LogRef, LogError> {
         if let Some(log) = self.machine.find_log(name)? {
             return Ok(log);
         }
@@ -187,7 +190,7 @@ impl Core {
     }
 
     /// Opens the logs that still belong to this core: a segment can be freed only when every log in it is open.
-    pub fn adopt_logs(&mut self) {
+    pub(super) fn adopt_logs(&mut self) {
         let (core, count) = (self.config.core_index, self.config.core_count);
         for name in self.recovered.logs_at_home(core, count) {
             if let Err(error) = self.open_log(&name) {
@@ -197,7 +200,7 @@ impl Core {
     }
 
     /// Processes I/O results and events of the helper threads, then starts the machine's actions.
-    pub fn turn(&mut self) {
+    pub(super) fn turn(&mut self) {
         self.take_results();
         self.scrubber.take_sealed(&mut self.machine);
         self.take_pool_events();
@@ -232,13 +235,13 @@ impl Core {
         gauges.needs_reserve.store(needs_reserve, Ordering::Relaxed);
     }
 
-    pub fn set_retention_time(&mut self, time_us: u64) {
+    pub(super) fn set_retention_time(&mut self, time_us: u64) {
         self.retention_time = Some((time_us, self.now_us()));
     }
 
     /// Runs a part of the reclaim sweep, a larger one when space is short. Returns true if the sweep has ended or must
     /// pause.
-    pub fn reclaim(&mut self) -> bool {
+    pub(super) fn reclaim(&mut self) -> bool {
         let gauges = &self.pool.gauges;
         let is_urgent =
             gauges.no_space.load(Ordering::Relaxed) || gauges.low_space.load(Ordering::Relaxed);
@@ -284,7 +287,7 @@ impl Core {
     }
 
     /// Registers a read until `end_read`, and returns its serial; `None` if `max_reads` are in flight.
-    pub fn begin_read(&mut self) -> Option<u64> {
+    pub(super) fn begin_read(&mut self) -> Option<u64> {
         if self.reads_in_flight.len() >= self.config.max_reads {
             return None;
         }
@@ -293,12 +296,12 @@ impl Core {
         Some(self.next_read)
     }
 
-    pub fn end_read(&mut self, serial: u64) {
+    pub(super) fn end_read(&mut self, serial: u64) {
         self.reads_in_flight.remove(&serial);
     }
 
     /// The duration of a timer that the caller must now start, if one is needed and none is running.
-    pub fn wanted_timer(&mut self) -> Option<Duration> {
+    pub(super) fn wanted_timer(&mut self) -> Option<Duration> {
         if self.timer_armed {
             return None;
         }
@@ -324,7 +327,7 @@ impl Core {
         wanted
     }
 
-    pub fn on_timer(&mut self) {
+    pub(super) fn on_timer(&mut self) {
         self.timer_armed = false;
     }
 
@@ -500,7 +503,7 @@ impl Core {
     }
 
     /// Hands an operation to the kernel, unless an injected fault supplies its result.
-    pub fn start(&mut self, op: Op, fault: Option<FaultEffect>) {
+    pub(super) fn start(&mut self, op: Op, fault: Option<FaultEffect>) {
         match fault {
             Some(FaultEffect::Error(errno)) => self.answer_later(op, -errno),
             Some(FaultEffect::Short(0)) => self.answer_later(op, 0),
@@ -518,7 +521,7 @@ impl Core {
     }
 
     /// Starts a read of older data.
-    pub fn start_read(&mut self, read: ReadOp) {
+    pub(super) fn start_read(&mut self, read: ReadOp) {
         let fault = self
             .faults
             .as_mut()
@@ -530,7 +533,7 @@ impl Core {
     }
 
     /// The position below which no block of a segment changes any more.
-    pub fn written_end(&self, core: u16, segment: u64) -> u64 {
+    pub(super) fn written_end(&self, core: u16, segment: u64) -> u64 {
         match core == self.config.core_index {
             true => self.machine.written_end(segment),
             // A log's extents in another core's directory are from earlier runs, so they cannot change.
@@ -539,7 +542,7 @@ impl Core {
     }
 
     /// Memory for a read.
-    pub fn read_buffer(&mut self, len: usize) -> Draft {
+    pub(super) fn read_buffer(&mut self, len: usize) -> Draft {
         self.reading.buffer(len)
     }
 
@@ -551,7 +554,7 @@ impl Core {
         }
     }
 
-    pub fn stats(&self) -> StorageStats {
+    pub(super) fn stats(&self) -> StorageStats {
         let [segments, segment_bytes, held_bytes] =
             self.retired.as_ref().map_or([0; 3], RetiredCores::totals);
         let gauges = &self.pool.gauges;

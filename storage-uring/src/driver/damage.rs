@@ -36,7 +36,7 @@ impl Core {
     }
 
     /// Logs that recovery refused or in which a read found damage, each with a description.
-    pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
+    pub(super) fn damaged_logs(&self) -> Vec<(LogName, String)> {
         let refused = self
             .machine
             .each_log()

@@ -279,7 +279,7 @@ impl Storage {
         self.shared.core.borrow().machine.is_settled(log)
     }
 
-    /// Highest generation on any record or event of the log.
+    /// The highest generation on any record or event of the log.
     pub fn generation(&self, log: LogRef) -> u64 {
         self.shared.core.borrow().machine.generation(log)
     }

@@ -39,7 +39,7 @@ pub(super) struct Opener {
 
 impl Opener {
     /// Starts the thread. `wake` is called after each result.
-    pub fn start(
+    pub(super) fn start(
         recovered: &Arc<RecoveredSet>,
         faults: Option<FaultPlan>,
         wake: impl Fn() + Send + 'static,
@@ -77,7 +77,7 @@ impl Opener {
     }
 
     /// Queues a request. Returns false if the queue is full.
-    pub fn request(&self, request: Request) -> bool {
+    pub(super) fn request(&self, request: Request) -> bool {
         self.requests
             .as_ref()
             .is_some_and(|it| it.try_send(request).is_ok())

@@ -149,7 +149,6 @@ fn from_memory(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) ->
     batch.unwrap_or(ReadBatch::empty_at(from))
 }
 
-/// The log's current version.
 fn version(shared: &Rc<Shared>, log: LogRef) -> Version {
     let core = shared.core.borrow();
     let state = core.machine.log_state(log);

@@ -42,7 +42,7 @@ pub(super) struct OpenSegment {
 
 impl OpenSegment {
     /// Notes a read for `log`. Returns true if another log was recently read from this segment.
-    pub fn is_shared_with(&self, log: LogId) -> bool {
+    pub(super) fn is_shared_with(&self, log: LogId) -> bool {
         let ticks = match self.readers.get() {
             (Some(last), _) if last != log => SHARED_TICKS,
             (_, ticks) => ticks,
@@ -60,7 +60,7 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    pub fn poll(&mut self, waker: &Waker) -> Poll<Result<Rc<OpenSegment>, ReadError>> {
+    pub(super) fn poll(&mut self, waker: &Waker) -> Poll<Result<Rc<OpenSegment>, ReadError>> {
         if let Some(result) = &self.result {
             return Poll::Ready(result.clone());
         }
@@ -90,7 +90,7 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    pub fn new(opener: Opener) -> Self {
+    pub(super) fn new(opener: Opener) -> Self {
         Self {
             files: VecDeque::new(),
             opener,
@@ -105,7 +105,7 @@ impl Reading {
     }
 
     /// A segment of any core, if it is open.
-    pub fn segment(&mut self, key: Key) -> Option<Rc<OpenSegment>> {
+    pub(super) fn segment(&mut self, key: Key) -> Option<Rc<OpenSegment>> {
         let at = self.files.iter().position(|(held, _)| *held == key)?;
         let (_, open) = self.files.remove(at)?;
         open.idle_ticks.set(0);
@@ -114,7 +114,7 @@ impl Reading {
     }
 
     /// Asks the opener thread to open a segment, unless that is pending already.
-    pub fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
+    pub(super) fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
         let map = self.maps.get(&key).cloned();
         if !self.opening.contains_key(&key) && !self.opener.request(Request::Open(key, map)) {
             return Err(ReadError::Overloaded);
@@ -123,7 +123,7 @@ impl Reading {
     }
 
     /// Wakes the readers whose segment has been opened.
-    pub fn take_opened(&mut self) {
+    pub(super) fn take_opened(&mut self) {
         while !self.opening.is_empty() {
             let Ok((key, opened)) = self.opener.opened.try_recv() else {
                 return;
@@ -165,7 +165,7 @@ impl Reading {
     }
 
     /// Ages the block cache and closes the files that have not been read for `IDLE_TICKS`.
-    pub fn on_tick(&mut self) {
+    pub(super) fn on_tick(&mut self) {
         self.blocks.on_tick();
         for (_, open) in &self.files {
             let (last, ticks) = open.readers.get();
@@ -182,19 +182,19 @@ impl Reading {
     }
 
     /// Switches readers to the rewritten file of a segment.
-    pub fn replace(&mut self, core: u16, segment: u64, file: File, map: RewrittenMap) {
+    pub(super) fn replace(&mut self, core: u16, segment: u64, file: File, map: RewrittenMap) {
         self.forget(core, segment);
         self.keep((core, segment), file, Some(Arc::new(map)));
     }
 
     /// Closes a segment that is being freed or replaced, and forgets its map.
-    pub fn forget(&mut self, core: u16, segment: u64) {
+    pub(super) fn forget(&mut self, core: u16, segment: u64) {
         self.files.retain(|(key, _)| *key != (core, segment));
         self.maps.remove(&(core, segment));
     }
 
     /// Memory for a read; a small one is not worth a pooled buffer.
-    pub fn buffer(&mut self, len: usize) -> Draft {
+    pub(super) fn buffer(&mut self, len: usize) -> Draft {
         if !(POOLED_BYTES_MIN..=BUFFER_BYTES).contains(&len) {
             return SlabWriter::new(len).split(len);
         }

@@ -25,7 +25,7 @@ pub(super) struct RetiredCores {
 
 impl RetiredCores {
     /// Starts the thread, but only on core 0 and only if such directories hold data.
-    pub fn start(
+    pub(super) fn start(
         recovered: &Arc<RecoveredSet>,
         config: &StorageConfig,
         scrub: &Arc<ScrubGauges>,
@@ -53,7 +53,7 @@ impl RetiredCores {
     }
 
     /// Segments, bytes of their files, and bytes of the records still needed in them.
-    pub fn totals(&self) -> [u64; 3] {
+    pub(super) fn totals(&self) -> [u64; 3] {
         self.shared
             .totals
             .each_ref()

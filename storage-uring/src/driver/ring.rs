@@ -22,7 +22,7 @@ use crate::slab::Draft;
 
 /// Where a read leaves its result.
 #[derive(Default)]
-pub struct ReadSlot {
+pub(super) struct ReadSlot {
     /// The buffer, and how many bytes were read into it.
     pub result: Option<(Draft, io::Result<usize>)>,
     /// Woken when the result is there.
@@ -30,28 +30,23 @@ pub struct ReadSlot {
 }
 
 /// A read into a part of a buffer.
-pub struct ReadOp {
-    /// The file to read.
+pub(super) struct ReadOp {
     pub file: Rc<File>,
-    /// Position in the file.
     pub position: u64,
     /// The buffer; comes back with the result.
     pub draft: Draft,
     /// Where in the buffer to read to.
     pub at: usize,
-    /// How much to read.
     pub len: usize,
-    /// Where the result goes.
     pub slot: Rc<RefCell<ReadSlot>>,
 }
 
 /// An I/O operation, with the file and memory that it needs.
-pub enum Op {
+pub(super) enum Op {
     /// A write of a group, or of a part of one. An injected short write makes `len` less than the data's length.
     Write {
         /// The commit machine's `Action::Write`.
         action: Action,
-        /// The segment file.
         file: Rc<File>,
         /// Bytes to store.
         len: usize,
@@ -60,39 +55,36 @@ pub enum Op {
     Flush {
         /// The commit machine's id for the flush.
         id: IoId,
-        /// The segment file.
         file: Rc<File>,
     },
-    /// A read.
     Read(ReadOp),
 }
 
 /// A completed operation.
-pub struct Done {
-    /// The operation.
+pub(super) struct Done {
     pub op: Op,
     /// Bytes, or a negative error number.
     pub result: i32,
 }
 
-/// See the module documentation.
-pub struct Ring {
+/// An io_uring, with the operations that are in the kernel or waiting to be submitted.
+pub(super) struct Ring {
     ring: IoUring,
     eventfd: OwnedFd,
     ops: Vec<Option<Op>>,
     free: Vec<usize>,
     backlog: VecDeque<Op>,
     in_kernel: usize,
-    /// Bound of `in_kernel`.
+    /// The most operations that may be in the kernel at once.
     pub depth: usize,
     unsubmitted: bool,
-    /// Reused from call to call.
+    /// A scratch list, kept to avoid an allocation on each call.
     entries: Vec<cqueue::Entry>,
 }
 
 impl Ring {
     /// A ring with its eventfd.
-    pub fn new(depth: u32) -> io::Result<Self> {
+    pub(super) fn new(depth: u32) -> io::Result<Self> {
         let ring = IoUring::builder().setup_clamp().build(depth)?;
         let depth = depth.min(ring.params().sq_entries()) as usize;
         // SAFETY: plain system call without pointers.
@@ -117,12 +109,12 @@ impl Ring {
     }
 
     /// A duplicate of the eventfd's descriptor.
-    pub fn clone_eventfd(&self) -> io::Result<OwnedFd> {
+    pub(super) fn clone_eventfd(&self) -> io::Result<OwnedFd> {
         self.eventfd.try_clone()
     }
 
     /// Queues an operation; `submit` hands it to the kernel.
-    pub fn push(&mut self, op: Op) {
+    pub(super) fn push(&mut self, op: Op) {
         if self.in_kernel >= self.depth {
             // Queue writes and flushes ahead of reads, so that readers cannot delay a commit.
             let at = match op {
@@ -172,12 +164,12 @@ impl Ring {
     }
 
     /// Whether operations are queued that the kernel has not taken.
-    pub fn has_unsubmitted(&self) -> bool {
+    pub(super) fn has_unsubmitted(&self) -> bool {
         self.unsubmitted
     }
 
     /// Hands queued operations to the kernel. What it has no room for stays queued for the next call.
-    pub fn submit(&mut self, mut faults: Option<&mut FaultState>) -> io::Result<()> {
+    pub(super) fn submit(&mut self, mut faults: Option<&mut FaultState>) -> io::Result<()> {
         if !self.unsubmitted {
             return Ok(());
         }
@@ -197,7 +189,7 @@ impl Ring {
     }
 
     /// Moves all completed operations to `out`, and refills the ring from the backlog.
-    pub fn reap(&mut self, out: &mut Vec<Done>) {
+    pub(super) fn reap(&mut self, out: &mut Vec<Done>) {
         let mut entries = std::mem::take(&mut self.entries);
         entries.extend(self.ring.completion());
         for entry in entries.drain(..) {
@@ -221,18 +213,18 @@ impl Ring {
     }
 
     /// Whether completions are waiting, without a system call.
-    pub fn has_completions(&mut self) -> bool {
+    pub(super) fn has_completions(&mut self) -> bool {
         !self.ring.completion().is_empty()
     }
 
     /// Makes the eventfd readable.
-    pub fn ring_bell(&self) {
+    pub(super) fn ring_bell(&self) {
         ring_bell(&self.eventfd);
     }
 }
 
 /// Makes an eventfd readable.
-pub fn ring_bell(eventfd: &OwnedFd) {
+pub(super) fn ring_bell(eventfd: &OwnedFd) {
     let one = 1u64.to_ne_bytes();
     // SAFETY: `one` is valid for its eight bytes. The result is ignored: a full counter is readable already.
     let _written = unsafe { libc::write(eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };

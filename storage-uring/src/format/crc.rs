@@ -58,13 +58,13 @@ impl BodyCrc {
     /// Below this average record size, checksumming the payloads is faster than skipping them.
     const SKIP_FROM_BYTES: usize = 256;
 
-    pub fn new(at: usize) -> Self {
+    pub(crate) fn new(at: usize) -> Self {
         Self { crc: 0, at }
     }
 
     /// Adds the records of an extent, which fill `group[at..]`. The bytes before them must not change any more.
     #[inline]
-    pub fn on_records(
+    pub(crate) fn on_records(
         &mut self,
         group: &[u8],
         mut at: usize,
@@ -91,12 +91,13 @@ impl BodyCrc {
         }
     }
 
-    pub fn finish(self, group: &[u8]) -> u32 {
+    pub(crate) fn finish(self, group: &[u8]) -> u32 {
         crc32c::crc32c_append(self.crc, &group[self.at..])
     }
 }
 
-/// Continues `crc` over `bytes`, adds `other`, and multiplies by x^(8 len). None on a CPU that cannot do so quickly.
+/// Continues `crc` over `bytes`, XORs it with `other`, and advances the result over `len` zero bytes. `None` on a CPU
+/// that cannot do so quickly.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 fn append_and_shift(crc: u32, bytes: &[u8], other: u32, len: usize) -> Option<u32> {
     #[cfg(target_arch = "x86_64")]
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_gives_the_same_sum() {
+    fn every_code_path_gives_the_same_checksum() {
         let bytes: Vec<u8> = (0..5000u32).map(|i| (i * 7 + i / 251) as u8).collect();
         for len in (0..80).chain(240..300).chain(4080..4110).chain([1200]) {
             for start in 0..(bytes.len() - len).min(9) {
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_the_one_of_the_bytes_in_a_row() {
+    fn the_checksum_equals_that_of_the_concatenated_bytes() {
         let mut row = Vec::new();
         row.extend_from_slice(&5u64.to_le_bytes());
         row.extend_from_slice(&9u64.to_le_bytes());

@@ -30,7 +30,7 @@ pub(crate) struct PieceKey {
 
 impl PieceOrder {
     /// The order that a format version implies; `None` if it is not the version of a rewritten file.
-    pub fn of_version(version: u32) -> Option<Self> {
+    pub(crate) fn of_version(version: u32) -> Option<Self> {
         match version {
             REWRITTEN_VERSION => Some(Self::ByPosition),
             REGROUPED_VERSION => Some(Self::ByLog),
@@ -39,19 +39,19 @@ impl PieceOrder {
     }
 
     /// The order that a valid header of a segment, frame or group names. All keep their version at byte 8.
-    pub fn of_header(header: &[u8]) -> Self {
+    pub(crate) fn of_header(header: &[u8]) -> Self {
         let version = header.get(..12).map(|it| get_u32(it, 8));
         version.and_then(Self::of_version).unwrap_or_default()
     }
 
-    pub fn version(self) -> u32 {
+    pub(crate) fn version(self) -> u32 {
         match self {
             Self::ByPosition => REWRITTEN_VERSION,
             Self::ByLog => REGROUPED_VERSION,
         }
     }
 
-    pub fn key(self, log: LogId, position: u32) -> PieceKey {
+    pub(crate) fn key(self, log: LogId, position: u32) -> PieceKey {
         PieceKey {
             window: position / WINDOW_BYTES as u32,
             log: if self == Self::ByLog { log.0 } else { 0 },
@@ -61,11 +61,11 @@ impl PieceOrder {
 }
 
 impl PieceKey {
-    pub fn window(self) -> u32 {
+    pub(crate) fn window(self) -> u32 {
         self.window
     }
 
-    pub fn position(self) -> u32 {
+    pub(crate) fn position(self) -> u32 {
         self.position
     }
 }

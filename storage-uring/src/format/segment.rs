@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_one_has_a_version_of_its_own() {
+    fn a_rewritten_segment_has_its_own_format_version() {
         let header = SegmentHeader {
             rewritten: Some(Rewritten {
                 first_group: 5,

@@ -19,8 +19,6 @@ const SPARE_LISTS: usize = 8;
 const ZERO_WRITES_MAX: u32 = 3;
 
 impl CommitMachine {
-    // -- inputs --
-
     /// Reports the result of a write action: the bytes stored, or an errno.
     pub fn on_write_done(
         &mut self,
@@ -157,8 +155,6 @@ impl CommitMachine {
         self.queued_bytes = 0;
         self.closed = self.close_requested;
     }
-
-    // -- transitions --
 
     fn open_is_due(&self, now_us: u64) -> bool {
         let Some(open) = &self.open else { return false };
@@ -470,8 +466,6 @@ impl CommitMachine {
             Change::Accept(_) | Change::Begin(_) => {}
         }
     }
-
-    // -- failures --
 
     fn fail_sync(&mut self, what: &str, errno: i32) {
         self.stats.flush_failures += 1;

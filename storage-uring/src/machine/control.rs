@@ -74,7 +74,7 @@ pub(crate) enum Change {
 
 impl Change {
     /// The stored form of `event`, queued while the log's tail is `tail`.
-    pub fn of(event: ControlEvent<'_>, tail: u64) -> Self {
+    pub(crate) fn of(event: ControlEvent<'_>, tail: u64) -> Self {
         match event {
             ControlEvent::Truncate(offset) => Self::Truncate(offset),
             ControlEvent::Place(offset) => Self::Place(offset),
@@ -88,7 +88,7 @@ impl Change {
         }
     }
 
-    pub fn kind(&self) -> ExtentKind {
+    pub(crate) fn kind(&self) -> ExtentKind {
         match self {
             Self::Truncate(_) => ExtentKind::Truncate,
             Self::Place(_) => ExtentKind::Place,
@@ -99,7 +99,7 @@ impl Change {
     }
 
     /// The offset stored in the extent's header. An *accept* event has no offset of its own and stores `tail`.
-    pub fn offset(&self, tail: u64) -> u64 {
+    pub(crate) fn offset(&self, tail: u64) -> u64 {
         match self {
             Self::Truncate(offset) | Self::Place(offset) | Self::Base(offset) => *offset,
             Self::Accept(_) => tail,
@@ -108,7 +108,7 @@ impl Change {
     }
 
     /// The generation that the event accepts, if any.
-    pub fn accepts(&self) -> Option<u64> {
+    pub(crate) fn accepts(&self) -> Option<u64> {
         match self {
             Self::Accept(generation) => Some(*generation),
             Self::Begin(entry) => Some(entry.generation),
@@ -117,7 +117,7 @@ impl Change {
     }
 
     /// The log's tail after the event, if the event moves it.
-    pub fn new_tail(&self) -> Option<u64> {
+    pub(crate) fn new_tail(&self) -> Option<u64> {
         match self {
             Self::Truncate(offset) | Self::Place(offset) => Some(*offset),
             Self::Base(_) | Self::Accept(_) | Self::Begin(_) => None,
@@ -125,7 +125,7 @@ impl Change {
     }
 
     /// The lowest offset whose record the event drops, if any. *Place* drops all records.
-    pub fn cuts_from(&self) -> Option<u64> {
+    pub(crate) fn cuts_from(&self) -> Option<u64> {
         match self {
             Self::Truncate(offset) => Some(*offset),
             Self::Place(_) => Some(0),
@@ -134,21 +134,21 @@ impl Change {
     }
 
     /// The log's base after the event, if the event moves it.
-    pub fn new_base(&self) -> Option<u64> {
+    pub(crate) fn new_base(&self) -> Option<u64> {
         match self {
             Self::Place(offset) | Self::Base(offset) => Some(*offset),
             Self::Truncate(_) | Self::Accept(_) | Self::Begin(_) => None,
         }
     }
 
-    pub fn body_len(&self) -> usize {
+    pub(crate) fn body_len(&self) -> usize {
         match self {
             Self::Begin(entry) => body::leader_body_len(&entry.leader),
             Self::Truncate(_) | Self::Place(_) | Self::Base(_) | Self::Accept(_) => 0,
         }
     }
 
-    pub fn encode_body(&self, out: &mut [u8], log: crate::name::LogId) {
+    pub(crate) fn encode_body(&self, out: &mut [u8], log: crate::name::LogId) {
         match self {
             Self::Begin(entry) => body::encode_leader(out, log, entry.start, &entry.leader),
             Self::Truncate(_) | Self::Place(_) | Self::Base(_) | Self::Accept(_) => {}
@@ -156,7 +156,7 @@ impl Change {
     }
 
     /// Decodes the event in an extent. `None` for record and state extents, and for a damaged body.
-    pub fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
         Some(match header.kind {
             ExtentKind::Records | ExtentKind::State => return None,
             ExtentKind::Truncate => Self::Truncate(header.first_offset),
@@ -247,7 +247,7 @@ const ENTRY_BYTES: usize = 17;
 
 impl Restated {
     /// Encodes the extent's body, without the trailing checksum.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0u8; RESTATED_BYTES];
         put_u64(&mut out, 0, self.base);
         put_u64(&mut out, 8, self.control.accepted);
@@ -275,7 +275,7 @@ impl Restated {
     }
 
     /// Decodes a state extent. `None` for another kind of extent or a damaged body.
-    pub fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(header: &ExtentHeader, bytes: &[u8]) -> Option<Self> {
         if header.kind != ExtentKind::State {
             return None;
         }

@@ -40,12 +40,12 @@ pub(crate) struct Expiry {
 
 impl Expiry {
     /// The bytes that the log keeps under the byte limit `limit`, exempt bytes included. 0 means no limit.
-    pub fn kept_bytes(&self, limit: u64) -> u64 {
+    pub(crate) fn kept_bytes(&self, limit: u64) -> u64 {
         limit.saturating_add(if limit > 0 { self.exempt_bytes } else { 0 })
     }
 
     #[inline]
-    pub fn on_records(&mut self, segment: u64, time_us: u64, has_age_limit: bool) {
+    pub(crate) fn on_records(&mut self, segment: u64, time_us: u64, has_age_limit: bool) {
         if self.newest.0 != segment {
             if has_age_limit && self.newest.0 != 0 {
                 self.set_time(self.newest.0, self.newest.1, true);
@@ -74,7 +74,7 @@ impl Expiry {
     }
 
     /// Forgets the times of `segment` and earlier ones, in which the log has no records left.
-    pub fn forget_through(&mut self, segment: u64) {
+    pub(crate) fn forget_through(&mut self, segment: u64) {
         let passed = self.earlier.partition_point(|it| it.0 <= segment);
         self.earlier.drain(..passed);
     }

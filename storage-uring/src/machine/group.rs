@@ -52,7 +52,7 @@ pub(crate) struct ExtentMeta {
 
 impl ExtentMeta {
     #[inline]
-    pub fn header(&self, state: &LogState) -> ExtentHeader {
+    pub(crate) fn header(&self, state: &LogState) -> ExtentHeader {
         ExtentHeader {
             kind: self.kind,
             log_kind: state.kind,
@@ -69,7 +69,7 @@ impl ExtentMeta {
     }
 
     /// Bytes of header, name and records or body.
-    pub fn total_len(&self) -> usize {
+    pub(crate) fn total_len(&self) -> usize {
         EXTENT_HEADER_BYTES + usize::from(self.name_len) + self.records_len as usize
     }
 }
@@ -145,7 +145,7 @@ pub(crate) struct NewRecord<'a> {
 
 impl NewRecord<'_> {
     /// The most bytes that the encoded record takes.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         record::RECORD_HEADER_BYTES + self.label.len() + self.payload.len()
     }
 }
@@ -163,7 +163,7 @@ pub(crate) struct ClosedGroup {
 }
 
 impl OpenGroup {
-    pub fn new(
+    pub(crate) fn new(
         ordinal: u64,
         position: u64,
         capacity: usize,
@@ -185,7 +185,13 @@ impl OpenGroup {
     }
 
     /// Bytes a record of `record_len` (header included) of `log` would add.
-    pub fn cost(&self, logs: &LogTable, log: LogRef, generation: u64, record_len: usize) -> usize {
+    pub(crate) fn cost(
+        &self,
+        logs: &LogTable,
+        log: LogRef,
+        generation: u64,
+        record_len: usize,
+    ) -> usize {
         if self.continues(log, generation, record_len) {
             return record_len;
         }
@@ -211,7 +217,12 @@ impl OpenGroup {
     }
 
     /// Starts an extent and copies the name if this segment does not have it yet.
-    pub fn start_extent(&mut self, bytes: &mut [u8], logs: &mut LogTable, start: ExtentStart) {
+    pub(crate) fn start_extent(
+        &mut self,
+        bytes: &mut [u8],
+        logs: &mut LogTable,
+        start: ExtentStart,
+    ) {
         let ExtentStart {
             log,
             kind,
@@ -249,7 +260,7 @@ impl OpenGroup {
     }
 
     /// Copies one event into the group. The caller has checked that it fits.
-    pub fn push_change(
+    pub(crate) fn push_change(
         &mut self,
         bytes: &mut [u8],
         logs: &mut LogTable,
@@ -294,7 +305,7 @@ impl OpenGroup {
     }
 
     /// Adds a state extent with the body `content`. The caller has checked that it fits.
-    pub fn push_state(
+    pub(crate) fn push_state(
         &mut self,
         bytes: &mut [u8],
         logs: &mut LogTable,
@@ -324,7 +335,7 @@ impl OpenGroup {
     }
 
     /// Copies one record into the group. The caller has checked that it fits.
-    pub fn push_record(
+    pub(crate) fn push_record(
         &mut self,
         bytes: &mut [u8],
         logs: &mut LogTable,
@@ -380,7 +391,7 @@ impl OpenGroup {
     }
 
     /// Ends the group and splits its bytes off the slab.
-    pub fn close(self, writer: &mut SlabWriter) -> ClosedGroup {
+    pub(crate) fn close(self, writer: &mut SlabWriter) -> ClosedGroup {
         let padded = align_up(self.used as u64) as usize;
         writer.tail()[self.used..padded].fill(0);
         ClosedGroup {
@@ -398,12 +409,12 @@ impl OpenGroup {
 
 impl ClosedGroup {
     /// Bytes the group takes on disk.
-    pub fn total_len(&self) -> u64 {
+    pub(crate) fn total_len(&self) -> u64 {
         self.draft.len() as u64
     }
 
     /// Sets each extent's disk location and back pointer, and writes the extent headers. Returns the body checksum.
-    pub fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) -> u32 {
+    pub(crate) fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) -> u32 {
         let mut crc = BodyCrc::new(GROUP_HEADER_BYTES);
         let position = self.position;
         let bytes = self.draft.bytes_mut();

@@ -182,18 +182,18 @@ impl LogState {
     }
 
     /// Whether the log has pending events, so that its durable state is about to change.
-    pub fn is_in_flux(&self) -> bool {
+    pub(crate) fn is_in_flux(&self) -> bool {
         self.changes != self.control.changes || self.queued_base != self.base
     }
 
     /// One past the last record that is durable and not about to be truncated. Records appended after a pending
     /// truncation reuse the truncated offsets, so they do not count until the truncation is durable.
-    pub fn settled_tail(&self) -> u64 {
+    pub(crate) fn settled_tail(&self) -> u64 {
         self.durable_tail.min(self.tail).min(self.cut_floor)
     }
 
     /// A cut (*truncate* or *place*) was queued: offsets from `offset` on are unsettled until it is durable.
-    pub fn on_cut_queued(&mut self, offset: u64) {
+    pub(crate) fn on_cut_queued(&mut self, offset: u64) {
         self.cuts = self.cuts.wrapping_add(1);
         self.pending_cuts += 1;
         self.expiry.due = 0;
@@ -202,7 +202,7 @@ impl LogState {
 
     /// A cut became durable or was undone. `cut_floor` stays while other cuts are pending, so that `settled_tail`
     /// falls only when a cut is queued.
-    pub fn on_cut_over(&mut self) {
+    pub(crate) fn on_cut_over(&mut self) {
         self.pending_cuts -= 1;
         if self.pending_cuts == 0 {
             self.cut_floor = u64::MAX;
@@ -210,7 +210,7 @@ impl LogState {
     }
 
     /// Records of this log became durable.
-    pub fn on_records(&mut self, extent: &ExtentMeta) {
+    pub(crate) fn on_records(&mut self, extent: &ExtentMeta) {
         self.durable_tail = extent.first_offset + u64::from(extent.record_count);
         let bytes = u64::from(extent.records_len);
         self.index
@@ -244,7 +244,7 @@ pub(crate) struct LogTable {
 
 impl LogTable {
     /// The log with this name if it is open; an error if another name has its id.
-    pub fn find(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
+    pub(crate) fn find(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
         let Some(log) = self.by_id.get(&name.id()).copied() else {
             return Ok(None);
         };
@@ -260,7 +260,7 @@ impl LogTable {
     }
 
     /// Adds a log that `find` did not find.
-    pub fn add(&mut self, name: &LogName, seed: LogSeed) -> Result<LogRef, LogError> {
+    pub(crate) fn add(&mut self, name: &LogName, seed: LogSeed) -> Result<LogRef, LogError> {
         if !name.fits() {
             return Err(LogError::too_long(name));
         }
@@ -272,7 +272,7 @@ impl LogTable {
     }
 
     /// Adds a log whose name was lost; its extents carry none.
-    pub fn add_unnamed(&mut self, id: LogId, seed: LogSeed) -> LogRef {
+    pub(crate) fn add_unnamed(&mut self, id: LogId, seed: LogSeed) -> LogRef {
         let name = LogName {
             kind: LogKind::Stream,
             tenant: String::new(),
@@ -291,17 +291,17 @@ impl LogTable {
     }
 
     /// The log with this id, if it is open.
-    pub fn by_id(&self, id: LogId) -> Option<LogRef> {
+    pub(crate) fn by_id(&self, id: LogId) -> Option<LogRef> {
         self.by_id.get(&id).copied()
     }
 
-    pub fn get(&self, log: LogRef) -> &LogState {
+    pub(crate) fn get(&self, log: LogRef) -> &LogState {
         &self.logs[log.0 as usize]
     }
 
     /// Prefetches the fields that change when one of the log's extents becomes durable.
     #[inline]
-    pub fn prefetch(&self, log: LogRef) {
+    pub(crate) fn prefetch(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {
             prefetch(&state.durable_tail);
             prefetch(&state.index);
@@ -311,7 +311,7 @@ impl LogTable {
 
     /// Prefetches the fields that `place_extents` needs.
     #[inline]
-    pub fn prefetch_sealed(&self, log: LogRef) {
+    pub(crate) fn prefetch_sealed(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {
             prefetch(&state.last_sealed);
             prefetch(&state.id);
@@ -320,22 +320,22 @@ impl LogTable {
 
     /// Prefetches the slot for the log's next recent extent. Call `prefetch` for the log some time before.
     #[inline]
-    pub fn prefetch_recent(&self, log: LogRef) {
+    pub(crate) fn prefetch_recent(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {
             state.recent.prefetch_end();
         }
     }
 
-    pub fn get_mut(&mut self, log: LogRef) -> &mut LogState {
+    pub(crate) fn get_mut(&mut self, log: LogRef) -> &mut LogState {
         &mut self.logs[log.0 as usize]
     }
 
     #[cfg(feature = "runtime")]
-    pub fn iter(&self) -> impl Iterator<Item = &LogState> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &LogState> {
         self.logs.iter()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.logs.len()
     }
 }

@@ -314,8 +314,6 @@ impl CommitMachine {
         }
     }
 
-    // -- getters --
-
     /// The log with this name, if it is open here.
     pub fn find_log(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
         self.logs.find(name)
@@ -513,8 +511,6 @@ impl CommitMachine {
         let open = self.open.as_ref()?;
         Some(open.opened_us + u64::from(self.config.commit_max_delay_us))
     }
-
-    // -- commands --
 
     /// Adds a log with what recovery knows about it.
     pub fn add_log(&mut self, name: &LogName, seed: LogSeed) -> Result<LogRef, LogError> {

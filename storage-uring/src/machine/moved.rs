@@ -45,12 +45,12 @@ pub(super) struct MovedLogs {
 
 impl MovedLogs {
     /// The offset below which the log's owning core has released its records, if it has published one.
-    pub fn released_below(&self, log: LogId) -> Option<u64> {
+    pub(super) fn released_below(&self, log: LogId) -> Option<u64> {
         self.known.below.get(&log).copied()
     }
 
     /// Bytes of the log's remnants that end above `offset`.
-    pub fn bytes_above(&self, log: LogRef, offset: u64) -> u64 {
+    pub(super) fn bytes_above(&self, log: LogRef, offset: u64) -> u64 {
         let remnants = self.remnants.get(&log).into_iter().flatten();
         remnants
             .filter(|it| it.end > offset)
@@ -59,7 +59,7 @@ impl MovedLogs {
     }
 
     /// The log was durably truncated to `offset`.
-    pub fn on_cut(&mut self, log: LogRef, offset: u64) {
+    pub(super) fn on_cut(&mut self, log: LogRef, offset: u64) {
         let remnants = self.remnants.get_mut(&log).into_iter().flatten();
         for remnant in remnants.filter(|it| it.end > offset) {
             (remnant.end, remnant.bytes) = (offset, 0);

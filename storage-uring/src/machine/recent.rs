@@ -38,7 +38,7 @@ pub(crate) struct RecentExtents(VecDeque<RecentExtent>);
 
 impl RecentExtents {
     /// Truncates the log to `offset`.
-    pub fn truncate(&mut self, offset: u64) {
+    pub(crate) fn truncate(&mut self, offset: u64) {
         let kept = self.0.partition_point(|it| it.first_offset < offset);
         self.empty_from(kept, offset);
         if let Some(last) = kept.checked_sub(1).and_then(|at| self.0.get_mut(at)) {
@@ -48,13 +48,13 @@ impl RecentExtents {
     }
 
     /// Empties the log, which continues at `offset`.
-    pub fn restart(&mut self, offset: u64) {
+    pub(crate) fn restart(&mut self, offset: u64) {
         self.empty_from(0, offset);
     }
 
     /// The first offset in memory, if any. Earlier records must be read from disk.
     #[cfg(any(test, feature = "runtime"))]
-    pub fn oldest_offset(&self) -> Option<u64> {
+    pub(crate) fn oldest_offset(&self) -> Option<u64> {
         self.0.front().map(|oldest| oldest.first_offset)
     }
 
@@ -74,7 +74,7 @@ impl RecentExtents {
 
     /// Prefetches the slot of the next extent.
     #[inline]
-    pub fn prefetch_end(&self) {
+    pub(crate) fn prefetch_end(&self) {
         let (first, second) = self.0.as_slices();
         let end = if second.is_empty() { first } else { second }
             .as_ptr_range()
@@ -101,7 +101,7 @@ pub(crate) struct RecentRing {
 }
 
 impl RecentRing {
-    pub fn new(limit_bytes: usize) -> Self {
+    pub(super) fn new(limit_bytes: usize) -> Self {
         Self {
             groups: VecDeque::new(),
             first: 0,
@@ -112,12 +112,12 @@ impl RecentRing {
     }
 
     /// Whether a group of `len` bytes is kept at all.
-    pub fn keeps(&self, len: usize) -> bool {
+    pub(super) fn keeps(&self, len: usize) -> bool {
         len <= self.limit_bytes
     }
 
     /// Evicts the oldest groups until `len` more bytes fit.
-    pub fn make_room(&mut self, len: usize, logs: &mut LogTable) {
+    pub(super) fn make_room(&mut self, len: usize, logs: &mut LogTable) {
         while self.held_bytes + len > self.limit_bytes {
             let Some(mut oldest) = self.groups.pop_front() else {
                 break;
@@ -138,7 +138,7 @@ impl RecentRing {
     }
 
     /// Adds a group, after `make_room`. Call `add` for each of its record extents before adding the next group.
-    pub fn begin(&mut self, region: Region) {
+    pub(super) fn begin(&mut self, region: Region) {
         self.held_bytes += region.len();
         self.groups.push_back(RecentGroup {
             region,
@@ -147,7 +147,7 @@ impl RecentRing {
     }
 
     /// Adds an extent of the newest group.
-    pub fn add(&mut self, extent: &ExtentMeta, state: &mut LogState) {
+    pub(super) fn add(&mut self, extent: &ExtentMeta, state: &mut LogState) {
         let Some(newest) = self.groups.len().checked_sub(1) else {
             return;
         };
@@ -170,7 +170,7 @@ impl RecentRing {
     }
 
     /// The records in `from..tail` that are in memory, up to `max_bytes` but at least one.
-    pub fn read(
+    pub(super) fn read(
         &self,
         log: &LogState,
         from: u64,
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn letting_go_of_groups_takes_their_extents_and_no_others() {
+    fn evicting_groups_drops_only_their_extents() {
         let mut rig = Rig::new(2, 3);
         rig.group(&[0, 1, 0], 2);
         rig.truncate(0, 1);

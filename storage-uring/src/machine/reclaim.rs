@@ -53,13 +53,13 @@ pub(super) struct Reclaim {
 
 impl Reclaim {
     /// Something happened that may make a segment unneeded.
-    pub fn note_change(&mut self) {
+    pub(super) fn note_change(&mut self) {
         self.has_changed = true;
         self.is_fruitless = false;
     }
 
     /// Restarts the sweep's pass over `segment`, whose entries have changed.
-    pub fn restart_pass_over(&mut self, segment: u64) {
+    pub(super) fn restart_pass_over(&mut self, segment: u64) {
         if self.cursor.segment == segment {
             self.cursor = Cursor {
                 segment,

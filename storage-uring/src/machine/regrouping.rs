@@ -25,7 +25,7 @@ pub(super) struct ReadCost {
 
 impl ReadCost {
     /// Adds a log whose records are needed, in a segment whose groups take `segment_bytes`.
-    pub fn add(&mut self, log: LogUse, segment_bytes: u64) {
+    pub(super) fn add(&mut self, log: LogUse, segment_bytes: u64) {
         let (bytes, extents) = (log.kept_bytes(true, false), u64::from(log.extents));
         let windows = segment_bytes.div_ceil(WINDOW_BYTES).min(extents);
         self.logs += 1;

@@ -67,12 +67,12 @@ pub(super) struct Rewriting {
 
 impl Rewriting {
     /// Whether a rewrite that frees space is running or queued.
-    pub fn frees_space(&self) -> bool {
+    pub(super) fn frees_space(&self) -> bool {
         let mut all = self.in_progress.iter().chain(&self.waiting);
         all.any(Candidate::frees_space)
     }
 
-    pub fn on_sweep_done(&mut self) {
+    pub(super) fn on_sweep_done(&mut self) {
         self.waiting = std::mem::take(&mut self.noted);
         self.paused_sweeps = self.paused_sweeps.saturating_sub(1);
         if self.paused_sweeps > 0 {

@@ -11,7 +11,7 @@ pub(super) struct WritesInFlight(Vec<(u64, u32)>);
 
 impl WritesInFlight {
     /// Counts a write action that is handed to the driver.
-    pub fn begin(&mut self, action: &Action) {
+    pub(super) fn begin(&mut self, action: &Action) {
         let Action::Write { segment, .. } = action else {
             return;
         };
@@ -22,7 +22,7 @@ impl WritesInFlight {
     }
 
     /// Counts a write action as completed.
-    pub fn end(&mut self, action: &Action) {
+    pub(super) fn end(&mut self, action: &Action) {
         let Action::Write { segment, .. } = action else {
             return;
         };
@@ -35,7 +35,7 @@ impl WritesInFlight {
     }
 
     /// Whether a write may still change this segment.
-    pub fn reach(&self, segment: u64) -> bool {
+    pub(super) fn reach(&self, segment: u64) -> bool {
         self.0.iter().any(|(seq, _)| *seq == segment)
     }
 }

@@ -112,7 +112,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn logs_are_the_plain_lists(steps in prop::collection::vec(step(), 1..40), in_flight in 1usize..5, flush: bool) {
+    fn logs_match_the_reference_model(steps in prop::collection::vec(step(), 1..40), in_flight in 1usize..5, flush: bool) {
         run(steps, SimOptions { flush, commits_in_flight: in_flight, max_transfer_bytes: 8192 });
     }
 }

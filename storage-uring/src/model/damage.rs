@@ -1,4 +1,5 @@
-//! Damage: never a panic, never wrong bytes, and the verdicts the format document promises.
+//! Recovery of damaged segments never panics, never returns wrong bytes, and gives the verdicts that
+//! `docs/storage-format.md` specifies.
 
 use super::{payload, recover, Images, Rng, Sim, SimOptions};
 

@@ -38,7 +38,7 @@ fn base_at(sim: &mut Sim, time_us: u64) -> u64 {
 }
 
 #[test]
-fn an_early_time_takes_no_younger_record_before_it_along() {
+fn an_old_timestamp_does_not_expire_newer_records_before_it() {
     for is_apart in [false, true] {
         let mut sim = Sim::new(SimOptions::default());
         append(&mut sim, 0, NOW_US);
@@ -58,7 +58,7 @@ fn an_early_time_takes_no_younger_record_before_it_along() {
 }
 
 #[test]
-fn a_late_copy_expires_by_its_own_time_unless_it_is_held() {
+fn a_record_replicated_late_expires_by_its_own_time_unless_retention_is_held() {
     let mut sim = Sim::new(SimOptions::default());
     append(&mut sim, 0, NOW_US - AGE_US);
     finish_segment(&mut sim);

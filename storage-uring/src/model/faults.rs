@@ -96,7 +96,7 @@ fn a_short_write_is_completed() {
     sim.pump();
     let Pending { action, .. } = sim.pending.remove(0);
     let id = write_id(&action);
-    // 4096 of 12288 bytes, then 5000 of the rest, then nothing at all, then everything.
+    // A write of 12,288 bytes completes in steps: 4,096 bytes, 5,000 more, none, and then the rest.
     for stored in [4096usize, 5000, 0] {
         let at = sim
             .pending

@@ -83,7 +83,7 @@ fn an_event_that_cannot_be_read_in_a_good_group_is_damage() {
 }
 
 #[test]
-fn the_last_number_an_event_can_have_is_no_end() {
+fn the_event_number_wraps_around() {
     let mut sim = Sim::new(SimOptions::default());
     let seed = LogSeed {
         control: Control {

@@ -8,7 +8,7 @@ use super::count;
 use crate::sim::{run_history, HistoryCounts};
 
 #[test]
-fn random_histories_are_the_plain_lists() {
+fn random_histories_match_the_reference_model() {
     let histories = count("FELIX_HISTORIES", 250);
     let first = count("FELIX_HISTORIES_SEED", 1);
     let mut totals = HistoryCounts::default();

@@ -14,7 +14,7 @@ use crate::machine::{ControlEvent, LogRef, LogSeed};
 
 /// The reference model of one version of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plain {
+pub(super) struct Plain {
     pub base: u64,
     /// Records from the base on.
     pub records: Vec<Rc<[u8]>>,
@@ -23,11 +23,11 @@ pub struct Plain {
 }
 
 impl Plain {
-    pub fn tail(&self) -> u64 {
+    pub(super) fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
 
-    pub fn apply(&mut self, event: ControlEvent<'_>) {
+    pub(super) fn apply(&mut self, event: ControlEvent<'_>) {
         let tail = self.tail();
         match event {
             ControlEvent::Truncate(to) => {
@@ -65,7 +65,7 @@ impl Plain {
         }
     }
 
-    pub fn recovered(seed: &LogSeed, records: &[Vec<u8>]) -> Self {
+    pub(super) fn recovered(seed: &LogSeed, records: &[Vec<u8>]) -> Self {
         let history = seed.control.history.iter();
         Self {
             base: seed.base,
@@ -83,26 +83,26 @@ impl Plain {
 
 /// The versions of one log.
 #[derive(Debug, Clone)]
-pub struct Versions {
+pub(super) struct Versions {
     pub all: Vec<Plain>,
     pub acknowledged: usize,
 }
 
 impl Versions {
-    pub fn newest(&self) -> &Plain {
+    pub(super) fn newest(&self) -> &Plain {
         &self.all[self.all.len() - 1]
     }
 }
 
 /// Some logs over the model device.
-pub struct World {
+pub(super) struct World {
     pub sim: Sim,
     pub logs: BTreeMap<u32, Versions>,
     pub seen: usize,
 }
 
 impl World {
-    pub fn new(options: SimOptions) -> Self {
+    pub(super) fn new(options: SimOptions) -> Self {
         Self {
             sim: Sim::new(options),
             logs: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    pub fn log(&mut self, shard: u32) -> (LogRef, &mut Versions) {
+    pub(super) fn log(&mut self, shard: u32) -> (LogRef, &mut Versions) {
         let log = self.sim.log(shard);
         let versions = self.logs.entry(shard).or_insert_with(|| Versions {
             all: vec![Plain::default()],
@@ -123,7 +123,7 @@ impl World {
         ((version as u64) << 32) | u64::from(shard)
     }
 
-    pub fn append(&mut self, shard: u32, payloads: &[Vec<u8>]) {
+    pub(super) fn append(&mut self, shard: u32, payloads: &[Vec<u8>]) {
         let (log, versions) = self.log(shard);
         let mut plain = versions.newest().clone();
         let first = plain.tail();
@@ -139,7 +139,7 @@ impl World {
         assert_eq!(range, Ok(first..plain.tail()));
     }
 
-    pub fn control(&mut self, shard: u32, event: ControlEvent<'_>) {
+    pub(super) fn control(&mut self, shard: u32, event: ControlEvent<'_>) {
         let (log, versions) = self.log(shard);
         let mut plain = versions.newest().clone();
         plain.apply(event);
@@ -149,7 +149,7 @@ impl World {
         assert_eq!(taken, Ok(()), "{event:?}");
     }
 
-    pub fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         self.sim.collect();
         for done in &self.sim.completions[self.seen..] {
             assert_eq!(done.result, Ok(()));
@@ -163,7 +163,7 @@ impl World {
     }
 
     /// Checks that each recovered log is its last acknowledged version or a later one.
-    pub fn check(&self, recovered: &Recovered) {
+    pub(super) fn check(&self, recovered: &Recovered) {
         assert_eq!(recovered.damages, 0, "{}", recovered.notes);
         for (shard, versions) in &self.logs {
             let found = match recovered.logs.get(shard) {
@@ -184,7 +184,7 @@ impl World {
         }
     }
 
-    pub fn cut_power(&self, rng: &mut Rng, keep: u64) {
+    pub(super) fn cut_power(&self, rng: &mut Rng, keep: u64) {
         let images = self.sim.cut_power(|_, _| rng.below(16) < keep);
         let first = recover(images);
         self.check(&first);
@@ -200,7 +200,7 @@ impl World {
     }
 
     /// Cuts the power and restarts. Each log's recovered version becomes its only one.
-    pub fn restart(&mut self, options: SimOptions, rng: &mut Rng, keep: u64, epoch: u64) {
+    pub(super) fn restart(&mut self, options: SimOptions, rng: &mut Rng, keep: u64, epoch: u64) {
         let recovered = recover(self.sim.cut_power(|_, _| rng.below(16) < keep));
         self.check(&recovered);
         for (shard, versions) in &mut self.logs {
@@ -228,7 +228,7 @@ impl World {
         }
     }
 
-    pub fn random_step(&mut self, rng: &mut Rng) {
+    pub(super) fn random_step(&mut self, rng: &mut Rng) {
         let shard = rng.below(3) as u32;
         let plain = self.log(shard).1.newest().clone();
         let leaders = ["n1", "broker-2.example", ""];
@@ -276,7 +276,7 @@ impl World {
     }
 }
 
-pub fn histories() -> u64 {
+pub(super) fn histories() -> u64 {
     let set = std::env::var("FELIX_MODEL_HISTORIES").ok();
     set.and_then(|text| text.parse().ok()).unwrap_or(40)
 }

@@ -37,7 +37,7 @@ fn scan(images: &Images) -> CoreScan {
 }
 
 /// The number in the environment variable `variable`, for longer runs by hand; the second argument if it is unset.
-pub fn count(variable: &str, of_the_suite: u64) -> u64 {
+pub(crate) fn count(variable: &str, of_the_suite: u64) -> u64 {
     let set = std::env::var(variable).ok();
     set.map_or(of_the_suite, |text| {
         text.parse()

@@ -138,7 +138,7 @@ fn run(options: SimOptions, seed: u64, steps: u64, samples: u64) -> Cuts {
 
 /// Runs the script with O_DSYNC and with flushes, and with one to four commits in flight.
 #[test]
-fn every_boundary_of_a_script() {
+fn a_power_cut_after_any_step_keeps_acknowledged_records() {
     let wanted = count("FELIX_POWER_CUTS", 200);
     let ways = [
         (false, 2),
@@ -175,7 +175,7 @@ fn every_boundary_of_a_script() {
     }
     let seconds = started.elapsed().as_secs_f64();
     println!(
-        "{} boundaries with writes under way, {} states, of them {} sampled survivor sets, {} segments rewritten, in {seconds:.1} s",
+        "{} boundaries with writes in flight, {} states, of them {} sampled survivor sets, {} segments rewritten, in {seconds:.1} s",
         all.boundaries, all.states, all.samples, all.rewritten
     );
     assert!(all.rewritten > 0, "segments are rewritten between");

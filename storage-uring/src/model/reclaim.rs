@@ -177,7 +177,7 @@ fn random_history(seed: u64) -> (u64, bool) {
 }
 
 #[test]
-fn segments_go_and_no_power_cut_shows() {
+fn freeing_segments_is_safe_under_power_cuts() {
     let (mut freed, mut interior) = (0, 0);
     for seed in 0..histories() {
         let (of_history, in_the_middle) = random_history(seed);

@@ -61,7 +61,8 @@ fn damaged_for_one(sim: &Sim) -> Vec<Images> {
     found
 }
 
-/// Starts on a recovery, without shadows: they would not match a damaged log.
+/// Starts a machine on the result of a recovery. It does not track the logs' expected content (`shadows`), which would
+/// not match a damaged log.
 fn start(recovered: Recovered, epoch: u64) -> Sim {
     let mut sim = Sim::start(SimOptions::default(), recovered, epoch);
     sim.keeps_shadows = false;
@@ -180,7 +181,7 @@ fn a_power_cut_leaves_a_refused_log_or_a_reset_one() {
 }
 
 #[test]
-fn a_full_disk_leaves_it_refused_until_it_is_asked_again() {
+fn a_reset_that_a_full_disk_undoes_leaves_the_log_refused() {
     let mut rng = Rng(43);
     let sim = written(&mut rng);
     let images = damaged_for_one(&sim).swap_remove(0);
@@ -233,7 +234,7 @@ fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
         }
         let after = recover(next.durable.clone());
         assert_eq!(after.logs[&0].1.len(), 20, "{}", after.notes);
-        // Damage in an event keeps its segment.
+        // A segment with a damaged event is never freed.
         let is_freed = ![1, 2].iter().any(|seq| next.durable.contains_key(seq));
         assert_eq!(after.damages == 0, is_freed, "{}", after.notes);
         freed += usize::from(is_freed);

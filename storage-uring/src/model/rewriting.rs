@@ -149,7 +149,7 @@ fn random_history(seed: u64, seen: &mut Seen) {
 }
 
 #[test]
-fn segments_shrink_and_no_power_cut_shows() {
+fn rewriting_segments_is_safe_under_power_cuts() {
     let mut seen = Seen::default();
     for seed in 0..histories() {
         random_history(seed, &mut seen);
@@ -159,9 +159,9 @@ fn segments_shrink_and_no_power_cut_shows() {
         again,
         freed,
     } = seen;
-    println!("{rewritten} segments rewritten, {again} of them again, {freed} given back later");
+    println!("{rewritten} segments rewritten, {again} of them again, {freed} freed later");
     assert!(rewritten > 2 * histories(), "{rewritten} rewritten");
-    assert!(again > 0 && freed > 0, "{again} again, {freed} given back");
+    assert!(again > 0 && freed > 0, "{again} again, {freed} freed");
 }
 
 /// A slow log that keeps everything, beside a busy one whose records were trimmed.
@@ -355,7 +355,7 @@ fn a_sweep_restarts_a_segment_that_is_rewritten_under_it() {
 
 /// A rewrite that fails for lack of space does not keep other segments from being rewritten.
 #[test]
-fn without_room_for_one_another_is_tried() {
+fn after_a_rewrite_without_space_the_next_candidate_is_tried() {
     let mut rng = Rng(83);
     let mut world = slow_beside_busy(&mut rng);
     sweep(&mut world, 10);

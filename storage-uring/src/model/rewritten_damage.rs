@@ -334,7 +334,7 @@ fn a_segment_with_damage_is_not_rewritten() {
 
 /// A rewrite that drops too little is abandoned, and not repeated until less of the segment is needed.
 #[test]
-fn what_is_not_worth_it_is_left_alone() {
+fn a_rewrite_that_frees_too_little_is_not_repeated() {
     let mut rng = Rng(77);
     let mut world = slow_beside_busy(&mut rng);
     sweep(&mut world, 10);

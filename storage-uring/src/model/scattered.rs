@@ -64,7 +64,7 @@ fn extents_of_changing_length_are_read_whole() {
     let mut rng = Rng(82);
     let mut sim = Sim::new(SimOptions::default());
     for round in 0..60u64 {
-        // Short after long and long after short; the first one in each segment carries the name, too.
+        // Short and long extents alternate. The first extent in each segment also carries the log's name.
         let len = [10, 9000, 200, 30_000, 4096, 0][(round % 6) as usize];
         sim.append(0, &[payload(&mut rng, len)]);
         for shard in 1..6 {

@@ -33,7 +33,7 @@ fn whole_records(images: &Images, newest: u64, end: usize) -> [u64; 3] {
 }
 
 #[test]
-fn every_byte_of_the_end_of_a_log() {
+fn a_log_torn_at_any_byte_keeps_its_whole_records() {
     let mut rng = Rng(9);
     let sim = written(&mut rng);
     let newest = *sim

@@ -34,7 +34,7 @@ fn as_version_1(image: &mut [u8]) {
 }
 
 #[test]
-fn version_1_is_read_and_gone_on_with() {
+fn a_log_of_version_1_is_read_and_continued() {
     let mut rng = Rng(51);
     let mut sim = Sim::new(SimOptions::default());
     for i in 0..20 {
@@ -77,7 +77,7 @@ fn version_1_is_read_and_gone_on_with() {
     assert_eq!(records[12], b"after");
 }
 
-/// Appends without updating the shadow, whose offsets would be wrong after a truncation.
+/// Appends without updating the expected content (`shadows`), whose offsets would be wrong after a truncation.
 fn append(sim: &mut Sim, shard: u32, payload: &[u8]) {
     let log = sim.log(shard);
     (sim.machine)

@@ -27,7 +27,7 @@ pub(crate) struct SegmentFile {
 impl SegmentFile {
     /// Opens the current file at `path`. `scanned` is the map from the directory scan; it is still valid if the length
     /// matches, because a rewrite always changes the length.
-    pub fn open(
+    pub(crate) fn open(
         path: &Path,
         uuid: &DataUuid,
         seq: u64,
@@ -58,20 +58,20 @@ impl SegmentFile {
 
     /// The open file, and how to read it if it was rewritten.
     #[cfg(feature = "runtime")]
-    pub fn into_parts(self) -> std::io::Result<(std::fs::File, Option<Arc<RewrittenMap>>)> {
+    pub(crate) fn into_parts(self) -> std::io::Result<(std::fs::File, Option<Arc<RewrittenMap>>)> {
         Ok((self.source.into_file()?, self.map))
     }
 
-    pub fn use_page_cache(&self) -> std::io::Result<()> {
+    pub(crate) fn use_page_cache(&self) -> std::io::Result<()> {
         self.source.use_page_cache()
     }
 
     /// Whether the file has replaced the one that was scanned.
-    pub fn is_newer_than_the_scan(&self) -> bool {
+    pub(crate) fn is_newer_than_the_scan(&self) -> bool {
         self.is_newer
     }
 
-    pub fn read(&self, log: LogId, wanted: WantedRead) -> std::io::Result<Bytes> {
+    pub(crate) fn read(&self, log: LogId, wanted: WantedRead) -> std::io::Result<Bytes> {
         let Some(map) = &self.map else {
             return Ok(Bytes::from_owner(read(
                 &self.source,

@@ -62,13 +62,13 @@ const MISNAMED: &str = "the file is another segment of this data directory";
 
 impl Segment {
     /// Where the log ended before this segment, if that is readable.
-    pub fn link(&self) -> Option<(u64, u64)> {
+    pub(super) fn link(&self) -> Option<(u64, u64)> {
         let rewritten = self.rewritten.map(|whole| whole.link);
         rewritten.or_else(|| self.first.as_ref().map(GroupHeader::link))
     }
 
     /// Number of its first group, if that is readable.
-    pub fn first_group(&self) -> Option<u64> {
+    pub(super) fn first_group(&self) -> Option<u64> {
         let rewritten = self.rewritten.map(|whole| whole.first_group);
         rewritten.or_else(|| self.first.as_ref().map(|first| first.group))
     }
@@ -80,12 +80,12 @@ impl Segment {
     }
 
     /// Whether segments before this one are lost and its link, which would show that, is unreadable.
-    pub fn is_behind_hole(&self) -> bool {
+    pub(super) fn is_behind_hole(&self) -> bool {
         self.hole_before && self.link().is_none()
     }
 
     /// Given that the data in the file ends at `position`: why the log should have continued, if it should.
-    pub fn lost_end(&self, position: u64) -> Option<&'static str> {
+    pub(super) fn lost_end(&self, position: u64) -> Option<&'static str> {
         match self.limit {
             Some(limit) if position < limit => Some("the file ends before its last commit group"),
             Some(_) => None,
@@ -94,7 +94,7 @@ impl Segment {
     }
 
     /// Rereads the file's length and header, because a running broker may have rewritten it.
-    pub fn reread_header(&mut self, uuid: &DataUuid, core: u16) {
+    pub(super) fn reread_header(&mut self, uuid: &DataUuid, core: u16) {
         self.window.refresh();
         self.len = self.window.len();
         self.rewritten = rewritten_of(uuid, core, self.seq, &mut self.window).map(|found| found.1);

@@ -51,7 +51,7 @@ pub(crate) struct Chapter {
 impl Chapter {
     /// The lowest tail that the log had during this chapter. Records of earlier chapters at or above it were
     /// truncated.
-    pub fn lowest(&self) -> u64 {
+    pub(crate) fn lowest(&self) -> u64 {
         let tails = self.events.iter().filter_map(|event| match event {
             ScanEvent::Run(run) => Some(run.first),
             ScanEvent::Change(change, _) => change.cuts_from(),
@@ -90,7 +90,7 @@ impl Chapters {
     /// Notes an extent whose checksums match. `bytes` starts at its header. Returns false, and marks the log damaged,
     /// if the extent still cannot be decoded.
     #[must_use]
-    pub fn on_extent(
+    pub(crate) fn on_extent(
         &mut self,
         epoch: u64,
         header: &ExtentHeader,
@@ -114,12 +114,12 @@ impl Chapters {
     }
 
     /// Notes a span of records from a segment index; its first extent is at `place`.
-    pub fn on_span(&mut self, epoch: u64, span: &Span, place: Place) {
+    pub(crate) fn on_span(&mut self, epoch: u64, span: &Span, place: Place) {
         on_records(self.events(span.log, epoch), span, place);
     }
 
     /// Notes a damaged extent whose header, and so whose log, is known.
-    pub fn on_damaged(&mut self, extent: &ExtentHeader, epoch: u64, detail: &Arc<str>) {
+    pub(crate) fn on_damaged(&mut self, extent: &ExtentHeader, epoch: u64, detail: &Arc<str>) {
         let offsets = match extent.kind {
             ExtentKind::Records => extent.first_offset..extent.end_offset(),
             ExtentKind::Truncate | ExtentKind::Place => 0..extent.first_offset,
@@ -131,13 +131,13 @@ impl Chapters {
     }
 
     /// Notes the generation of an extent that cannot be used.
-    pub fn on_rescued(&mut self, extent: &ExtentHeader, epoch: u64) {
+    pub(crate) fn on_rescued(&mut self, extent: &ExtentHeader, epoch: u64) {
         self.events(extent.log, epoch)
             .push(ScanEvent::Rescued(extent.generation));
     }
 
     /// Notes that any log of this epoch may have lost records or events.
-    pub fn on_unknown_loss(&mut self, epoch: u64, detail: &Arc<str>) {
+    pub(crate) fn on_unknown_loss(&mut self, epoch: u64, detail: &Arc<str>) {
         self.unknown_loss = Some((epoch, Arc::clone(detail)));
         for chapters in self.logs.values_mut() {
             if let Some(last) = chapters.last_mut().filter(|chapter| chapter.epoch == epoch) {
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_that_may_have_been_lost_makes_what_it_may_have_cut_doubtful() {
+    fn a_possibly_lost_truncation_puts_earlier_records_in_doubt() {
         let suspect = || ScanEvent::Suspect("a lost group".into());
         let cut = |offset, number| ScanEvent::Change(Change::Truncate(offset), number);
         // The log is refused whatever follows the jump in event numbers: a state extent, records or an event.
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_before_events_had_numbers_is_known_by_a_restatement_alone() {
+    fn only_a_state_extent_explains_a_missing_truncation_of_version_1() {
         let restated = || restated(0, 25, 0);
         // Records begin below the tail with no truncation before them: it was lost, or freed with its segment.
         let overlap = || vec![run(0, 20, 0), run(15, 25, 0)];

@@ -1,4 +1,4 @@
-//! The same recovery over segments held in memory, for tests and fuzzing: scan, settle, read.
+//! Runs recovery over *images*, which are segment files held in memory, for tests and fuzzing.
 
 use std::collections::BTreeMap;
 

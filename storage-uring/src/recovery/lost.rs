@@ -16,7 +16,7 @@ const EPOCHS_MAX: u64 = 64;
 impl CoreScan {
     /// The end marker for the run that follows this scan. It does not cover a closing group, which holds no data and
     /// may go missing.
-    pub fn next_marker(&self, next_segment: u64) -> EndMarker {
+    pub(crate) fn next_marker(&self, next_segment: u64) -> EndMarker {
         let closing = u64::from(self.orderly_stop && !self.lost_end);
         EndMarker {
             durable_segment: self.end.0,
@@ -85,7 +85,7 @@ impl Scanner<'_> {
             return true;
         }
         if self.out.orderly_stop && end >= marker.first_segment {
-            // The last run stopped in order, and wrote nothing after its closing group.
+            // The last run shut down cleanly, and wrote nothing after its closing group.
             return false;
         }
         (marker.first_segment.max(end + 1)..marker.next_segment).any(|seq| !present.contains(&seq))

@@ -30,7 +30,7 @@ pub(crate) struct Moved {
 
 impl Moved {
     /// Finds the logs that span several directories, and their later truncations.
-    pub fn find(cores: &[(u16, Chapters)]) -> Self {
+    pub(super) fn find(cores: &[(u16, Chapters)]) -> Self {
         let mut found = Self::default();
         if cores.len() < 2 {
             return found;
@@ -62,7 +62,7 @@ impl Moved {
     }
 
     /// Removes the records that were truncated in a later epoch from a directory's segment table.
-    pub fn cut(&self, directory: &mut Directory<'_>) {
+    pub(super) fn cut(&self, directory: &mut Directory<'_>) {
         if self.logs.is_empty() {
             return;
         }
@@ -86,7 +86,7 @@ impl Moved {
     }
 
     /// Adds the untrimmed bytes that `directory` holds of the moved logs to `held`.
-    pub fn count(&self, directory: &Directory<'_>, logs: &Logs, held: &mut Held) {
+    pub(super) fn count(&self, directory: &Directory<'_>, logs: &Logs, held: &mut Held) {
         if self.logs.is_empty() {
             return;
         }

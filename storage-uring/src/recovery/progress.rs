@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_says_how_far_it_is() {
+    fn progress_is_formatted_with_bytes_segments_and_cores() {
         let progress = RecoveryProgress::default();
         let at_first = "0.00 of 0.00 GiB (0 %), 0 of 0 segments, 0 of 0 core logs";
         assert_eq!(progress.view().to_string(), at_first);

@@ -168,7 +168,7 @@ pub(crate) type Indexes<'a> = &'a (dyn Fn(u16, u64) -> Option<SegmentIndex> + Sy
 
 impl Since<'_> {
     /// Knows only the last run's boot epoch.
-    pub fn epoch(epoch: u64) -> Self {
+    pub(crate) fn epoch(epoch: u64) -> Self {
         Self {
             epoch,
             shortened: None,
@@ -179,7 +179,7 @@ impl Since<'_> {
     }
 
     /// Whether no recovery has truncated this segment, which `epoch` created, so that a short file means damage.
-    pub fn is_untouched(&self, seq: u64, epoch: u64) -> bool {
+    pub(crate) fn is_untouched(&self, seq: u64, epoch: u64) -> bool {
         epoch >= self.epoch || self.shortened.is_some_and(|it| it.contains(&seq))
     }
 }
@@ -572,7 +572,7 @@ impl Scanner<'_> {
     }
 }
 
-/// Notes what an extent makes of its segment.
+/// Records an extent in the table of what each segment holds of each log.
 pub(super) fn note_use(
     uses: &mut SegmentTable,
     restated: &mut HashMap<LogId, u64>,

@@ -177,7 +177,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub fn new(source: Box<dyn SegmentSource>) -> Self {
+    pub(crate) fn new(source: Box<dyn SegmentSource>) -> Self {
         Self {
             source,
             read_ahead: READ_AHEAD,
@@ -188,12 +188,12 @@ impl Window {
         }
     }
 
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.source.len()
     }
 
     /// Up to `len` bytes at `position`; fewer only at the end of the file.
-    pub fn get(&mut self, position: u64, len: usize) -> &[u8] {
+    pub(crate) fn get(&mut self, position: u64, len: usize) -> &[u8] {
         let end = position.saturating_add(len as u64).min(self.source.len());
         let held = self.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         if position < self.start || end > self.start + held || self.bytes.is_none() {
@@ -205,21 +205,21 @@ impl Window {
     }
 
     /// Frees the buffer and closes the file; the next `get` reads from the file again.
-    pub fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.bytes = None;
         self.buffers = SlabPool::new(BUFFER_BYTES, 1);
         self.source.close();
     }
 
     /// Like `release`, and looks the file up again by name.
-    pub fn refresh(&mut self) {
+    pub(crate) fn refresh(&mut self) {
         self.release();
         self.source.refresh();
     }
 
     /// Fails if any attempt to open the file failed. `get` then returned no bytes, which must not be taken for the
     /// file's content.
-    pub fn check(&mut self, file: &Path) -> Result<(), StorageError> {
+    pub(crate) fn check(&mut self, file: &Path) -> Result<(), StorageError> {
         match self.fault.take() {
             Some(error) => Err(StorageError::io("opening", file, error)),
             None => Ok(()),

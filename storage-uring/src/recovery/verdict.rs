@@ -34,7 +34,7 @@ fn lowest_before(found: u64, next_group: u64) -> u64 {
     lowest.max(next_group)
 }
 
-/// A header that stands for all groups of a rewritten segment.
+/// A synthetic group header that declares all groups of a rewritten segment durable.
 fn vouching(whole: &Rewritten, born: Option<(u64, u16)>) -> GroupHeader {
     GroupHeader {
         boot_epoch: born.map_or(0, |(epoch, _)| epoch),

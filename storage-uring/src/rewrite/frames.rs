@@ -42,7 +42,7 @@ pub(super) struct FrameWriter {
 
 impl FrameWriter {
     /// `first` is the header of the first frame, with its counts at zero.
-    pub fn new(uuid: DataUuid, order: PieceOrder, first: FrameHeader) -> Self {
+    pub(super) fn new(uuid: DataUuid, order: PieceOrder, first: FrameHeader) -> Self {
         Self {
             uuid,
             order,
@@ -57,7 +57,7 @@ impl FrameWriter {
     }
 
     /// Takes an extent, with the name that must precede it; `name` is empty if the extent needs none.
-    pub fn push(&mut self, log: LogId, records: u32, name: &[u8], extent: Piece<'_>) {
+    pub(super) fn push(&mut self, log: LogId, records: u32, name: &[u8], extent: Piece<'_>) {
         let key = self.order.key(log, extent.position);
         let starts_window = (self.waiting.back()).is_some_and(|it| it.key.window() != key.window());
         if starts_window {
@@ -79,13 +79,13 @@ impl FrameWriter {
     }
 
     /// Sorts the waiting extents and releases them to [`Self::write_sorted`]. Call it when their window is complete.
-    pub fn sort(&mut self) {
+    pub(super) fn sort(&mut self) {
         self.waiting.make_contiguous()[self.sorted..].sort_unstable_by_key(|it| it.key);
         self.sorted = self.waiting.len();
     }
 
     /// Packs sorted extents until it has packed `max_bytes` or none is left. Returns the bytes packed.
-    pub fn write_sorted(&mut self, max_bytes: usize) -> usize {
+    pub(super) fn write_sorted(&mut self, max_bytes: usize) -> usize {
         let mut written = 0;
         while self.sorted > 0 && written < max_bytes {
             let Some(next) = self.waiting.pop_front() else {
@@ -142,7 +142,7 @@ impl FrameWriter {
         self.header.pieces > 0 && (ends_well || len + bytes > FRAME_BYTES)
     }
 
-    pub fn end_frame(&mut self, is_last: bool) {
+    pub(super) fn end_frame(&mut self, is_last: bool) {
         let header = FrameHeader {
             is_last,
             ..self.header
@@ -157,12 +157,12 @@ impl FrameWriter {
     }
 
     /// Bytes that the file grows by if the current frame is its last.
-    pub fn pending_bytes(&self) -> u64 {
+    pub(super) fn pending_bytes(&self) -> u64 {
         (self.output.len() + self.frame.len().next_multiple_of(ALIGN)) as u64
     }
 
     /// The frames that have ended since the last call.
-    pub fn take_output(&mut self) -> Vec<u8> {
+    pub(super) fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 }

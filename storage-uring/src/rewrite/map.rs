@@ -32,7 +32,7 @@ pub(crate) struct FrameTable {
 impl FrameTable {
     /// Adds the frame that `bytes` begin with; call it in file order. A frame whose key does not ascend is left out,
     /// so its extents cannot be found.
-    pub fn add(&mut self, header: &FrameHeader, bytes: &[u8], file_position: u64) {
+    pub(crate) fn add(&mut self, header: &FrameHeader, bytes: &[u8], file_position: u64) {
         if self.frames.is_empty() {
             self.order = PieceOrder::of_header(bytes);
         }
@@ -51,7 +51,7 @@ impl FrameTable {
     }
 
     /// Whether the table has no frames.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.frames.is_empty()
     }
 
@@ -98,6 +98,7 @@ impl RewrittenMap {
     /// The 4096-aligned range of the file that holds all logs' extents from the `len` original bytes at `position`. It
     /// exceeds `len` by at most two frames, plus the headers of frames and pieces; in a regrouped file, by up to 32
     /// MiB.
+    #[deprecated(since = "0.2.0", note = "read records with `offline::Reader`")]
     pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
         let (order, last) = (self.table.order, self.last_position(position, len));
         self.frames_between(

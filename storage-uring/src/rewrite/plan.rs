@@ -71,7 +71,7 @@ mod tests {
     use crate::name::LogKind;
 
     #[test]
-    fn what_stays() {
+    fn the_plan_keeps_only_needed_extents() {
         let extent = |log, kind, first_offset, record_count, changes| ExtentHeader {
             kind,
             log_kind: LogKind::Stream,

@@ -83,7 +83,7 @@ impl Rewriter {
     ///
     /// # Errors
     /// When that is not the header of the planned segment.
-    pub fn new(
+    pub(crate) fn new(
         uuid: DataUuid,
         core: u16,
         plan: RewritePlan,
@@ -139,7 +139,7 @@ impl Rewriter {
     }
 
     /// The first block of the new file.
-    pub fn first_block(&self) -> Vec<u8> {
+    pub(crate) fn first_block(&self) -> Vec<u8> {
         let header = SegmentHeader {
             rewritten: Some(self.plan.whole),
             ..self.header
@@ -152,7 +152,7 @@ impl Rewriter {
     ///
     /// # Errors
     /// When the old file is damaged, or too much of it is kept.
-    pub fn step(&mut self, source: &mut Window) -> Result<Option<Vec<u8>>, RewriteFault> {
+    pub(crate) fn step(&mut self, source: &mut Window) -> Result<Option<Vec<u8>>, RewriteFault> {
         if self.is_done {
             return Ok(None);
         }
@@ -195,7 +195,7 @@ impl Rewriter {
     }
 
     /// What the new file holds; complete once `step` has returned `None`.
-    pub fn into_totals(self) -> RewriteTotals {
+    pub(crate) fn into_totals(self) -> RewriteTotals {
         self.totals
     }
 

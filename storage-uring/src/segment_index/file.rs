@@ -27,7 +27,7 @@ const SPAN_BYTES: usize = 62;
 pub(crate) struct Stamp([u64; 4]);
 
 impl Stamp {
-    pub fn of(layout: &Layout, core: u16, seq: u64) -> io::Result<Self> {
+    pub(crate) fn of(layout: &Layout, core: u16, seq: u64) -> io::Result<Self> {
         let it = std::fs::metadata(layout.segment(core, seq))?;
         Ok(Self([
             it.ino(),
@@ -43,7 +43,7 @@ impl Stamp {
 }
 
 impl SegmentIndex {
-    pub fn encode(&self, stamp: Stamp) -> Vec<u8> {
+    pub(crate) fn encode(&self, stamp: Stamp) -> Vec<u8> {
         let mut out = Vec::with_capacity(256 + self.spans.len() * SPAN_BYTES + self.pieces.len());
         out.put_slice(MAGIC);
         let totals = [
@@ -86,7 +86,7 @@ impl SegmentIndex {
     }
 
     /// Decodes an index. `None` unless it is intact, consistent, and made for the segment file with this stamp.
-    pub fn decode(bytes: &[u8], stamp: Stamp) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8], stamp: Stamp) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk()?;
         let mut rest = body.strip_prefix(MAGIC)?;
         let mut word = || rest.try_get_u64_le().ok();

@@ -35,7 +35,7 @@ pub(crate) struct Span {
 
 impl Span {
     #[inline]
-    pub fn of(extent: &ExtentHeader, position: u32) -> Self {
+    pub(crate) fn of(extent: &ExtentHeader, position: u32) -> Self {
         Self {
             log: extent.log,
             first_offset: extent.first_offset,
@@ -50,7 +50,7 @@ impl Span {
         }
     }
 
-    pub fn end_offset(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         self.first_offset.saturating_add(u64::from(self.records))
     }
 }
@@ -81,7 +81,7 @@ pub(crate) struct SegmentIndex {
 
 impl SegmentIndex {
     /// Takes this index and leaves an empty one with slightly more capacity.
-    pub fn take(&mut self) -> Self {
+    pub(crate) fn take(&mut self) -> Self {
         let next = Self {
             spans: Vec::with_capacity(self.spans.len() * 9 / 8),
             pieces: Vec::with_capacity(self.pieces.len() * 9 / 8),
@@ -90,7 +90,7 @@ impl SegmentIndex {
         std::mem::replace(self, next)
     }
 
-    pub fn add_group(&mut self, position: u64, header: &GroupHeader, bytes: &[u8]) {
+    pub(crate) fn add_group(&mut self, position: u64, header: &GroupHeader, bytes: &[u8]) {
         self.count(bytes, header.records, header.total_len);
         self.end = position + header.total_len;
         self.flags = header.flags;
@@ -110,7 +110,7 @@ impl SegmentIndex {
 
     /// Adds the extent at the start of `bytes`.
     #[inline(always)] // For every append: the header stays in registers.
-    pub fn add_extent(
+    pub(crate) fn add_extent(
         &mut self,
         open: &mut OpenSpan,
         extent: &ExtentHeader,
@@ -165,7 +165,7 @@ impl SegmentIndex {
         self.pieces = sorted.pieces;
     }
 
-    pub fn pieces(&self) -> impl Iterator<Item = (u32, &[u8])> {
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let mut rest = &self.pieces[..];
         std::iter::from_fn(move || {
             let (position, len) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);

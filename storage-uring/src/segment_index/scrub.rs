@@ -65,7 +65,7 @@ pub(crate) struct ScrubGauges {
 }
 
 impl ScrubGauges {
-    pub fn damaged(&self) -> MutexGuard<'_, BTreeMap<(u16, u64), String>> {
+    pub(crate) fn damaged(&self) -> MutexGuard<'_, BTreeMap<(u16, u64), String>> {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -77,7 +77,7 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    pub fn start(
+    pub(crate) fn start(
         data_dir: Arc<DataDir>,
         config: &StorageConfig,
         sealed: Vec<SealedSegment>,
@@ -109,13 +109,13 @@ impl Scrubber {
 
     /// Passes on the indexes of the segments that the machine has sealed.
     #[inline]
-    pub fn take_sealed(&self, machine: &mut CommitMachine) {
+    pub(crate) fn take_sealed(&self, machine: &mut CommitMachine) {
         while let Some((seq, index)) = machine.poll_sealed() {
             self.notify(Notice::Sealed(seq, Box::new(index)));
         }
     }
 
-    pub fn on_pool_event(&self, event: &PoolEvent) {
+    pub(crate) fn on_pool_event(&self, event: &PoolEvent) {
         self.notify(match event {
             PoolEvent::Freed { seq } => Notice::Freed(*seq),
             PoolEvent::Rewritten(it) => Notice::Rewritten(it.seq),
@@ -129,7 +129,7 @@ impl Scrubber {
 
     /// Sends a notice to the thread. If the queue is full it is dropped; the next start or scrub then reads that
     /// segment.
-    pub fn notify(&self, notice: Notice) {
+    pub(crate) fn notify(&self, notice: Notice) {
         drop(self.notices.try_send(notice));
     }
 }

@@ -80,7 +80,7 @@ impl Device {
         self.zero_s *= COST_DECAY;
     }
 
-    pub fn on_journal_commit(&mut self, taken: Duration) {
+    pub(super) fn on_journal_commit(&mut self, taken: Duration) {
         self.journal_commit = Some(taken.min(self.journal_commit()));
     }
 
@@ -170,7 +170,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         Self {
             since: now,
             commits: 0,
@@ -180,7 +180,7 @@ impl Meter {
     }
 
     /// Takes the current totals, and returns the load of the last complete window.
-    pub fn look(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
+    pub(super) fn look(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= WINDOW {
             let new_commits = commits.saturating_sub(self.commits);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_device_is_left_to_commits_once_there_are_enough() {
+    fn zeroing_pauses_once_there_are_enough_segments() {
         let taken = Duration::from_micros(400);
         let slow = situation(1e6, 4096);
         assert_eq!(slow.pause(SHORT_STEP_BYTES, taken), LONGEST_PAUSE);

@@ -203,7 +203,7 @@ fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
         }
         if let Some(segment) = rig.sim.free_next() {
             counts.freed_segments += 1;
-            let what = format_args!("segment {segment} was given back").to_string();
+            let what = format_args!("segment {segment} was freed").to_string();
             rig.check_same_contents(&before, &what);
         }
     }

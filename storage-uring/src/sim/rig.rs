@@ -113,12 +113,12 @@ impl Rig {
         let range = taken.expect("is taken");
         let tracked = self.logs.entry(shard).or_default();
         let tail = tracked.submitted.tail();
-        holds!(1, range.start == tail, "{range:?} is given behind {tail}");
+        holds!(1, range.start == tail, "{range:?} does not start at {tail}");
         for payload in batch {
             tracked.submit(Op::Record(Rc::from(&payload[..])));
         }
         let tail = tracked.submitted.tail();
-        holds!(1, range.end == tail, "{range:?} is given up to {tail}");
+        holds!(1, range.end == tail, "{range:?} does not end at {tail}");
         self.wait(shard, batch.len());
     }
 
@@ -193,7 +193,7 @@ impl Rig {
         let mut refused = BTreeSet::new();
         for done in std::mem::take(&mut self.sim.completions) {
             let last = self.last_answered;
-            holds!(26, done.token > last, "{done:?} is told after {last}");
+            holds!(26, done.token > last, "{done:?} completes after {last}");
             self.last_answered = done.token;
             let (shard, ops) = self.waiting.remove(&done.token).expect("answered once");
             let is_durable = done.result.is_ok();

@@ -34,7 +34,7 @@ pub(super) struct Synced {
 
 impl Synced {
     /// Collects the groups up to `durable_group` from the images.
-    pub fn of(images: &Images, durable_group: u64) -> Self {
+    pub(super) fn of(images: &Images, durable_group: u64) -> Self {
         let mut synced = Self::default();
         // The sequence and first group number of each freed run and rewritten segment.
         let mut begun = Vec::new();
@@ -76,7 +76,12 @@ impl Synced {
 
     /// I6: the steps of a recovery remove no synced group, and no bytes that precede one. The exception is a segment
     /// with `undone` groups, which a later group's link may skip.
-    pub fn check_steps(&self, images: &Images, steps: &[SettleStep], undone: &BTreeSet<u64>) {
+    pub(super) fn check_steps(
+        &self,
+        images: &Images,
+        steps: &[SettleStep],
+        undone: &BTreeSet<u64>,
+    ) {
         let freed = freed_of(images);
         for step in steps {
             let (segment, from) = match *step {

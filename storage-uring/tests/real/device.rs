@@ -168,7 +168,7 @@ fn a_log_is_open_on_one_core_only() {
 }
 
 #[test]
-fn much_at_once_is_being_written_before_its_caller_is_done() {
+fn a_commit_starts_early_while_the_caller_is_still_appending() {
     let dir = disk_dir();
     let mut settings = config(dir.path());
     settings.segment_bytes = 8 << 20;

@@ -404,7 +404,7 @@ fn a_core_directory_that_is_gone_is_refused_until_it_is_back() {
 }
 
 #[test]
-fn files_with_numbers_no_start_came_to_do_not_move_the_sequence() {
+fn stray_files_with_high_numbers_do_not_advance_the_segment_sequence() {
     let last = SEQUENCE_MAX;
     for (seq, bytes) in [
         (u64::MAX, 0),
@@ -449,7 +449,7 @@ fn a_segment_with_the_last_number_stops_the_start_and_stays() {
 }
 
 #[test]
-fn what_is_no_file_is_named_by_a_start_and_by_a_reader_and_neither_waits() {
+fn a_special_file_is_reported_by_recovery_and_the_reader_without_blocking() {
     let dir = disk_dir();
     written(dir.path(), true);
     let core = dir.path().join("core-log/0");

@@ -199,7 +199,7 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
 /// An offline reader opens the directory before segments are rewritten. It still reads every record that was not
 /// trimmed meanwhile, and reports no damage.
 #[test]
-fn a_directory_opened_before_is_read_after() {
+fn an_offline_reader_survives_a_rewrite() {
     let dir = disk_dir();
     let path = dir.path().to_owned();
     on_core(config(dir.path()), |storage| async move {

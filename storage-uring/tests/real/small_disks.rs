@@ -182,7 +182,7 @@ fn a_small_disk_is_filled_and_drained_three_times() {
             storage.close().await.expect("closes");
             stored
         });
-        // A start while full works and serves.
+        // A restart on the full disk succeeds and serves reads.
         on_core(settings.clone(), |storage| async move {
             let report = storage.recovery_report();
             assert!(report.damages.is_empty(), "{report:?}");
@@ -224,7 +224,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
             }
             filled.push(stored);
             drain(&storage, log).await;
-            // Twice what is kept, and the segments in use.
+            // The bound is twice the retained data, plus the segments in use.
             let bound = 2 * storage.tail(kept) * RECORD_BYTES as u64 + (6 << 20);
             let asked = Instant::now();
             while storage.stats().segment_bytes > bound {
@@ -250,7 +250,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
 }
 
 #[test]
-fn a_filler_that_goes_away_lets_writes_resume() {
+fn writes_resume_when_another_file_frees_space() {
     let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
         return;
     };
@@ -294,7 +294,7 @@ fn a_read_only_file_system_is_named_and_nothing_is_changed() {
     };
     assert_eq!(source.raw_os_error(), Some(libc::EROFS), "{refused}");
     assert!(path.starts_with(&data), "{refused}");
-    // Reading it needs no write.
+    // The offline reader works on a read-only file system.
     let mut reader = storage_uring::offline::Reader::open(&data, 1).expect("opens");
     assert_eq!(reader.verify().records, 1);
 }

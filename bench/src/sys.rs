@@ -1,9 +1,9 @@
-//! Waiting for sockets with one system call. All load generators wait this way, so that it costs them the same.
+//! Wrappers of system calls. All load generators wait for their sockets with [`wait`], so that it costs them the same.
 
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
-pub fn readable(socket: &impl AsRawFd) -> libc::pollfd {
+pub(crate) fn readable(socket: &impl AsRawFd) -> libc::pollfd {
     libc::pollfd {
         fd: socket.as_raw_fd(),
         events: libc::POLLIN,
@@ -12,13 +12,13 @@ pub fn readable(socket: &impl AsRawFd) -> libc::pollfd {
 }
 
 /// Keeps the kernel from delaying the calling thread's timeouts, which an open loop would count as latency.
-pub fn use_exact_timeouts() {
+pub(crate) fn use_exact_timeouts() {
     // SAFETY: the call takes no pointers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong) };
 }
 
 /// Blocks until a socket is ready, or `until`. It may return early.
-pub fn wait(sockets: &mut [libc::pollfd], until: Instant) {
+pub(crate) fn wait(sockets: &mut [libc::pollfd], until: Instant) {
     let left = until.saturating_duration_since(Instant::now());
     let timeout = libc::timespec {
         tv_sec: left.as_secs() as _,
@@ -33,4 +33,12 @@ pub fn wait(sockets: &mut [libc::pollfd], until: Instant) {
             std::ptr::null(),
         )
     };
+}
+
+/// The result of a system call that returns 0 on success and otherwise sets `errno`.
+pub(crate) fn os_result(status: impl Into<i64>) -> std::io::Result<()> {
+    match status.into() {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
+    }
 }

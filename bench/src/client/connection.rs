@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use felix_uring::driver::quic::{ConnId, EndpointId, Pump, StreamId};
 
-use super::protocol::Speaker;
+use super::protocol::ResponseDecoder;
 
 /// First wait before dialling again.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -16,7 +16,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// One operation: a batch and its later attempts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Op {
-    /// Its latency counts from here.
+    /// The time from which the operation's latency counts.
     pub due_ns: u64,
     /// Attempts made.
     pub attempts: u32,
@@ -33,9 +33,9 @@ pub(super) struct Pending {
 }
 
 /// One publish stream: one writer.
-pub(super) struct Lane {
+pub(super) struct PublishStream {
     pub stream: StreamId,
-    pub speaker: Speaker,
+    pub decoder: ResponseDecoder,
     pub is_ready: bool,
     pub writer: u32,
     pub next_request: u64,
@@ -48,15 +48,15 @@ pub(super) struct Lane {
     pub out: BytesMut,
 }
 
-impl Lane {
-    pub fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
+impl PublishStream {
+    pub(super) fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
         if !self.out.is_empty() {
             // A failure is followed by the connection's end, which accounts for what is pending.
             let _ = pump.send(conn, self.stream, self.out.split().freeze());
         }
     }
 
-    pub fn take(&mut self, request: u64) -> Option<Pending> {
+    pub(super) fn take(&mut self, request: u64) -> Option<Pending> {
         if self.pending.front()?.request == request {
             return self.pending.pop_front();
         }
@@ -75,7 +75,7 @@ pub(super) enum Phase {
     Down { dial_at_ns: u64 },
     /// Dialled; some stream is not ready.
     Starting,
-    /// In use.
+    /// All streams are authenticated.
     Ready,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct Conn {
     pub phase: Phase,
     /// Incremented whenever the connection closes, so that references to its earlier instance are seen to be stale.
     pub life: u32,
-    pub lanes: Vec<Lane>,
+    pub lanes: Vec<PublishStream>,
     pub next_lane: usize,
     /// Why the connection last closed.
     pub last_end: Option<String>,
@@ -102,7 +102,7 @@ pub(super) struct Slot {
 }
 
 impl Conn {
-    pub fn new(target: usize, endpoint: EndpointId) -> Self {
+    pub(super) fn new(target: usize, endpoint: EndpointId) -> Self {
         Self {
             target,
             endpoint,
@@ -116,13 +116,21 @@ impl Conn {
         }
     }
 
-    pub fn on_ready(&mut self) {
+    pub(super) fn on_ready(&mut self) {
         self.phase = Phase::Ready;
         self.backoff = BACKOFF_MIN;
     }
 
+    /// A slot for one more batch on this connection, which is number `index` of the load.
+    pub(super) fn slot(&self, index: usize) -> Slot {
+        Slot {
+            conn: index,
+            life: self.life,
+        }
+    }
+
     /// Forgets the connection; returns how many batches were outstanding.
-    pub fn on_end(&mut self, now_ns: u64, why: String) -> usize {
+    pub(super) fn on_end(&mut self, now_ns: u64, why: String) -> usize {
         self.id = None;
         self.life += 1;
         self.last_end = Some(why);
@@ -134,11 +142,11 @@ impl Conn {
         self.lanes.drain(..).map(|lane| lane.pending.len()).sum()
     }
 
-    pub fn lane_of(&self, stream: StreamId) -> Option<usize> {
+    pub(super) fn lane_of(&self, stream: StreamId) -> Option<usize> {
         self.lanes.iter().position(|lane| lane.stream == stream)
     }
 
-    pub fn outstanding(&self) -> usize {
+    pub(super) fn outstanding(&self) -> usize {
         self.lanes.iter().map(|lane| lane.pending.len()).sum()
     }
 }
