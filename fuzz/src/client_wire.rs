@@ -1,5 +1,4 @@
-//! What the fuzz target of the client wire does with its input. The integration test
-//! `wire_client` runs the same function on seeded inputs.
+//! The body of the fuzz target for the client protocol. The integration test `wire_client` runs it on seeded inputs.
 
 use bytes::Bytes;
 use felix_uring::wire::client::{
@@ -11,8 +10,8 @@ const LIMITS: ReadLimits = ReadLimits {
     discard_bytes: 8192,
 };
 
-/// Byte 0 is the length of the pieces, the rest a stream. Cut into pieces or whole, the same
-/// events must come out, and every frame that can be read must survive being written.
+/// Byte 0 is a chunk length, and the rest is a byte stream. The reader must give the same events whether it gets the
+/// stream whole or in chunks, and every frame that decodes must survive being encoded again.
 pub fn read_stream(data: &[u8]) {
     let Some((&step, stream)) = data.split_first() else {
         return;

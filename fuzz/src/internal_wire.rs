@@ -1,5 +1,5 @@
-//! What the fuzz targets of the internal wire do with their input. The integration test
-//! `wire_internal` runs the same functions on seeded inputs.
+//! The bodies of the fuzz targets for the broker-to-broker protocol. The integration test `wire_internal` runs them on
+//! seeded inputs.
 
 use bytes::Bytes;
 use felix_uring::wire::internal::{
@@ -8,7 +8,7 @@ use felix_uring::wire::internal::{
     ReadEvent, HEADER_BYTES,
 };
 
-/// One frame, or a typed refusal. What decodes must encode back to the same bytes.
+/// The input must decode as one frame or fail with a typed error. A decoded frame must encode to the same bytes.
 pub fn decode_one_frame(data: &[u8]) {
     match decode_frame(Bytes::copy_from_slice(data)) {
         Ok(message) => assert_same_bytes(&message, data),
@@ -19,7 +19,7 @@ pub fn decode_one_frame(data: &[u8]) {
     }
 }
 
-/// The input as the body of each kind, so that the header's checks hide nothing.
+/// Decodes the input as the body of each message kind, so that the header's checks do not shield the body decoders.
 pub fn decode_as_every_kind(data: &[u8]) {
     for kind in Kind::ALL {
         let body = Bytes::copy_from_slice(data);
@@ -84,8 +84,8 @@ fn assert_stream_agrees(error: DecodeError, data: &[u8]) {
     }
 }
 
-/// A sequence of operations on a reader, checked against [`plain_frames`]. Byte 0 chooses the
-/// body limit; then each operation is a byte, with what it needs behind it.
+/// Runs a sequence of operations on a frame reader, and checks it against [`plain_frames`]. Byte 0 chooses the body
+/// limit; then each operation is one byte, followed by its arguments.
 pub fn read_stream(data: &[u8]) {
     let mut input = data.iter().copied();
     let limit_bytes = match input.next() {
@@ -145,7 +145,7 @@ pub fn read_stream(data: &[u8]) {
     }
 }
 
-/// The protocol's kinds, this broker's own, and unknown ones beside both.
+/// Message kinds: those of the specification, this broker's extensions, and unknown numbers next to both ranges.
 fn kind_of(byte: u8) -> u16 {
     match u16::from(byte) {
         low @ ..224 => low % 48,

@@ -1,6 +1,5 @@
-//! What the fuzz target of recovery does with its input: writes logs as the input says, damages what was
-//! written as it says, and recovers it. `storage-uring`'s integration test `recovery_fuzz` runs the same
-//! function on seeded inputs.
+//! The body of the fuzz target for recovery. The input is a script that writes logs and then damages them, after which
+//! they are recovered. `storage-uring`'s integration test `recovery_fuzz` runs it on seeded inputs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -111,7 +110,8 @@ impl Writer {
     fn control(&mut self, pick: u8, event: u8, number: u64) {
         let (log, _) = self.logs[usize::from(pick) % self.logs.len()];
         let (base, tail) = (self.machine.base(log), self.machine.tail(log));
-        // The base counts once it is durable, the tail at once: a log being placed lower has it below.
+        // A pending *place* event moves the tail at once and the base only when durable, so the tail can be below the
+        // base.
         let inside = base + number % (tail.saturating_sub(base) + 1);
         let event = match event % 5 {
             0 => ControlEvent::Truncate(inside),
@@ -123,7 +123,7 @@ impl Writer {
                 leader: "leader-1",
             },
         };
-        // A generation below the accepted one is refused; that is not what is looked at here.
+        // The machine refuses a generation below the accepted one, which does not matter to this target.
         let _ = self.machine.push_control(log, event, 7, 0, 0);
     }
 
@@ -232,7 +232,7 @@ pub fn recover_damaged(data: &[u8]) {
     check(images, (!forged).then_some(&written));
 }
 
-/// Damages the images; true when checksums were made to match again, so that anything may come out.
+/// Damages the segment images. Returns true if checksums were forged, so that recovery may return any data.
 fn damage(input: &mut Input<'_>, images: &mut Images) -> bool {
     let mut forged = false;
     for _ in 0..16 {
@@ -258,7 +258,7 @@ fn damage(input: &mut Input<'_>, images: &mut Images) -> bool {
             3 => image.truncate(at),
             4 => drop(images.remove(&key)),
             5 => {
-                // A copy under another sequence, or in the other core's directory.
+                // Copy a segment to another sequence number, or into the other core's directory.
                 let copy = image.clone();
                 let (core, seq) = (u16::from(value % 2), u64::from(value / 2 % 12) + 1);
                 images.insert((core, seq), copy);
@@ -298,8 +298,8 @@ fn forge(image: &mut [u8], at: usize, input: &mut Input<'_>) -> bool {
         image[4092..4096].copy_from_slice(&crc.to_le_bytes());
         return true;
     }
-    // The first extent, then the body, then the header, each over what was changed before. In a frame of a
-    // rewritten segment the extent lies in a piece.
+    // Recompute the checksums from the inside out: first extent, body, header. In a frame of a rewritten segment, a
+    // piece header precedes the extent.
     let u32_at = |bytes: &[u8], at: usize| {
         u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes")) as usize
     };
@@ -334,7 +334,7 @@ fn forge(image: &mut [u8], at: usize, input: &mut Input<'_>) -> bool {
 fn check(mut images: Images, written: Option<&Written>) {
     let before = images.clone();
     let Ok(first) = recover_images(&UUID, &mut images) else {
-        // A version nobody knows stops the start and changes nothing.
+        // An unknown format version fails the recovery and changes no file.
         assert!(images == before);
         return;
     };
@@ -345,7 +345,7 @@ fn check(mut images: Images, written: Option<&Written>) {
     let read = read_all(&first, &images, &logs);
     let settled = images.clone();
     let second = recover_images(&UUID, &mut images).expect("it was readable");
-    // Beside damage nothing is cut; the same is said again.
+    // Where there is damage, recovery cuts no torn tail, so the second recovery reports the same.
     let nothing_left = second.report.cores.iter().all(|core| core.steps.is_empty());
     assert!(nothing_left, "{:?}, then {:?}", first.report, second.report);
     let places = |damages: &[Damage]| {
@@ -385,8 +385,8 @@ fn check(mut images: Images, written: Option<&Written>) {
     }
 }
 
-/// Every record that can be read, by log and offset. A log that is not refused must be readable as far as
-/// its checksums say, and no read may go on for ever.
+/// Reads every readable record, by log and offset. A log that recovery did not refuse must be readable wherever its
+/// checksums match, and every read must terminate.
 fn read_all(
     recovery: &ImageRecovery,
     images: &Images,
@@ -395,7 +395,7 @@ fn read_all(
     let mut all = BTreeMap::new();
     for log in logs {
         let mut from = log.base;
-        // Forged counts may promise more than a lifetime of reading.
+        // A forged record count can be huge, so the reading is bounded.
         while from < log.tail && all.len() < 100_000 {
             let Ok(batch) = recovery.read(images, log.id, from, 4000) else {
                 break;

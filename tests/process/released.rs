@@ -1,4 +1,4 @@
-//! What released builds offered still exists. The load tool tests its own part of the list.
+//! The flags, variables, metrics and status fields of released builds still exist. The load tool tests its own.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -29,7 +29,7 @@ fn assert_none_gone(released: BTreeSet<String>, today: impl IntoIterator<Item = 
     assert!(gone.is_empty(), "gone: {gone:#?}");
 }
 
-/// Like `cluster up --nodes`, with aliases and hidden flags.
+/// Every command and flag, written like `cluster up --nodes`, including aliases and hidden flags.
 fn flags(command: &clap::Command) -> Vec<String> {
     let mut found = Vec::new();
     for arg in command.get_arguments() {

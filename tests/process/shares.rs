@@ -1,4 +1,4 @@
-//! What one tenant holds has a bound, and leaves room for another.
+//! Each tenant may use only a share of a broker's memory and queues, which leaves room for other tenants.
 
 use std::time::{Duration, Instant};
 
@@ -74,7 +74,7 @@ impl Session {
     fn frame(&self, name: &str, mut request: Value) -> Vec<u8> {
         request["request_id"] = 1.into();
         let mut frame = json_request(name, request);
-        // Both names have the same length.
+        // Both tenants' names have the same length, so the name can be replaced in the encoded frame.
         let field = format!(r#""tenant_id":"{TENANT}""#);
         let at = frame
             .windows(field.len())
@@ -212,7 +212,8 @@ async fn unread_pages_state_and_polls_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_answer_that_exceeds_a_share_leaves_room_to_another_tenant() {
-    // Answers get 8 MiB. The client's window of 16 MiB takes the first, and leaves over 8 MiB of the second.
+    // The budget for answers is 8 MiB. The client's flow-control window of 16 MiB takes the first answer, and leaves
+    // over 8 MiB of the second queued at the broker.
     let brokers = start(&["--client-queued-bytes=16MiB"]);
     let get = json!({"type": "cache_get", "key": "k"});
     let put = |bytes| json!({"type": "cache_put", "key": "k", "value": text_of(bytes)});
@@ -326,7 +327,8 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
             assert_eq!(session.stream.answers.json().await["retained_count"], 10);
         }
     });
-    // A count, since times depend on the host. With the scans in one turn, hardly any request passes them.
+    // Count requests instead of timing them, since times depend on the host. If the scans ran in one turn, hardly any
+    // request would overtake them.
     let mut served = 0;
     while !watching.is_finished() {
         other.must(FIRST, shards.clone()).await;
@@ -437,7 +439,8 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
-    // Each commit waits a second. One would take all six records, but only two may wait for the disk at once.
+    // Each commit is delayed by a second. One commit could hold all six records, but only two may wait for the disk at
+    // once.
     let brokers = start(&[
         "--commit-max-bytes=4MiB",
         "--peer-request-timeout-ms=9000",

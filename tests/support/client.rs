@@ -18,7 +18,7 @@ use super::brokers::Brokers;
 use super::transport::{dial, Dial};
 use super::{within, SOON};
 
-/// What the published client of this protocol offers.
+/// The protocol flags that the published client offers.
 const FLAGS: u16 = 0x1FFF;
 const FEATURES: u32 = 0xFB77_FFFF;
 const FEATURES_HI: u32 = 0xF;
@@ -81,13 +81,13 @@ impl Client {
         }
     }
 
-    /// The same for the tenant of the cluster; a refusal fails the test.
+    /// An authenticated stream of the cluster's tenant; a refusal fails the test.
     pub async fn stream(&self, token: &str) -> Stream {
         let opened = self.stream_of(TENANT, token).await;
         opened.unwrap_or_else(|answer| panic!("refused: {answer:?}"))
     }
 
-    /// The same for a client that takes the answers to its publishes in any order.
+    /// An authenticated stream that accepts the answers to its publishes in any order.
     pub async fn stream_without_window(&self, token: &str) -> Stream {
         let mut stream = self.open().await;
         let features = FEATURES & !PUBLISH_PIPELINE;
@@ -179,7 +179,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// A stream of its two halves.
+    /// Wraps the two halves of a QUIC stream.
     pub fn of(send: quinn::SendStream, recv: quinn::RecvStream) -> Self {
         Self {
             send,
@@ -190,11 +190,11 @@ impl Stream {
 
     /// Sends bytes as they are.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        // A broker that has ended the stream says so in what is read next.
+        // If the broker has ended the stream, the next read reports it.
         let _ = self.send.write_all(bytes.as_ref()).await;
     }
 
-    /// Sends a publish and does not wait; the request id tells its answer.
+    /// Sends a publish without waiting, and returns its request id.
     pub async fn start_publish<P: AsRef<[u8]>>(&mut self, stream: &str, payloads: &[P]) -> u64 {
         let id = self.next_request;
         self.next_request += 1;
@@ -210,7 +210,7 @@ impl Stream {
         ack.outcome
     }
 
-    /// Publishes one record that must be taken; its offset.
+    /// Publishes one record that must be acknowledged, and returns its offset.
     pub async fn must_publish(&mut self, stream: &str, payload: impl AsRef<[u8]>) -> u64 {
         match self.publish(stream, payload).await {
             PublishOutcome::Accepted { offset } => offset.expect("an offset"),
@@ -218,7 +218,8 @@ impl Stream {
         }
     }
 
-    /// Publishes until it is taken, for at most `limit`; how long it took and how often it was refused.
+    /// Retries a publish until it is acknowledged, for at most `limit`. Returns the time taken and the number of
+    /// refusals.
     pub async fn publish_until_taken(&mut self, stream: &str, limit: Duration) -> (Duration, u32) {
         let started = std::time::Instant::now();
         let mut refusals = 0;
@@ -238,7 +239,7 @@ impl Stream {
     }
 }
 
-/// What a failed publish says.
+/// The refusal of a publish that must have failed.
 pub fn refusal(outcome: PublishOutcome) -> (String, RetryClass) {
     match outcome {
         PublishOutcome::Accepted { offset } => panic!("accepted at {offset:?}"),
@@ -255,7 +256,7 @@ pub fn code_and_class(refusal: &Refusal) -> (String, RetryClass) {
     )
 }
 
-/// Frames of a broker.
+/// The frames that a broker sends on one stream.
 pub struct Answers {
     recv: quinn::RecvStream,
     reader: FrameReader,
@@ -264,9 +265,9 @@ pub struct Answers {
 /// How a stream of answers ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// The broker finished it between frames.
+    /// The broker finished the stream between two frames.
     Finished,
-    /// It, or its connection, was cut off.
+    /// The stream was reset, or its connection was lost.
     Broken(String),
 }
 
@@ -331,7 +332,7 @@ impl Answers {
         }
     }
 
-    /// The end of the stream; frames before it are given back.
+    /// Reads to the end of the stream, and returns the frames before it.
     pub async fn read_to_end(&mut self) -> (Vec<ToClient>, End) {
         let mut frames = Vec::new();
         loop {
@@ -387,7 +388,7 @@ pub struct Way {
 
 impl Way {
     pub fn to(brokers: &Brokers, node: usize) -> Self {
-        // Outlasts long runs and steps of the clock.
+        // The token must outlast long runs and jumps of the wall clock.
         let token = brokers.cluster.token(Duration::from_secs(30 * 86_400));
         Self {
             addr: brokers.cluster.node(node).client_addr(),

@@ -120,7 +120,7 @@ pub struct WallClock {
 impl WallClock {
     pub fn or_skip() -> Option<Self> {
         let args = ["-m", "-f", "+0", "printenv", "LD_PRELOAD"];
-        // It fails if a killed process with the same id has left its shared memory behind.
+        // Retry, because `faketime` fails if a killed process with the same pid has left its shared memory behind.
         let mut tries = (0..20).map_while(|_| Command::new("faketime").args(args).output().ok());
         let Some(library) = tries.find(|it| it.status.success()) else {
             assert!(std::env::var_os("CI").is_none(), "CI needs faketime");
@@ -146,7 +146,7 @@ impl WallClock {
         .map(|(name, value)| (name.into(), value.into()))
     }
 
-    /// Takes effect within two seconds.
+    /// Shifts the clock. Running processes see the change within two seconds.
     pub fn set_offset(&self, seconds: i64) {
         let next = self.dir.path().join("next");
         std::fs::write(&next, format!("{seconds:+}")).unwrap();

@@ -44,7 +44,7 @@ pub struct Shipped {
     /// First offset of records, base of a bootstrap or rebuild.
     pub offset: u64,
     pub payloads: Vec<Vec<u8>>,
-    /// Which of the connection's streams it came on.
+    /// The stream of the connection on which the request arrived.
     pub lane: u64,
     correlation: u64,
     send: Arc<tokio::sync::Mutex<quinn::SendStream>>,
@@ -238,7 +238,7 @@ fn take_apart(
         BOOTSTRAP | 15 | 17 | 19 | 21 => rest.u64(),
         other => panic!("not a replication request: kind {other}"),
     };
-    assert!(rest.0.is_empty(), "bytes behind the last field");
+    assert!(rest.0.is_empty(), "bytes after the last field");
     Shipped {
         kind,
         stream,

@@ -2,16 +2,14 @@
 //!
 //! The rules of caches and counters, for the simulator's [`search`].
 //!
-//! What is acknowledged by a leader alone may be lost with it, but only so: the next leader goes on
-//! from what the lost one's log said at some earlier moment. [`Call::Lose`] is such a change of
-//! leaders, as an operation of its own: it takes the key back to a state it had before, and no
-//! further than the last [`Call::Keep`], when every copy was level. So an add that was counted twice,
-//! one that is missing while a later one is there, and one that was on every copy, are found as
-//! they are without it.
+//! A write that only the leader holds may be lost with it, but in one way only: the next leader continues from a prefix
+//! of the old leader's log. [`Call::Lose`] models such a change of leader as an operation that returns the key to an
+//! earlier state, no older than the last [`Call::Keep`], at which all replicas were caught up. So the check still finds
+//! an add that was counted twice, a lost add followed by one that survived, and a lost add that every replica held.
 
 use felix_uring::sim::linearizability::{search, Verdict};
 
-/// What is asked of one key.
+/// An operation on one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Get,
@@ -19,22 +17,22 @@ pub enum Call {
     Delete,
     Add(i64),
     Sum,
-    /// Every copy holds what was done so far.
+    /// Every replica holds all writes so far.
     Keep,
-    /// Another leader, that may lack the end of what was done since the last `Keep`.
+    /// A change of leader, which may lose the newest writes since the last `Keep`.
     Lose,
 }
 
-/// What was answered.
+/// The result of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// A value, what a delete removed, or nothing.
     Value(Option<u64>),
     Stored,
     Sum(Option<i64>),
-    /// A mark of the test itself: `Keep`, `Lose`, and a delete whose answer a broker may have lost.
+    /// No result to check: for `Keep`, `Lose`, and a delete whose answer a broker may have lost.
     Done,
-    /// Nobody told.
+    /// The outcome is unknown.
     Unknown,
 }
 
@@ -44,11 +42,11 @@ pub struct Operation {
     pub call: Call,
     pub seen: Seen,
     pub sent_ns: u64,
-    /// The end of time when nobody told.
+    /// `u64::MAX` if the outcome is unknown.
     pub answered_ns: u64,
 }
 
-/// One key: a value, or a sum.
+/// The state of one key: a value, or a counter's sum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct Held {
     value: Option<u64>,
@@ -56,7 +54,7 @@ struct Held {
 }
 
 impl Held {
-    /// What is held after the operation; `None` when the answer does not fit.
+    /// The key's state after the operation; `None` if the recorded answer is impossible in this state.
     fn after(self, operation: &Operation) -> Option<Self> {
         let fits = |seen: Seen| operation.seen == Seen::Unknown || operation.seen == seen;
         match operation.call {
@@ -80,10 +78,10 @@ impl Held {
     }
 }
 
-/// What a key holds, and the earlier states that the losses to come go back to, oldest first.
+/// A key's state, and the earlier states to which later `Lose` operations will return it, oldest first.
 ///
-/// Those are chosen when the key leaves them. Remembering all of them instead would make a state of
-/// every order of the writes that overlap.
+/// The search decides whether to keep a state when a write replaces it. Keeping all of them would make each order of
+/// concurrent writes a separate search state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 struct State {
     now: Held,
@@ -133,7 +131,8 @@ fn prepared(history: &[Operation]) -> Vec<Operation> {
     };
     let settled = |operation: &Operation| match (operation.call, operation.seen) {
         (_, Seen::Unknown) if operation.is_read() => None,
-        // A value that somebody saw was stored by then; one that nobody saw explains nothing.
+        // A put of unknown outcome took effect before its value was read. If the value was never read, the put can be
+        // left out.
         (Call::Put(value), Seen::Unknown) => first_seen(value).map(|seen_ns| Operation {
             seen: Seen::Stored,
             answered_ns: seen_ns.max(operation.sent_ns),
@@ -146,9 +145,8 @@ fn prepared(history: &[Operation]) -> Vec<Operation> {
     operations
 }
 
-/// Whether some order of the operations, each at one moment between its sending and its answer,
-/// gives every answer. No two puts may have the same value. `None` when the search was given up after
-/// `most` steps.
+/// Whether some order of the operations, each at one moment between its request and its answer, explains every answer.
+/// No two puts may have the same value. `None` if the search was abandoned after `most` steps.
 pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
     let operations = prepared(history);
     let spans = Vec::from_iter(operations.iter().map(|it| match it.seen {
@@ -164,7 +162,8 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         let is_near = |it: &&Operation| it.call == Call::Lose && it.sent_ns <= kept;
         let losses = left.filter(is_near).count();
         let mut next: Vec<_> = ready.collect();
-        // A read that fits now is in nobody's way, and deletes of unknown outcome are all alike.
+        // Prune the search: a read that matches the current state can always go next, and deletes of unknown outcome
+        // are interchangeable.
         let fits = |it: &Operation| it.is_read() && state.now.after(it).is_some();
         if let Some(read) = next.iter().find(|(_, it)| fits(it)) {
             next = vec![*read];
@@ -173,7 +172,7 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         next.retain(|(_, it)| {
             (it.call, it.seen) != (Call::Delete, Seen::Unknown) || std::mem::take(&mut may_delete)
         });
-        // The stack has what was answered first on top.
+        // The operation that was answered first goes on top of the stack, and is tried first.
         next.sort_by_key(|(_, it)| std::cmp::Reverse(it.answered_ns));
         let apply = |(at, it)| std::iter::repeat(at).zip(state.after(it, losses));
         next.into_iter().flat_map(apply).collect()
@@ -199,7 +198,7 @@ mod tests {
     const NEVER: u64 = u64::MAX;
 
     #[test]
-    fn what_may_be_is_told_from_what_may_not() {
+    fn linearizable_histories_pass_and_others_fail() {
         let put = |value, sent, answered| op(Call::Put(value), Seen::Stored, sent, answered);
         for (what, history, expected) in [
             (
@@ -289,7 +288,7 @@ mod tests {
             ("one of the middle", vec![lose(6), sum(5, 20)], false),
             ("one is doubled", vec![lose(6), sum(11, 20)], false),
             (
-                "what every copy had",
+                "what every replica had",
                 vec![keep(6), lose(8), sum(3, 20)],
                 false,
             ),

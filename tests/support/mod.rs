@@ -1,4 +1,5 @@
-//! What the process tests share: real broker processes, and clients and peers that are not ours.
+//! What the process tests share: real broker processes, and clients and peers that are independent of the broker's
+//! code.
 //!
 //! The QUIC ends are `quinn` on `tokio`, not the broker's own driver, so that a fault of that
 //! driver is not repeated on both ends. Only bytes (`felix_uring::wire`), tokens and certificates

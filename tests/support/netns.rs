@@ -29,7 +29,7 @@ struct Space(File);
 
 impl Space {
     fn make() -> Result<Self, String> {
-        // The thread that makes it is the only one moved into it, and ends with it.
+        // Create the namespace on a temporary thread, because `unshare` moves the calling thread into it.
         let made = std::thread::spawn(|| {
             // SAFETY: no memory is touched; the call changes the namespace of this thread alone.
             if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
@@ -199,7 +199,7 @@ impl Net {
         self.know(from, number(to), &hardware(number(to)));
     }
 
-    /// Both directions.
+    /// Cuts both directions between two hosts.
     pub fn cut_both(&self, a: usize, b: usize) {
         self.cut(a, b);
         self.cut(b, a);

@@ -119,7 +119,7 @@ pub fn assert_replicas_equal(brokers: &mut Brokers, nodes: &[usize], log: Log) -
 pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
     let copy = |node| {
         let copy = replica_of(brokers, node, log);
-        copy.unwrap_or_else(|| panic!("node {node} has no copy of {log:?}"))
+        copy.unwrap_or_else(|| panic!("node {node} has no replica of {log:?}"))
     };
     let first = copy(nodes[0]);
     for node in &nodes[1..] {
@@ -336,6 +336,6 @@ fn open_replica(brokers: &Brokers, node: usize, log: Log) -> (Reader, OfflineLog
     let dir = brokers.cluster.node(node).data_dir();
     let reader = Reader::open(dir, 2).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let found = reader.log(&log.full_name());
-    let found = found.unwrap_or_else(|| panic!("node {node} has no copy of {log:?}"));
+    let found = found.unwrap_or_else(|| panic!("node {node} has no replica of {log:?}"));
     (reader, found)
 }

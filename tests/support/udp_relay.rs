@@ -124,7 +124,7 @@ fn socket() -> UdpSocket {
     socket
 }
 
-/// Towards the listener for one dialler, or back to that dialler.
+/// A datagram's direction: from one dialler to the listener, or back to that dialler.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Way {
     Forth(SocketAddr),

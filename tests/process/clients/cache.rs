@@ -17,7 +17,7 @@ use crate::support::owner::ScriptedOwner;
 use crate::support::replica_set::client;
 use crate::support::SOON;
 
-/// Eight shards over both nodes and both of their cores.
+/// A cache of eight shards, spread over both nodes and both of their cores.
 const WIDE: &str = "wide";
 
 fn start(cores: usize) -> Brokers {
@@ -171,7 +171,7 @@ async fn a_time_to_live_holds_from_every_broker_and_over_a_restart() {
     let mut owner = CacheClient::connect(&brokers, 0).await;
     assert_eq!(owner.get("short").await, None);
     assert_eq!(owner.get("max").await.as_deref(), Some(&b"m"[..]));
-    // Its delete is written within seconds, and its memory is free.
+    // The expired key's delete record is written within seconds, which frees its memory.
     let deadline = Instant::now() + SOON;
     while brokers.metric(0, "felix_cache_keys") > 2.0 {
         assert!(Instant::now() < deadline, "an expired key stays");
@@ -370,7 +370,7 @@ async fn an_owner_answers_forwarded_operations_as_the_protocol_says() {
 
 /// After a lost answer a read or a delete is resent; a put or an add never is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_may_be_sent_again_is_and_nothing_else() {
+async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
     brokers.start_node(1);
     let mut owner = ScriptedOwner::start(&brokers, 0);
@@ -469,8 +469,8 @@ async fn compaction_trims_logs_and_changes_no_value() {
     for turn in 1..=150 {
         assert_eq!(client.add(&hot, 2).await, 2 * turn);
     }
-    // Every pass has at least the one record to copy that is never written again; how many others
-    // depends on what is written while it runs.
+    // Every compaction pass copies at least the one record that is never overwritten. How many others it copies depends
+    // on the concurrent writes.
     let counted = |name| brokers.metric(0, name);
     let waited = Instant::now();
     while counted("felix_cache_compactions_total") < 2.0

@@ -1,5 +1,5 @@
-//! What producers, commits, versions and watches keep over a restart and a compaction, and what they do
-//! beside brokers that know only kinds 1 to 24.
+//! Idempotent producers, commits, cache versions and watches across restarts and compaction, and with older brokers
+//! that know only message kinds 1 to 24.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use crate::support::within;
 
 /// Four shards over two cores of one node.
 const WIDE: &str = "wide";
-/// A claim short enough to wait for its end.
+/// A visibility timeout short enough for a test to wait until the claim expires.
 const BRIEF_MS: u64 = 50;
 
 fn refused(code: &str, class: RetryClass) -> Result<(), Refused> {
@@ -43,7 +43,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
     assert_eq!(member.poll(2, 0).await, [(0, 1), (1, 1)]);
     assert_eq!(member.poll(10, 0).await, [(2, 1), (3, 1), (4, 1), (5, 1)]);
     assert_eq!(member.poll(10, 0).await, [], "everything is claimed");
-    // Out of order: the position stays before 0.
+    // An ack out of order does not advance the group's position past the unacknowledged offset 0.
     assert_eq!(member.ack(1).await, Ok(()));
     assert_eq!(member.describe().await.committed.unwrap_or(0), 0);
     assert_eq!(member.ack(0).await, Ok(()));
@@ -154,7 +154,7 @@ async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_owner_serves_and_only_those_who_may() {
+async fn only_the_owner_serves_groups_and_only_to_authorised_clients() {
     let brokers = Brokers::start(2);
     publish(&brokers, 0, SECOND, 0..2).await;
     let mut wrong = GroupClient::connect(&brokers, 0, SECOND).await;

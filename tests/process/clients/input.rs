@@ -1,5 +1,5 @@
-//! Bad bytes on the client port: a typed answer or the end of that stream, a counter, and a
-//! broker that goes on serving.
+//! Invalid input on the client port gets a typed error or ends that stream. It is counted, and the broker keeps
+//! serving.
 
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::{Answer, RetryClass, ToClient};
@@ -126,7 +126,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
         assert_eq!(said, ("invalid_request".to_string(), RetryClass::Fatal));
     }
 
-    // Over the frame limit: read to its end, answered, and the stream goes on.
+    // A frame over the size limit is read to its end and refused, and the stream stays usable.
     let over = (16u32 << 20) + 1;
     let mut oversize = frame(b"FLX1", 1, 0x0009, over, &77u64.to_be_bytes());
     oversize.resize(12 + over as usize, 0);
@@ -141,7 +141,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
         refusal(stream.publish(FIRST, &big).await).0,
         "limit_exceeded"
     );
-    // The largest that is allowed comes back whole.
+    // A record of the largest allowed size is read back unchanged.
     let largest = vec![8u8; 11 << 20];
     let offset = stream.must_publish(FIRST, &largest).await;
     let start = felix_uring::wire::client::messages::StartAt::Offset(offset);
@@ -195,7 +195,7 @@ async fn unauthenticated_clients_get_a_refusal_and_nothing_more() {
     flipped[middle] = if flipped[middle] == b'A' { b'B' } else { b'A' };
     let flipped = String::from_utf8(flipped).expect("ASCII");
     let client = Client::connect(&brokers, 0).await;
-    // One good stream keeps the connection.
+    // One authenticated stream keeps the connection open.
     let mut bystander = client.stream(&good).await;
     for (what, tenant, token) in [
         ("another tenant's token", TENANT, other_tenant.as_str()),
@@ -318,7 +318,7 @@ fn silent_publish(stream: &str, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_dropped_on_a_stream_without_a_way_back_is_counted_by_reason() {
+async fn publishes_dropped_on_a_unidirectional_stream_are_counted_by_reason() {
     let mut brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--segment-bytes=33554432".into());
     });

@@ -162,7 +162,7 @@ async fn at_its_stored_bytes_a_tenant_can_only_read_and_delete() {
     let mut cache = CacheClient::connect(&brokers, 2).await;
     cache.put("key", b"value").await;
     let mut clients = Vec::new();
-    // Neither leader holds the quota alone, and the third broker holds nothing.
+    // Neither leader alone stores as much as the quota, and the third broker stores nothing.
     for (node, stream) in [(0, FIRST), (2, SECOND)] {
         let client = Client::connect(&brokers, node).await;
         let mut publisher = client.stream(&brokers.token()).await;
@@ -245,7 +245,7 @@ async fn usage(brokers: &Brokers, node: usize) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn use_is_shown_by_tenant_and_by_stream() {
     let brokers = cluster();
-    // Otherwise a fast machine's acknowledgements would count as much as a slow one's records.
+    // Cap the publish rate. Otherwise a fast machine would send as many bytes of acks as a slow one sends of records.
     set_quota(&brokers, "in_bytes_per_s", RATE);
     let mut load = Load::default();
     load.publish(&brokers, 2, FIRST).await;

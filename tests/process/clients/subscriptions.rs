@@ -50,7 +50,7 @@ async fn everybody_gets_every_record_whatever_their_pace() {
         let client = &clients[n % clients.len()];
         quick.push(client.subscribe(&token, FIRST, StartAt::Latest).await);
     }
-    // More than the slow one's window, its transport and its queue hold together.
+    // Publish more than fits the slow subscriber's flow-control window, send buffer and queue together.
     let count = 30u64;
     let publishing = async {
         for number in 0..count {
@@ -96,7 +96,8 @@ async fn one_budget_holds_for_all_slow_clients_and_none_of_them_loses_a_record()
         stream.must_publish(FIRST, record(number, MIB)).await;
     }
     brokers.wait_metric(0, "felix_subscriptions_waiting", 4.0);
-    // Without the budget each of them would have 3 to 4 MiB; with it, one record in any case.
+    // Without the shared budget, 3 to 4 MiB would be queued for each subscriber. With it, each is still guaranteed one
+    // record.
     let queued = brokers.metric(0, "felix_client_queued_bytes");
     assert!(queued < 6.0 * MIB as f64, "{queued}");
     // Read one subscription at a time: those that are not read must not block it.
@@ -126,7 +127,7 @@ async fn a_client_that_reads_gets_large_records_while_another_holds_the_whole_bu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn subscriptions_and_connections_have_limits_that_are_told() {
+async fn limits_on_subscriptions_and_connections_are_reported_to_clients() {
     let brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--max-subscriptions=2".into());
         spec.extra_args.push("--max-connections=2".into());
@@ -209,7 +210,7 @@ async fn what_is_held_of_unfinished_frames_is_bounded_by_connection_and_by_broke
         held.push(stream);
     }
     brokers.wait_metric(0, "felix_client_buffered_bytes", 26.9 * MIB as f64);
-    // 32 MiB are what a connection may hold.
+    // One connection may buffer 32 MiB of incomplete frames.
     let mut fourth = client.stream(&token).await;
     fourth.send(&start).await;
     assert_eq!(overloaded(&mut fourth).await, "overloaded");
@@ -253,11 +254,11 @@ fn code_of(error: &ErrorAnswer) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_is_held_to_a_mebibyte_on_all_its_streams() {
+async fn an_unauthenticated_client_may_buffer_one_mebibyte_in_all() {
     let mut brokers = Brokers::start(1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
-    // Sixty thousand bytes of the first message of a stream each; the last bytes never come.
+    // Each stream sends 60,000 bytes of its first message and never completes it.
     let mut start = b"FLX1\x00\x01\x00\x00".to_vec();
     start.extend(60_000u32.to_be_bytes());
     start.resize(60_000, b' ');
@@ -296,7 +297,7 @@ async fn overloaded(stream: &mut Stream) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_stream_is_told_to_its_subscribers() {
+async fn subscribers_are_notified_of_a_deleted_stream() {
     let brokers = Brokers::start(1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;

@@ -31,7 +31,7 @@ fn records(texts: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_gets_its_own_offset_in_the_order_of_its_stream() {
+async fn merged_publishes_get_their_own_offsets_in_order() {
     let brokers = Brokers::start(2);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -63,7 +63,7 @@ async fn each_gets_its_own_offset_in_the_order_of_its_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_of_a_forward_are_sent_again_and_fail_together() {
+async fn publishes_of_one_forward_are_retried_and_fail_together() {
     let mut brokers = Brokers::prepare_with(2, |_| {});
     brokers.start_node(0);
     let mut owner = ScriptedOwner::start(&brokers, 1);

@@ -119,7 +119,7 @@ async fn forwards_survive_loss_delay_reordering_and_doubles() {
     for (what, path) in paths {
         relay.set(path);
         let offsets = publish_all(&mut stream, what).await;
-        // In the order sent, each once, nothing in between.
+        // The log holds each batch once, in the order sent, with no other record in between.
         let expected: Vec<u64> = (0..offsets.len())
             .map(|nth| next + (nth * RECORDS) as u64)
             .collect();
@@ -235,7 +235,7 @@ async fn a_cut_in_either_direction_ends_in_unknown_and_heals() {
             }
         }
         let took = started.elapsed();
-        // Not before the peer was silent for the timeout, and well before the request timeout.
+        // The answers come after the peer's idle timeout, and well before the request timeout.
         assert!(took > Duration::from_millis(600), "{what}: {took:?}");
         assert!(took < Duration::from_secs(8), "{what}: {took:?}");
         relay.set(Path::default());

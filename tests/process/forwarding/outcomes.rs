@@ -62,7 +62,7 @@ async fn a_lost_or_late_answer_is_unknown_once() {
     assert_eq!(ack.request_id, id);
     assert_eq!(ack.outcome, PublishOutcome::Accepted { offset: Some(41) });
 
-    // Never answered.
+    // The owner never answers this forward.
     let started = Instant::now();
     stream.start_publish(SECOND, &[b"dropped"]).await;
     let dropped = owner.next().await;
@@ -104,7 +104,7 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
     let wait = RetryClass::RetryAfter;
     let fatal = RetryClass::Fatal;
     let lost = RetryClass::OutcomeUnknown;
-    // The code, what the client is told, and whether the broker itself tries again first.
+    // Each case is the owner's error code, the error that the client gets, and whether the ingress retries first.
     let cases = [
         (ErrorCode::StaleRoute, "shard_unavailable", retry, true),
         (ErrorCode::Unavailable, "shard_unavailable", retry, true),
@@ -145,7 +145,7 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
         );
     }
 
-    // A peer that does not know kind 22 gets kind 1, once.
+    // A peer that does not know the forward with a credential (kind 22) is sent the one without (kind 1), once.
     stream.start_publish(SECOND, &[b"old"]).await;
     owner.next().await.refuse(ErrorCode::UnsupportedKind).await;
     let legacy = owner.next().await;
@@ -369,7 +369,7 @@ async fn an_owner_nobody_can_reach_is_not_sent_to() {
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
-    // Nobody listens there.
+    // Nothing listens at the owner's address.
     let started = Instant::now();
     let said = refusal(stream.publish(SECOND, b"x").await);
     assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
@@ -378,7 +378,7 @@ async fn an_owner_nobody_can_reach_is_not_sent_to() {
         "{:?}",
         started.elapsed()
     );
-    // While the broker waits before it dials again, the answer comes at once.
+    // During the reconnect backoff, a publish is refused at once.
     let started = Instant::now();
     let said = refusal(stream.publish(SECOND, b"x").await);
     assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
@@ -390,7 +390,7 @@ async fn an_owner_nobody_can_reach_is_not_sent_to() {
     brokers.wait_metric(0, "felix_forwards_unreachable_total", 2.0);
 }
 
-/// The rows of the retry table that need a second owner, or several answers to one request.
+/// The retry rules that take a second owner, or several answers to one request, to test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redirects_budget_and_old_peers_are_as_the_table_says() {
     let mut brokers = Brokers::prepare_with(3, |_| {});

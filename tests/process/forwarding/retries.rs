@@ -1,6 +1,6 @@
-//! The rows of the retry table over real sockets: every operation is combined with every answer of a scripted owner.
-//! How often the owner is asked and what the client is told follows from whether the owner may have applied the
-//! request. Each combination has an owner of its own, so that all run at once against one broker.
+//! Tests the retry rules of forwarding over real sockets, by combining every operation with every answer of a scripted
+//! owner. The number of attempts and the client's answer follow from whether the owner may have applied the request.
+//! Each combination has its own owner, so that all run at once against one broker.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -126,7 +126,7 @@ impl Row {
             Self::Refuses(Unauthorized | Malformed | ProtocolVersion) => {
                 (1, Some(RetryClass::Fatal))
             }
-            // Tried and failed, or an answer that proves nothing: never sent again.
+            // The owner may have applied the request, so it is never resent.
             Self::Refuses(StorageFailed | LogGap | LogConflict | FencedEpoch) => (1, Some(told)),
             Self::UnknownKindTwice => (2, Some(RetryClass::Fatal)),
             Self::Dropped | Self::Silent | Self::Unreadable => lost,

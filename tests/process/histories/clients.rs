@@ -1,4 +1,5 @@
-//! Clients that ask at random and write down what they saw, and the judgement of it.
+//! Clients that send random cache and counter requests and record the answers, and the check that these histories are
+//! linearizable.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -29,19 +30,19 @@ const SUM: &str = "sum-";
 const ANSWER_LIMIT: Duration = Duration::from_secs(9);
 /// No broker is back sooner than this after a kill.
 const RESTART_NS: u64 = 50_000_000;
-/// Steps of the search for one key.
+/// The most steps that the linearizability search may take for one key.
 const MOST_STEPS: usize = 3_000_000;
 
 /// What the clients share.
 pub struct Run {
     started: Instant,
     is_over: AtomicBool,
-    /// Nobody asks while it is set.
+    /// While this is set, clients send no new requests.
     is_paused: AtomicBool,
     /// Operations that were sent and not answered.
     asking: AtomicUsize,
     next_value: AtomicU64,
-    /// By key.
+    /// The recorded operations on each key.
     histories: Mutex<BTreeMap<String, Vec<Operation>>>,
 }
 
@@ -57,7 +58,7 @@ impl Run {
         })
     }
 
-    /// Clients that ask at random, some at each broker.
+    /// Starts `CLIENTS` clients at each broker.
     pub fn start_clients(self: &Arc<Self>, brokers: &Brokers) -> Vec<JoinHandle<()>> {
         let nodes = brokers.cluster.nodes().len();
         let clients = 0..CLIENTS * nodes;
@@ -71,7 +72,7 @@ impl Run {
         tasks.collect()
     }
 
-    /// Nobody asks any more when this returns; what was asked is answered, or has failed.
+    /// Stops new requests, and waits until those in flight have been answered or have failed.
     pub async fn pause(&self) {
         self.is_paused.store(true, Ordering::SeqCst);
         while self.asking.load(Ordering::SeqCst) > 0 {
@@ -83,15 +84,15 @@ impl Run {
         self.is_paused.store(false, Ordering::SeqCst);
     }
 
-    /// Every copy of what was done until now is level, at a moment since `since_ns`.
+    /// Records that all replicas were caught up at some moment since `since_ns`, so no earlier write may be lost.
     pub fn kept(&self, since_ns: u64) {
         for key in keys() {
             self.mark(&key, Call::Keep, since_ns);
         }
     }
 
-    /// Another leader took over, between `since_ns` and now. With `of_values` what it lacks may be
-    /// missing of the values as well.
+    /// Records a change of leader between `since_ns` and now, which may have lost the newest counter adds and, with
+    /// `of_values`, the newest puts and deletes.
     pub fn may_have_lost(&self, since_ns: u64, of_values: bool) {
         for key in keys() {
             if of_values || key.starts_with(SUM) {
@@ -125,7 +126,7 @@ impl Run {
         }
     }
 
-    /// Lets the clients ask some more, ends them, and judges what they saw.
+    /// Lets the clients run a little longer, stops them, and checks that each key's history is linearizable.
     pub async fn judge(&self, clients: Vec<JoinHandle<()>>) {
         self.wait_operations(200).await;
         self.is_over.store(true, Ordering::Relaxed);
@@ -229,7 +230,7 @@ fn frame_of(call: Call, key: &str) -> Bytes {
     frame.expect("a frame")
 }
 
-/// What an answer says; `None` when it proves that nothing was done.
+/// The result that an answer reports; `None` if it proves that the operation was not applied.
 fn seen_in(answer: Answer) -> Option<Seen> {
     match answer {
         Answer::CacheOk(_) => Some(Seen::Stored),
@@ -271,7 +272,7 @@ async fn open(
     }
 }
 
-/// Asks at random until the run is over, on a new stream whenever the old one is gone.
+/// Sends random requests until the run is over, and reconnects whenever the stream fails.
 async fn ask_at_random(
     run: Arc<Run>,
     broker: (std::net::SocketAddr, std::path::PathBuf),
@@ -340,7 +341,7 @@ async fn ask_at_random(
             );
         }
         run.asking.fetch_sub(1, Ordering::SeqCst);
-        // Room between operations keeps the number that overlap, and with it the search, small.
+        // A pause between operations keeps few of them concurrent, which keeps the linearizability search small.
         tokio::time::sleep(Duration::from_millis(2 + roll(6))).await;
     }
 }

@@ -2,11 +2,10 @@
 //! and started again, and while the shard moves from broker to broker: every key's history must be
 //! linearizable.
 //!
-//! A change of leaders may cost what was acknowledged by the old one alone and had not been copied: of
-//! counters always, of values at `leader` consistency. The histories say when that may have been
-//! ([`Run::may_have_lost`]) and when every copy was level ([`Run::kept`]); all else is held against
-//! them. Of the values of a `quorum` cache nothing may be missing, and nothing of either where the
-//! clients paused while the shard was moved.
+//! A change of leader may lose writes that the old leader acknowledged before replicating them: counter adds always,
+//! and values at `leader` consistency. The histories record when that may have happened ([`Run::may_have_lost`]) and
+//! when all replicas were caught up ([`Run::kept`]); any other loss fails the test. A `quorum` cache may lose no value,
+//! and nothing may be lost in a move during which the clients paused.
 //!
 //! `FELIX_HISTORY_KILLS` is the number of kills (2 unless set), or of moves (4 unless set).
 
@@ -23,9 +22,9 @@ use crate::support::failover::{CopiedShard, LATER};
 use crate::support::replica_set::{assign, wait_level, wait_mark_past_all, wait_open_at, Log};
 use clients::Run;
 
-/// How long clients ask between two moves; kept short so that the search stays small.
+/// How long clients run between two moves; short, so that the linearizability search stays small.
 const BETWEEN: Duration = Duration::from_millis(400);
-/// How long they write what may be lost.
+/// How long clients write between the last moment at which all replicas were caught up and a move.
 const AT_RISK: Duration = Duration::from_millis(150);
 
 const SHARD: CopiedShard = CopiedShard {
@@ -54,22 +53,22 @@ async fn what_clients_saw_over_kills_of_the_owner_is_linearizable() {
     run.judge(clients).await;
 }
 
-/// How the shard comes to its next leader.
+/// How the shard's leader changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Move {
     /// The leader is killed.
     Killed,
-    /// It moves while everybody lives and writes.
+    /// A planned hand-over while clients write.
     Planned,
-    /// The leader is told to stop.
+    /// The leader is shut down gracefully.
     Stopped,
-    /// It moves while everybody lives and nobody writes.
+    /// A planned hand-over while clients are paused.
     Paused,
 }
 
 const MOVES: [Move; 4] = [Move::Killed, Move::Planned, Move::Stopped, Move::Paused];
 
-/// A cache of three copies, its leader, and its generation.
+/// A cluster with a cache of three replicas, and that cache's current leader and generation.
 struct Moving {
     brokers: Brokers,
     leader: usize,
@@ -95,7 +94,7 @@ impl Moving {
         }
     }
 
-    /// The leader goes, and another takes its place; then it is back as a copy.
+    /// Kills or stops the leader, promotes a follower, and restarts the old leader as a follower.
     async fn fail_over(&mut self, run: &Run, how: Move) {
         let gone = self.leader;
         let since_ns = run.now_ns();
@@ -112,7 +111,7 @@ impl Moving {
         tokio::task::block_in_place(|| self.brokers.start_node(gone));
     }
 
-    /// The steps an operator takes: narrow the set, name the new leader, widen it again.
+    /// Moves the leadership as an operator does: shrink the replica set, name the new leader, restore the replica set.
     async fn hand_over(&mut self, run: &Run, how: Move) {
         let (old, new) = (self.leader, (self.leader + 1) % 3);
         self.assign(&[old, new]).await;
@@ -146,7 +145,8 @@ async fn judge_moves(consistency: &str) {
     for round in 0..rounds(MOVES.len()) {
         let how = MOVES[round % MOVES.len()];
         tokio::time::sleep(BETWEEN).await;
-        // A copy that is not repaired yet may be longer than one that is whole.
+        // Wait until all replicas have caught up: a former leader that has not truncated its log yet could have the
+        // highest tail and be promoted.
         run.pause().await;
         let since_ns = run.now_ns();
         wait_level(&shard.brokers, shard.leader, LOG, 0).await;
@@ -161,8 +161,7 @@ async fn judge_moves(consistency: &str) {
     run.judge(clients).await;
 }
 
-/// Of values nothing that a majority was answered for is missing, and nothing comes back; of sums
-/// nothing but the end of what their leader alone had.
+/// No acknowledged put or delete is lost. Counters lose at most the newest adds, which only their leader had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long; run with --include-ignored"]
 async fn what_clients_saw_over_moves_of_a_quorum_cache_is_linearizable() {

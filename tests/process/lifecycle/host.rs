@@ -132,7 +132,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
         let ran = run(forbid(&mut felix(args), libc::ENOSYS), limit);
         assert_unfit(&brokers, &ran, "missing", &["io_uring"]);
     }
-    // Enough for half of the executors only.
+    // A limit on locked memory that is enough for only half of the executors.
     let mut many = serve;
     many.push("--cores=2".into());
     many.push("--queue-depth=32768".into());

@@ -252,7 +252,7 @@ async fn a_changed_shard_count_is_refused_at_a_start() {
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir)]);
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir), "--dry-run"]);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 4");
-    // An override is for one catalog.
+    // An operator's override applies to one version of the catalog only.
     force_catalog(&brokers, 0);
     set(&brokers, "cache", "shards", 3);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 3");

@@ -33,7 +33,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let answer = loop {
         let ready = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2));
         match ready {
-            // Before the directory has been listed it knows of no logs.
+            // Until recovery has listed the directory, it reports no logs.
             Ok(answer) if answer.body.contains("0 of 1 core logs") => break answer,
             Ok(answer) => assert_ne!(answer.status, 200, "ready before it can be"),
             Err(_) => {}

@@ -91,7 +91,8 @@ async fn a_stop_under_load_loses_nothing() {
     let mut acked: HashMap<&str, HashMap<u64, Vec<u8>>> = HashMap::new();
     let mut refused: Vec<Vec<u8>> = Vec::new();
     for round in 0..ROUNDS {
-        // Two clients of the broker that stops: one writes there, one through it to its peer.
+        // The stopping broker has two clients. One publishes to a shard that it leads, the other to a shard that it
+        // forwards.
         let client = Client::connect(&brokers, 0).await;
         let events = client.subscribe(&token, FIRST, StartAt::Latest).await;
         let loads = [(FIRST, 2 * round), (SECOND, 2 * round + 1)];
@@ -229,7 +230,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_signal_cuts_and_says_what() {
+async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
     let mut brokers = Brokers::prepare_with(2, |spec| {
         spec.extra_args
             .push("--peer-request-timeout-ms=8000".into());
@@ -262,7 +263,7 @@ async fn a_second_signal_cuts_and_says_what() {
         "{log}"
     );
     assert!(!log.contains("panicked"), "{log}");
-    // The client was told: by an answer, or by the end of its connection.
+    // The client learned of the stop, from an answer or from the end of its connection.
     match within(SOON, "an answer or the end", stream.answers.next()).await {
         Ok(ToClient::Ack(ack)) => {
             let (_, class) = crate::support::client::refusal(ack.outcome);
@@ -275,7 +276,7 @@ async fn a_second_signal_cuts_and_says_what() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_deadline_cuts_as_a_second_signal_does() {
+async fn the_deadline_forces_the_stop_as_a_second_signal_does() {
     let mut brokers = Brokers::prepare_with(2, |spec| {
         spec.extra_args.extend(
             [

@@ -145,7 +145,7 @@ async fn a_broker_whose_own_certificate_is_refused_says_so() {
     brokers.start_node(2);
     first.wait_ready(&brokers);
 
-    // Another broker's link to the refusing one is up before, and stays.
+    // A third broker's link to the refusing broker is established first, and must stay up.
     let token = brokers.token();
     let third = Client::connect(&brokers, 2).await;
     let mut healthy = third.stream(&token).await;

@@ -118,7 +118,7 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
     within(SOON, "the close", peer.conn.closed()).await;
     ends.one_more("peer_protocol_fault").await;
 
-    // The same on two streams at once: the second finds it closed.
+    // Invalid bytes on two streams at once close the connection only once.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut first = peer.greeted("node-2").await;
     let mut second = peer.open().await;

@@ -162,7 +162,7 @@ impl Reply {
     }
 }
 
-/// `Unauthorized` in the shape of a refused batch of records.
+/// An `Unauthorized` error, encoded as the answer to a replication batch.
 fn refused_records() -> Vec<u8> {
     let shaped = felix_uring::wire::internal::refusal(
         felix_uring::wire::internal::Kind::ReplicateRecords,

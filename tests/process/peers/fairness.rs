@@ -24,7 +24,7 @@ fn one_of_two() -> Brokers {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_forwards_pass_large_ones_on_the_same_link() {
-    // More than the link has streams, so that an idle stream is no reason to choose one.
+    // More publishes than the link has streams, so that the link cannot simply choose an idle stream.
     const LARGE: usize = 8;
     let brokers = one_of_two();
     let mut owner = ScriptedOwner::start(&brokers, 1);
@@ -284,7 +284,7 @@ async fn records_of_a_large_batch_are_consecutive_whatever_else_is_published() {
     let owner = Client::connect(&brokers, 1).await;
     let ingress = Client::connect(&brokers, 0).await;
     let mut publishing = tokio::task::JoinSet::new();
-    // Large and small ones to one shard, from its own clients and from those of the broker that forwards.
+    // Large and small batches go to one shard, both directly and through a forwarding broker.
     for (who, client) in [("owner", &owner), ("ingress", &ingress)] {
         let mut large = client.stream(&token).await;
         publishing.spawn(async move {

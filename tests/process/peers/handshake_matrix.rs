@@ -23,9 +23,9 @@ enum Cert {
     ForeignCa,
     Expired,
     NotYetValid,
-    /// Valid, of another node.
+    /// A valid certificate of another node.
     OtherNode,
-    /// Valid, its only name a wildcard that would match.
+    /// A valid certificate whose only name is a wildcard that matches the node id.
     Wildcard,
 }
 
@@ -109,7 +109,7 @@ enum End {
     Closed,
     /// `Hello` is accepted.
     Greeted,
-    /// Refused with a code; whether the connection goes on.
+    /// The frame is refused with this code. The flag says whether the connection stays open.
     Refused { code: ErrorCode, goes_on: bool },
     /// The frame gets no answer, but a `Hello` after it does.
     Ignored,

@@ -1,5 +1,5 @@
-//! Bad bytes on the internal port: a typed answer or a clean close, a counter, and a broker that
-//! goes on serving everybody else.
+//! Invalid input on the internal port gets a typed error or closes the connection. It is counted, and the broker keeps
+//! serving its other peers and clients.
 
 use felix_uring::tls::{CLIENT_ALPN, INTERNAL_ALPN};
 use felix_uring::wire::internal::{ErrorCode, Kind, Message};
@@ -104,7 +104,7 @@ async fn bodies_that_cannot_be_read_are_answered_and_the_stream_goes_on() {
         bytes[6..8].copy_from_slice(&kind.to_be_bytes());
         bytes
     };
-    // The declared length fits the bytes, the fields in it do not.
+    // The frame's declared length is right, but the fields of its body do not fit that length.
     let cut = |bytes: &[u8]| {
         let mut bytes = bytes[..bytes.len() - 1].to_vec();
         let length = (bytes.len() - 12) as u32;
@@ -409,7 +409,7 @@ async fn a_peer_that_reads_no_answers_cannot_fill_the_broker() {
             .expect("a number")
     };
     let before = rss(&brokers);
-    // Each 20 bytes ask for an answer of about 60; the answers are never read.
+    // Each request of 20 bytes causes an answer of about 60, and the answers are never read.
     let mut piece = Vec::new();
     for i in 0..50_000u64 {
         piece.extend(raw_frame(MAGIC, 1, 33, 8, &i.to_be_bytes()));

@@ -112,7 +112,7 @@ async fn streams_fall_to(brokers: &Brokers, expected: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dialler_gives_a_stream_up_at_every_stage() {
+async fn a_dialler_aborts_a_stream_at_every_stage() {
     let mut brokers = one_of_two();
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
@@ -236,7 +236,7 @@ async fn a_stream_that_is_aborted_before_hello_is_released_after_it() {
 /// What the owner does to the stream a forward came on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Breaks {
-    /// FIN behind its answers.
+    /// Sends FIN after its answers.
     Finish,
     /// RESET_STREAM of its answers.
     Reset,

@@ -178,7 +178,7 @@ async fn groups_and_dead_letters_outlive_their_leader() {
     let mut member = GroupClient::connect(&brokers, 1, STREAM).await;
     assert_eq!(member.describe().await.committed, Some(3));
     assert_eq!(member.dead_letters().await, [5], "the whole group moved");
-    // 3 was never finished; 4 was; 5 is a dead letter.
+    // Offset 3 was never acknowledged, 4 was, and 5 is a dead letter.
     let again = member.poll(10, 10_000).await;
     assert_eq!(again, [(3, 1), (6, 1), (7, 1), (8, 1)]);
     for (offset, _) in again {

@@ -167,7 +167,7 @@ async fn a_dead_leader_s_suffix_is_dropped_for_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_difference_too_deep_is_kept_until_a_rebuild_asks() {
+async fn a_conflict_below_the_last_generation_is_kept_until_a_rebuild() {
     let site = Site::start();
     let (_old, mut old) = site.leader(1).await;
     let log = ReplicaLog::Counters;
@@ -195,7 +195,7 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     let (_peer, mut stream) = site.leader(1).await;
     let log = ReplicaLog::Stream;
     assert_eq!(ask(&mut stream, &records(log, 7, 0, &["a"])).await, Ok(1));
-    // Without the shard the file is fine; with the shard at an older generation it is not.
+    // A catalog without the shard is accepted; one with the shard at an older generation is refused.
     site.raise_file_generation();
     let path = site.brokers.cluster.catalog().to_path_buf();
     std::fs::write(path.with_extension("new"), &site.plain_catalog).expect("a file");
@@ -212,7 +212,7 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     let status = site.brokers.cluster.node(0).status().expect("a status");
     let error = status["catalog"]["error"].as_str().unwrap_or_default();
     assert!(error.contains("has accepted 7"), "{status}");
-    // Nor does a broker start with it.
+    // A broker also refuses to start with that catalog.
     let node = site.brokers.cluster.node_mut(0);
     node.stop().expect("stopped");
     node.start().expect("a process");

@@ -88,7 +88,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let _ = brokers.cluster.node_mut(0).kill();
     c.close_connections();
     brokers.start_node(0);
-    // The other follower stays silent. What the former process shipped comes before the probe.
+    // The other follower stays silent. Batches that the leader shipped before its restart arrive ahead of its new
+    // probe.
     let mut shipped = c.next_of(RECORDS).await;
     while !shipped.payloads.is_empty() {
         shipped = c.next_of(RECORDS).await;
@@ -125,7 +126,7 @@ async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
         let (code, _) = refusal(stream.publish(COPIED, record).await);
         assert_ne!(code, "quorum_timeout", "it does not even wait: {code}");
     }
-    // Followers that claim to hold it change nothing, and are sent nothing.
+    // Followers that claim to hold the unsynced record cause no acknowledgement, and are sent nothing.
     for follower in [&mut b, &mut c] {
         while let Some(shipped) = follower.try_next() {
             assert!(shipped.payloads.is_empty(), "{:?}", shipped.payloads);

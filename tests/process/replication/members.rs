@@ -54,7 +54,7 @@ async fn a_member_is_added_and_another_removed() {
     brokers.start_node(2);
     stream.publish_until_taken(NAME, LATER).await;
 
-    // The one that is down leaves the set: what is left is a set of three.
+    // Remove the broker that is down from the replica set, which leaves three replicas.
     assign(&brokers, "stream", NAME, 3, &[0, 2, 3]);
     stream.publish_until_taken(NAME, LATER).await;
     wait_level(&brokers, 0, LOG, 73).await;
@@ -65,7 +65,7 @@ async fn a_member_is_added_and_another_removed() {
     assert!(copy.tail() >= 93, "{}", copy.tail());
     assert_eq!(copy.accepted, 3);
     // The removed replica keeps its records and is sent no more.
-    let left = replica_of(&brokers, 1, LOG).expect("its copy");
+    let left = replica_of(&brokers, 1, LOG).expect("its replica");
     assert!(left.tail() <= 60, "{}", left.tail());
     assert_eq!(left.records[..], copy.records[..left.records.len()]);
 }
@@ -91,7 +91,7 @@ async fn a_shard_moves_under_load_and_loses_nothing_acknowledged() {
     let mut leader = 0;
     for next in [1, 2, 0, 1] {
         let third = 3 - leader - next;
-        // Old and new leader alone: from here on nothing is acknowledged that the new one lacks.
+        // Shrink the replica set to the old and the new leader, so that every acknowledged record is on the new one.
         generation += 1;
         assign(&brokers, "stream", NAME, generation, &[leader, next]);
         wait_mark_past_all(&brokers, leader, LOG, generation).await;
@@ -148,7 +148,7 @@ async fn a_shard_without_followers_records_its_generation_before_its_records() {
     let copy = assert_replicas_equal(&mut brokers, &[0, 1, 2], LOG);
     assert_eq!(copy.tail(), 20);
     let leader = |generation, start| (generation, start, "node-1".to_owned());
-    let own = replica_of(&brokers, 0, LOG).expect("its copy").history;
+    let own = replica_of(&brokers, 0, LOG).expect("its replica").history;
     assert_eq!(own[1..], [leader(5, 10), leader(6, 15)]);
     assert_eq!((own[0].1, own.len()), (0, 3), "{own:?}");
 }

@@ -70,7 +70,7 @@ async fn events(client: &Client, token: &str, request: Vec<u8>) -> Answers {
     )
 }
 
-/// One of everything that a token can hold open.
+/// One of each kind of long-lived request that a token can open.
 struct Held {
     clients: [Client; 2],
     streams: [Stream; 2],
@@ -284,7 +284,7 @@ async fn a_grant_on_keys_covers_those_keys_only() {
             format!("cache.write:cache:t1/default/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/*/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/default/{CACHE}/exact"),
-            // A grant on caches of this name, whose star must not reach into keys.
+            // A grant on caches of this name. Its wildcard must not match keys.
             "cache.read:cache:t1/*/other".into(),
             "stream.trim:stream:t1/*".into(),
         ];

@@ -9,7 +9,7 @@ use crate::support::replica_set::LATER;
 
 const TOKENS: [&str; 2] = ["0123456789abcdef", "fedcba9876543210"];
 
-/// Starts the broker with the first token. Returns the files of both.
+/// Starts the broker with the first of two admin tokens, and returns the files of both tokens.
 fn protect(brokers: &mut Brokers, has_tls: bool) -> [String; 2] {
     let dir = brokers.cluster.dir().to_owned();
     let [own, files @ ..] = [("own", 0), ("first", 0), ("second", 1)].map(|(name, token)| {

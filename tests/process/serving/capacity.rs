@@ -36,7 +36,7 @@ fn settings_beyond_the_host_draw_the_same_warnings_from_check_and_serve() {
         let mut check = felix(&["check", "--segment-bytes=12MiB", "--data-dir"]);
         let (code, check) = checked(check.arg(dir).env("FELIX_CONFIG", &file), name);
         assert_eq!(code, 0, "{check}");
-        // A host may have terabytes of either.
+        // A host may have terabytes of memory or of disk space.
         if check["status"] == "warn" {
             causes.push(check["cause"].as_str().unwrap().to_owned());
         }

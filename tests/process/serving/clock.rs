@@ -20,7 +20,7 @@ fn uncached(clock: &WallClock) -> impl Iterator<Item = (String, String)> {
     clock.env().into_iter().chain([uncached])
 }
 
-/// Three brokers with a `quorum` stream and these default ages, and a clock for the second.
+/// Three brokers with a `quorum` stream and these default retention ages, and a fake wall clock for the second broker.
 fn three(ages_s: [u64; 3], clock: Option<&WallClock>) -> Brokers {
     let mut brokers = Brokers::prepare_with(3, |spec| {
         spec.streams.push(replicated(KEPT.name, 3, "quorum"));
@@ -132,7 +132,7 @@ async fn a_default_that_one_broker_alone_has_deletes_nothing_and_is_reported() {
     wait_open(&brokers, 0, KEPT).await;
     publish(&brokers, 0, 3).await;
     wait_level(&brokers, 0, KEPT, 3).await;
-    // Until the records are older than the second broker's default.
+    // Wait until the records are older than the second broker's default retention age.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(base_later(&brokers, 1).await, 0);
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);

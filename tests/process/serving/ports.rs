@@ -73,7 +73,7 @@ async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
         spec.extra_args.extend(few.map(String::from));
     });
     let started = Instant::now();
-    // A few more than each port has slots.
+    // A few more handshakes than each port admits at once.
     abandon_handshakes(
         brokers.cluster.node(0).client_addr(),
         CLIENT_ALPN,

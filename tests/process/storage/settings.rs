@@ -91,7 +91,7 @@ async fn the_parent_of_the_data_directory_need_not_be_readable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_want_of_descriptors_is_named_once() {
+async fn a_shortage_of_descriptors_is_logged_once() {
     let brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--segment-bytes=16777216".into())
     });

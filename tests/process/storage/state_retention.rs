@@ -1,4 +1,5 @@
-//! Commit state and idempotent producers survive retention, through copy records that no reader sees.
+//! The key-value state of client commits and idempotent producers survive retention: the leader appends them again as
+//! *copy records*, which no reader sees.
 
 use std::time::{Duration, Instant};
 
