@@ -7,13 +7,11 @@
 //! Invariant: a buffer handed to the kernel belongs to the ring until its completion is reaped; dropping
 //! the ring waits for that.
 
-use std::alloc::{alloc_zeroed, dealloc, handle_alloc_error, Layout};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
 use io_uring::{opcode, types, IoUring};
@@ -28,7 +26,8 @@ const FILL_BYTES: usize = 4 << 20;
 
 /// A buffer that is aligned for O_DIRECT.
 pub struct AlignedBuffer {
-    start: NonNull<u8>,
+    /// One block longer than `len`, so that an aligned range fits wherever it lies.
+    memory: Vec<u8>,
     len: usize,
 }
 
@@ -36,53 +35,27 @@ impl AlignedBuffer {
     /// Zeroed memory of at least `len` bytes.
     pub fn new(len: usize) -> Self {
         let len = len.max(1).next_multiple_of(ALIGN_BYTES);
-        let layout = Self::layout(len);
-        // SAFETY: the layout has a non-zero size.
-        let raw = unsafe { alloc_zeroed(layout) };
-        let Some(start) = NonNull::new(raw) else {
-            handle_alloc_error(layout)
-        };
-        Self { start, len }
+        let memory = vec![0; len + ALIGN_BYTES];
+        Self { memory, len }
     }
 
-    fn layout(len: usize) -> Layout {
-        match Layout::from_size_align(len, ALIGN_BYTES) {
-            Ok(layout) => layout,
-            Err(_) => panic!("a buffer of {len} bytes cannot be laid out"),
-        }
-    }
-
-    /// Its length.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether its length is zero.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The bytes.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: the allocation is of this length, zeroed, and borrowed mutably.
-        unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.len) }
-    }
-}
-
-impl Drop for AlignedBuffer {
-    fn drop(&mut self) {
-        // SAFETY: allocated in `new` with the same layout.
-        unsafe { dealloc(self.start.as_ptr(), Self::layout(self.len)) }
+        let start = self.memory.as_ptr().align_offset(ALIGN_BYTES);
+        &mut self.memory[start..][..self.len]
     }
 }
 
 /// Makes a file of `bytes`, every block of it written, and opens it for durable direct writes.
 pub fn create_written_file(path: &Path, bytes: u64) -> io::Result<File> {
-    let mut plain = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .open(path)?;
+    let mut plain = File::create(path)?;
     let zeros = vec![0u8; FILL_BYTES];
     let mut left = bytes;
     while left > 0 {
@@ -166,7 +139,7 @@ impl WriteRing {
     pub fn start(
         &mut self,
         tag: u64,
-        buffer: AlignedBuffer,
+        mut buffer: AlignedBuffer,
         len: usize,
         at: u64,
     ) -> io::Result<()> {
@@ -176,7 +149,7 @@ impl WriteRing {
         };
         let entry = opcode::Write::new(
             types::Fd(self.file.as_raw_fd()),
-            buffer.start.as_ptr(),
+            buffer.bytes_mut().as_ptr(),
             len as u32,
         )
         .offset(at)

@@ -20,6 +20,10 @@ pub(super) fn check_cores(
     oversubscribe: bool,
 ) -> (Check, Option<Placement>) {
     let needed = format!("--cores {}", input.cores);
+    let fail = |current: &str, cause: String, remedy| {
+        let check = Check::ok("cores", current, &needed);
+        (check.bad(Status::Fail, cause, remedy), None)
+    };
     let known = facts
         .topology()
         .and_then(|t| facts.allowed_cpus().map(|allowed| (t, allowed)));
@@ -31,15 +35,8 @@ pub(super) fn check_cores(
                 "do not hide /sys (InaccessiblePaths=)",
                 "mount /sys read-only into the container",
             );
-            let check = Check::ok("cores", "unknown", needed);
-            return (
-                check.bad(
-                    Status::Fail,
-                    format!("the CPUs cannot be read: {error}"),
-                    remedy,
-                ),
-                None,
-            );
+            let cause = format!("the CPUs cannot be read: {error}");
+            return fail("unknown", cause, remedy);
         }
     };
     let current = format!(
@@ -50,8 +47,7 @@ pub(super) fn check_cores(
     if requested(&input.cores) > MAX_CORES {
         let cause = format!("a broker has at most {MAX_CORES} data cores");
         let remedy = Remedy::new("ask for fewer --cores, or run several brokers", "", "");
-        let check = Check::ok("cores", current, needed);
-        return (check.bad(Status::Fail, cause, remedy), None);
+        return fail(&current, cause, remedy);
     }
     let place = if oversubscribe {
         place_oversubscribed
@@ -66,8 +62,7 @@ pub(super) fn check_cores(
                 "AllowedCPUs= or CPUAffinity=",
                 "--cpuset-cpus",
             );
-            let check = Check::ok("cores", current, needed);
-            return (check.bad(Status::Fail, error.to_string(), remedy), None);
+            return fail(&current, error.to_string(), remedy);
         }
     };
     // The chosen CPUs are what the tuning script wants to know.

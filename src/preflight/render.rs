@@ -1,7 +1,5 @@
 //! The report as text and as JSON.
 
-use std::fmt::Write;
-
 use super::{Check, PreflightReport, Status};
 
 impl PreflightReport {
@@ -18,9 +16,7 @@ impl PreflightReport {
         } else {
             HEADLINE
         };
-        let counts = format!("{failed} failed, {warned} warnings");
-        put(&mut text, format_args!("{verdict} ({counts})\n"));
-        text
+        text + &format!("{verdict} ({failed} failed, {warned} warnings)\n")
     }
 
     /// All checks for a program: one JSON object, `{"ok": bool, "checks": [...]}`.
@@ -50,10 +46,7 @@ fn write_check(text: &mut String, check: &Check) {
         Status::Fail => "FAIL",
     };
     let (name, current, needed) = (check.name, &check.current, &check.needed);
-    put(
-        text,
-        format_args!("{status} {name}: {current} (needed: {needed})\n"),
-    );
+    *text += &format!("{status} {name}: {current} (needed: {needed})\n");
     let remedy = &check.remedy;
     let details = [
         ("cause", &check.cause),
@@ -62,11 +55,6 @@ fn write_check(text: &mut String, check: &Check) {
         ("container", &remedy.container),
     ];
     for (label, detail) in details.iter().filter(|(_, detail)| !detail.is_empty()) {
-        put(text, format_args!("       {label:<9} {detail}\n"));
+        *text += &format!("       {label:<9} {detail}\n");
     }
-}
-
-fn put(text: &mut String, arguments: std::fmt::Arguments<'_>) {
-    text.write_fmt(arguments)
-        .expect("writing to a String cannot fail");
 }

@@ -176,16 +176,11 @@ fn read_limit(resource: Resource) -> io::Result<libc::rlimit> {
 
 pub(super) fn limit(resource: Resource) -> Limit {
     let bounded = |value| (value != libc::RLIM_INFINITY).then_some(value);
-    match read_limit(resource) {
-        Ok(limit) => Limit {
-            soft: bounded(limit.rlim_cur),
-            hard: bounded(limit.rlim_max),
-        },
-        // This cannot happen for a known resource. Reporting no limit leaves any refusal to the kernel.
-        Err(_) => Limit {
-            soft: None,
-            hard: None,
-        },
+    // Reading a known resource cannot fail. If it did, reporting no limit would leave any refusal to the kernel.
+    let limit = read_limit(resource).ok();
+    Limit {
+        soft: limit.and_then(|it| bounded(it.rlim_cur)),
+        hard: limit.and_then(|it| bounded(it.rlim_max)),
     }
 }
 

@@ -205,23 +205,14 @@ fn mount_of(dir: &Path) -> (String, PathBuf) {
     let Ok(table) = std::fs::read_to_string("/proc/self/mountinfo") else {
         return unknown;
     };
-    let mut best: Option<(usize, String, PathBuf)> = None;
-    for line in table.lines() {
-        let Some((left, right)) = line.split_once(" - ") else {
-            continue;
-        };
-        let Some(mount) = left.split(' ').nth(4) else {
-            continue;
-        };
-        let mount = PathBuf::from(mount.replace("\\040", " "));
-        let depth = mount.components().count();
-        let deeper = best.as_ref().is_none_or(|(held, _, _)| depth >= *held);
-        if dir.starts_with(&mount) && deeper {
-            let fs_type = right.split(' ').next().unwrap_or("unknown").to_owned();
-            best = Some((depth, fs_type, mount));
-        }
-    }
-    best.map_or(unknown, |(_, fs_type, mount)| (fs_type, mount))
+    let mounts = table.lines().filter_map(|line| {
+        let (left, right) = line.split_once(" - ")?;
+        let mount = PathBuf::from(left.split(' ').nth(4)?.replace("\\040", " "));
+        let fs_type = right.split(' ').next()?.to_owned();
+        dir.starts_with(&mount).then_some((fs_type, mount))
+    });
+    let deepest = mounts.max_by_key(|(_, mount)| mount.components().count());
+    deepest.unwrap_or(unknown)
 }
 
 #[cfg(test)]

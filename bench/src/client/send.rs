@@ -26,10 +26,13 @@ impl Load {
             }
         }
         loop {
-            let Some(slot) = self.next_free() else {
+            let Some(slot) = self.free.pop_front() else {
                 self.schedule.on_full();
                 break;
             };
+            if !self.is_current(slot) {
+                continue;
+            }
             let Some(due_ns) = self.schedule.take(now_ns) else {
                 self.free.push_front(slot);
                 break;
@@ -54,15 +57,6 @@ impl Load {
     fn is_current(&self, slot: Slot) -> bool {
         let conn = &self.conns[slot.conn];
         conn.life == slot.life && conn.phase == Phase::Ready
-    }
-
-    fn next_free(&mut self) -> Option<Slot> {
-        while let Some(slot) = self.free.pop_front() {
-            if self.is_current(slot) {
-                return Some(slot);
-            }
-        }
-        None
     }
 
     fn publish(&mut self, slot: Slot, op: Op, now_ns: u64) {

@@ -19,6 +19,16 @@ struct Group<A> {
     owed: Vec<A>,
 }
 
+impl<A> Group<A> {
+    fn new(buffer: AlignedBuffer) -> Self {
+        Self {
+            buffer,
+            used: 0,
+            owed: Vec::new(),
+        }
+    }
+}
+
 struct Flight<A> {
     tag: u64,
     owed: Vec<A>,
@@ -58,11 +68,7 @@ impl<A: 'static> Journal<A> {
             group_bytes,
             at: 0,
             next_tag: 0,
-            open: Group {
-                buffer: AlignedBuffer::new(group_bytes),
-                used: 0,
-                owed: Vec::new(),
-            },
+            open: Group::new(AlignedBuffer::new(group_bytes)),
             full: VecDeque::new(),
             flights: VecDeque::new(),
             spare: Vec::new(),
@@ -93,25 +99,15 @@ impl<A: 'static> Journal<A> {
     }
 
     fn close_group(&mut self) {
-        let buffer = self
-            .spare
-            .pop()
-            .unwrap_or_else(|| AlignedBuffer::new(self.group_bytes));
-        let next = Group {
-            buffer,
-            used: 0,
-            owed: Vec::new(),
-        };
+        let spare = self.spare.pop();
+        let next = Group::new(spare.unwrap_or_else(|| AlignedBuffer::new(self.group_bytes)));
         self.full.push_back(std::mem::replace(&mut self.open, next));
     }
 
     /// Submits groups until the limit of writes in flight is reached.
     pub(super) fn kick(&mut self) -> io::Result<()> {
         while self.ring.has_room() {
-            if self.full.is_empty() {
-                if self.open.used == 0 {
-                    break;
-                }
+            if self.full.is_empty() && self.open.used > 0 {
                 self.close_group();
             }
             let Some(group) = self.full.pop_front() else {

@@ -117,19 +117,15 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
         let ledger: &Ledger = self.ledger.borrow();
         let id = match parse_record(payload) {
             Ok(id) if id.run == ledger.run() => id,
-            Ok(_) => {
-                self.counts.foreign += 1;
-                return;
-            }
-            Err(_) if self.shared => {
-                self.counts.foreign += 1;
-                return;
-            }
-            Err(fault) => {
+            Err(fault) if !self.shared => {
                 self.counts.checked += 1;
                 self.counts.corrupt += 1;
                 self.counts
                     .find(format!("shard {shard} offset {offset}: {fault}"));
+                return;
+            }
+            Ok(_) | Err(_) => {
+                self.counts.foreign += 1;
                 return;
             }
         };

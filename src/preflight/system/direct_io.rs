@@ -1,10 +1,11 @@
 //! One durable direct write and read in a directory.
 
-use std::alloc::{alloc_zeroed, dealloc, Layout};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+
+use storage_uring::slab::SlabWriter;
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -35,14 +36,14 @@ pub(super) fn try_in(dir: &Path) -> Result<(), Failure> {
 }
 
 fn write_and_read(file: &File) -> Result<(), Failure> {
-    let mut block = AlignedBlock::new();
-    block.bytes().fill(0xa5);
-    file.write_all_at(block.bytes(), 0)
+    let mut block = SlabWriter::new(BLOCK_BYTES);
+    block.tail().fill(0xa5);
+    file.write_all_at(block.tail(), 0)
         .map_err(|error| failed("write directly", &error))?;
-    block.bytes().fill(0);
-    file.read_exact_at(block.bytes(), 0)
+    block.tail().fill(0);
+    file.read_exact_at(block.tail(), 0)
         .map_err(|error| failed("read directly", &error))?;
-    if block.bytes().iter().any(|&byte| byte != 0xa5) {
+    if block.tail().iter().any(|&byte| byte != 0xa5) {
         return Err(("compare what was read with what was written", libc::EIO));
     }
     Ok(())
@@ -50,35 +51,4 @@ fn write_and_read(file: &File) -> Result<(), Failure> {
 
 fn failed(step: &'static str, error: &io::Error) -> Failure {
     (step, error.raw_os_error().unwrap_or(libc::EIO))
-}
-
-/// One block whose address is a multiple of its size.
-struct AlignedBlock(*mut u8);
-
-impl AlignedBlock {
-    const LAYOUT: Layout = match Layout::from_size_align(BLOCK_BYTES, BLOCK_BYTES) {
-        Ok(layout) => layout,
-        Err(_) => panic!("a power of two is a valid alignment"),
-    };
-
-    fn new() -> Self {
-        // SAFETY: the layout has a size.
-        let pointer = unsafe { alloc_zeroed(Self::LAYOUT) };
-        if pointer.is_null() {
-            std::alloc::handle_alloc_error(Self::LAYOUT);
-        }
-        Self(pointer)
-    }
-
-    fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: the block is live, initialised, of this size and borrowed through `self`.
-        unsafe { std::slice::from_raw_parts_mut(self.0, BLOCK_BYTES) }
-    }
-}
-
-impl Drop for AlignedBlock {
-    fn drop(&mut self) {
-        // SAFETY: allocated in `new` with the same layout.
-        unsafe { dealloc(self.0, Self::LAYOUT) }
-    }
 }

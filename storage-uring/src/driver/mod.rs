@@ -18,7 +18,7 @@ mod retired;
 mod rewriting;
 mod ring;
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell, RefMut};
 use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
@@ -30,7 +30,9 @@ use shard_executor::Signal;
 
 use crate::config::StorageConfig;
 use crate::error::{AppendError, LogError, ReadError, StorageError};
-use crate::machine::{Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim};
+use crate::machine::{
+    CommitMachine, Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim,
+};
 use crate::name::LogName;
 use crate::recovery::{RecoveredSet, RecoveryReport};
 use crate::stats::{ScrubStatus, StorageStats};
@@ -169,17 +171,17 @@ impl Storage {
 
     /// Whether no further segment can be created without the reserve. The existing ones may still have room.
     pub fn is_out_of_segments(&self) -> bool {
-        self.shared.core.borrow().machine.is_out_of_segments()
+        self.machine().is_out_of_segments()
     }
 
     /// Whether appends that may not use the reserve are refused for lack of space.
     pub fn is_full(&self) -> bool {
-        self.shared.core.borrow().machine.is_full()
+        self.machine().is_full()
     }
 
     /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
     pub fn stored_bytes(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.stored_bytes(log)
+        self.machine().stored_bytes(log)
     }
 
     /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if `log.1` is `Some`.
@@ -223,16 +225,12 @@ impl Storage {
     /// Raises the commit offset of a log, at most to its durable tail. No I/O: it is stored with a later commit
     /// and at an orderly stop. A truncation lowers it to the new tail; [`ControlEvent::Place`] resets it to 0.
     pub fn note_commit(&self, log: LogRef, offset: u64) {
-        self.shared
-            .core
-            .borrow_mut()
-            .machine
-            .note_commit(log, offset);
+        self.machine_mut().note_commit(log, offset);
     }
 
     /// The commit offset of a log, as noted or recovered. After a crash it may be lower than it was.
     pub fn commit_offset(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.commit_offset(log)
+        self.machine().commit_offset(log)
     }
 
     /// Starts the commits that are due, as far as `commits_in_flight` allows.
@@ -243,7 +241,7 @@ impl Storage {
     /// Moves the waiting completions to the end of `out`, in append order.
     pub fn poll_completions(&self, out: &mut Vec<Completion>) {
         self.turn();
-        self.shared.core.borrow_mut().machine.take_completions(out);
+        self.machine_mut().take_completions(out);
     }
 
     /// A signal that is set when completions are waiting.
@@ -254,50 +252,48 @@ impl Storage {
     /// What recovery found wrong with a log; `None` for one that can be used. A damaged log accepts only
     /// [`ControlEvent::Place`], which discards its records so that it can be rebuilt from another replica.
     pub fn damage(&self, log: LogRef) -> Option<String> {
-        let core = self.shared.core.borrow();
-        core.machine.damage(log).map(str::to_owned)
+        self.machine().damage(log).map(str::to_owned)
     }
 
     /// One past the last appended record, durable or not.
     pub fn tail(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.tail(log)
+        self.machine().tail(log)
     }
 
     /// The log start offset: the first offset that is not trimmed.
     pub fn base(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.base(log)
+        self.machine().base(log)
     }
 
     /// One past the last durable record. While a truncation or *place* event is pending, this stays at or below the
     /// offset that it cuts at, whatever was appended after it.
     pub fn durable_tail(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.durable_tail(log)
+        self.machine().durable_tail(log)
     }
 
     /// Whether the log has no pending records or events, so that [`Self::state`] describes what is on disk.
     pub fn is_settled(&self, log: LogRef) -> bool {
-        self.shared.core.borrow().machine.is_settled(log)
+        self.machine().is_settled(log)
     }
 
     /// The highest generation on any record or event of the log.
     pub fn generation(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.generation(log)
+        self.machine().generation(log)
     }
 
     /// Highest generation that this log has durably accepted.
     pub fn accepted(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.accepted(log)
+        self.machine().accepted(log)
     }
 
     /// Base, tails, accepted generation and history of a log. Copies the history.
     pub fn state(&self, log: LogRef) -> LogView {
-        self.shared.core.borrow().machine.view(log)
+        self.machine().view(log)
     }
 
     /// Whether a log of this name is open on this core.
     pub fn holds(&self, name: &LogName) -> bool {
-        let core = self.shared.core.borrow();
-        matches!(core.machine.find_log(name), Ok(Some(_)))
+        matches!(self.machine().find_log(name), Ok(Some(_)))
     }
 
     /// Turns regrouping on: a sealed segment in which small records of several logs alternate is rewritten once,
@@ -305,31 +301,24 @@ impl Storage {
     /// default, turns it off.
     pub fn regroup_after(&self, delay: Option<Duration>) {
         let delay_us = delay.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
-        self.shared
-            .core
-            .borrow_mut()
-            .machine
-            .regroup_after(delay_us);
+        self.machine_mut().regroup_after(delay_us);
     }
 
     /// Sets how long records of a log are kept. The default is for ever.
     pub fn set_retention(&self, log: LogRef, retention: Retention) {
-        let mut core = self.shared.core.borrow_mut();
-        core.machine.set_retention(log, retention);
+        self.machine_mut().set_retention(log, retention);
     }
 
     /// Sets [`Retention::below`], the offset from which nothing of the log is trimmed, and leaves the limits as they
     /// are.
     pub fn set_retention_bound(&self, log: LogRef, below: u64) {
-        let mut core = self.shared.core.borrow_mut();
-        let retention = core.machine.retention(log);
-        core.machine
-            .set_retention(log, Retention { below, ..retention });
+        let retention = self.retention(log);
+        self.set_retention(log, Retention { below, ..retention });
     }
 
     /// How long records of a log are kept.
     pub fn retention(&self, log: LogRef) -> Retention {
-        self.shared.core.borrow().machine.retention(log)
+        self.machine().retention(log)
     }
 
     /// Sets the clock of age-based retention, in microseconds since 1970; it then advances with the monotonic clock.
@@ -340,29 +329,27 @@ impl Storage {
 
     /// The offset below which the limits would trim a log if nothing held retention back, as far as is known.
     pub fn retention_due(&self, log: LogRef) -> u64 {
-        self.shared.core.borrow().machine.retention_due(log)
+        self.machine().retention_due(log)
     }
 
     /// Keeps retention from trimming at or above `from`, whatever its bound says.
     pub fn hold_retention(&self, log: LogRef, from: u64) {
-        let mut core = self.shared.core.borrow_mut();
-        core.machine.hold_retention(log, from);
+        self.machine_mut().hold_retention(log, from);
     }
 
     /// Sets how many bytes of the log do not count towards its byte limit.
     pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
-        let mut core = self.shared.core.borrow_mut();
-        core.machine.exempt_from_limit(log, bytes);
+        self.machine_mut().exempt_from_limit(log, bytes);
     }
 
     /// An upper bound on the bytes that the log holds from `offset` on. Scans the whole segment table.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
-        self.shared.core.borrow().machine.bytes_from(log, offset)
+        self.machine().bytes_from(log, offset)
     }
 
     /// What retention has durably trimmed of a log since the last call.
     pub fn take_trim(&self, log: LogRef) -> Option<Trim> {
-        self.shared.core.borrow_mut().machine.take_trim(log)
+        self.machine_mut().take_trim(log)
     }
 
     /// Takes the logs whose base rose durably since the last call, by retention or by an event; each once.
@@ -375,11 +362,7 @@ impl Storage {
 
     /// Durable records from memory; `None` when they are not there.
     pub fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
-        self.shared
-            .core
-            .borrow()
-            .machine
-            .read_recent(log, from, max_bytes)
+        self.machine().read_recent(log, from, max_bytes)
     }
 
     /// Reads durable records from `from` on: at least one, unless `from` is the durable tail. May return less than
@@ -396,7 +379,7 @@ impl Storage {
     /// Registers `observer` to be called with the duration of each commit, in microseconds. It must not use the
     /// storage.
     pub fn observe_commits(&self, observer: Box<dyn Fn(u64) + Send + Sync>) {
-        self.shared.core.borrow_mut().machine.commit_observer = Some(observer);
+        self.machine_mut().commit_observer = Some(observer);
     }
 
     /// Counters and gauges.
@@ -406,22 +389,22 @@ impl Storage {
 
     /// [`MachineStats::undos`](crate::MachineStats::undos); cheaper than all the counters.
     pub fn undos(&self) -> u64 {
-        self.shared.core.borrow().machine.stats().undos
+        self.machine().stats().undos
     }
 
     /// [`StorageStats::machine`] alone, whose cost does not grow with the number of logs.
     pub fn machine_stats(&self) -> crate::MachineStats {
-        self.shared.core.borrow().machine.stats().clone()
+        self.machine().stats().clone()
     }
 
     /// Bytes queued and in flight.
     pub fn queued_bytes(&self) -> usize {
-        self.shared.core.borrow().machine.queued_bytes()
+        self.machine().queued_bytes()
     }
 
     /// Bytes that may be queued and in flight.
     pub fn max_queued_bytes(&self) -> usize {
-        self.shared.core.borrow().machine.max_queued_bytes()
+        self.machine().max_queued_bytes()
     }
 
     /// See [`SegmentPool::hurry`](crate::segment_pool::SegmentPool::hurry).
@@ -438,27 +421,22 @@ impl Storage {
 
     /// Why the core log failed, if it did.
     pub fn failure(&self) -> Option<String> {
-        self.shared
-            .core
-            .borrow()
-            .machine
-            .failure()
-            .map(str::to_owned)
+        self.machine().failure().map(str::to_owned)
     }
 
     /// Fails the core log for an external reason: every pending append fails, and new ones are refused until a
     /// restart.
     pub fn fail(&self, reason: String) {
-        self.shared.core.borrow_mut().machine.fail(reason);
+        self.machine_mut().fail(reason);
         self.turn();
     }
 
     /// Commits everything queued and writes the closing group. Completions can still be polled afterwards.
     pub async fn close(&self) -> Result<(), StorageError> {
-        self.shared.core.borrow_mut().machine.request_close();
+        self.machine_mut().request_close();
         loop {
             self.turn();
-            if self.shared.core.borrow().machine.is_closed() {
+            if self.machine().is_closed() {
                 break;
             }
             self.shared.progress.wait_take().await;
@@ -477,6 +455,14 @@ impl Storage {
             Some(reason) => Err(StorageError::Failed(reason)),
             None => Ok(()),
         }
+    }
+
+    fn machine(&self) -> Ref<'_, CommitMachine> {
+        Ref::map(self.shared.core.borrow(), |core| &core.machine)
+    }
+
+    fn machine_mut(&self) -> RefMut<'_, CommitMachine> {
+        RefMut::map(self.shared.core.borrow_mut(), |core| &mut core.machine)
     }
 
     fn turn(&self) {
@@ -510,10 +496,7 @@ fn turn(shared: &Rc<Shared>) {
 
 /// Runs the reclaim sweep and the read caches' housekeeping every tick, for as long as the storage is open.
 async fn reclaim(shared: Weak<Shared>) {
-    loop {
-        let Some(shared) = shared.upgrade() else {
-            break;
-        };
+    while let Some(shared) = shared.upgrade() {
         if shared.core.borrow().is_stopped() {
             break;
         }
