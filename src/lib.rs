@@ -1,16 +1,14 @@
 //! felix-uring: a thread-per-core io_uring broker that speaks Felix's broker-to-broker protocol.
 //!
-//! The crate is layered; each layer uses only those above it in this list:
+//! Most users want the `felix-uring` program. The library serves tools that work with a cluster:
 //!
-//! * [`ids`], [`limits`]: names and bounds shared by everything.
-//! * [`wire`]: pure bytes to and from typed messages.
-//! * [`catalog`], [`auth`], [`tls`]: what the broker is told, checked once.
-//! * [`proto`]: decisions without I/O, clocks or randomness.
-//! * [`config`]: a broker's settings.
-//! * [`admin`]: health, status and metrics over HTTP.
-//! * `driver`: the event loop of a core (glommio, QUIC, storage).
-//! * [`sim`]: clusters of that event loop on virtual time, under faults, with checkers.
-//! * `cluster`, `cli`: local clusters, commands.
+//! * [`wire`] encodes and decodes the frames of both protocols.
+//! * [`catalog`] parses a catalog and finds the brokers of a shard.
+//! * [`auth`] and [`tls`] create and verify tokens and certificates.
+//! * [`ids`] and [`limits`] have the validated names and the bounds that those modules share.
+//!
+//! The broker's internals are public only for its own programs and tests, and are hidden here.
+//! `docs/architecture.md` describes them.
 //!
 //! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
 //! The feature `broker-only`, in place of the default ones, leaves the simulator out.
@@ -36,21 +34,31 @@
 //! assert_eq!(decode_body(kind, body).unwrap(), hello);
 //! ```
 
+#![warn(missing_docs, unreachable_pub)]
+
 #[cfg(any(feature = "sim", not(feature = "broker-only")))]
-#[doc(inline)]
+#[doc(hidden)]
 pub use felix_uring_broker::sim;
 #[doc(inline)]
-pub use felix_uring_broker::{auth, ids, limits, metrics, proto, tls, units, version, wire};
+pub use felix_uring_broker::{auth, ids, limits, tls, units, version, wire};
+#[doc(hidden)]
+pub use felix_uring_broker::{metrics, proto};
 
+#[doc(hidden)]
 pub mod admin;
 pub mod catalog;
 #[cfg(feature = "runtime")]
+#[doc(hidden)]
 pub mod cli;
 #[cfg(feature = "runtime")]
+#[doc(hidden)]
 pub mod cluster;
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod driver;
 #[cfg(feature = "runtime")]
+#[doc(hidden)]
 pub mod preflight;
 
 #[cfg(feature = "runtime")]

@@ -135,19 +135,8 @@ fn without_unwinding<T: Send + 'static>(
 struct Totals {
     passed: u64,
     failed: u64,
-    faults: BTreeMap<Fault, u64>,
-    requests: u64,
-    acked_records: u64,
-    acked_cache_writes: u64,
-    refused: u64,
-    indeterminate: u64,
-    gone: u64,
-    events: u64,
-    virtual_ms: u64,
-    acked_quorum: u64,
-    replication: ReplicationCounts,
-    readings: ReadingCounts,
-    storage: HistoryCounts,
+    /// The counts of all seeds, added up.
+    sum: SeedReport,
 }
 
 impl Totals {
@@ -157,18 +146,18 @@ impl Totals {
             None => self.passed += 1,
         }
         for (fault, count) in &report.faults {
-            *self.faults.entry(*fault).or_default() += count;
+            *self.sum.faults.entry(*fault).or_default() += count;
         }
-        self.requests += report.requests;
-        self.acked_records += report.acked_records;
-        self.acked_cache_writes += report.acked_cache_writes;
-        self.refused += report.refused;
-        self.indeterminate += report.indeterminate;
-        self.gone += report.gone;
-        self.events += report.events;
-        self.virtual_ms += report.virtual_ms;
-        self.acked_quorum += report.acked_quorum;
-        let (all, one) = (&mut self.replication, report.replication);
+        self.sum.requests += report.requests;
+        self.sum.acked_records += report.acked_records;
+        self.sum.acked_cache_writes += report.acked_cache_writes;
+        self.sum.refused += report.refused;
+        self.sum.indeterminate += report.indeterminate;
+        self.sum.gone += report.gone;
+        self.sum.events += report.events;
+        self.sum.virtual_ms += report.virtual_ms;
+        self.sum.acked_quorum += report.acked_quorum;
+        let (all, one) = (&mut self.sum.replication, report.replication);
         all.openings += one.openings;
         all.marks += one.marks;
         all.truncations += one.truncations;
@@ -176,9 +165,9 @@ impl Totals {
         all.bootstraps += one.bootstraps;
         all.rebuilds += one.rebuilds;
         all.refused_requests += one.refused_requests;
-        self.storage += report.storage;
+        self.sum.storage += report.storage;
         for (what, count) in &report.readings {
-            *self.readings.entry(what).or_default() += count;
+            *self.sum.readings.entry(what).or_default() += count;
         }
     }
 }
@@ -218,7 +207,7 @@ fn main() -> ExitCode {
                 report.failure = Some("two runs of this seed differ".to_string());
             }
         }
-        tell(&args, &report);
+        print_seed(&args, &report);
         totals.add(&report);
         if stop_after.is_some_and(|most| totals.failed >= most) {
             break;
@@ -231,7 +220,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn tell(args: &Args, report: &SeedReport) {
+fn print_seed(args: &Args, report: &SeedReport) {
     if let Some(failure) = &report.failure {
         let (seed, family) = (report.seed, args.family());
         println!(
@@ -253,9 +242,9 @@ fn tell(args: &Args, report: &SeedReport) {
 }
 
 fn summarise(totals: &Totals, started: Instant) {
-    let seeds = totals.passed + totals.failed;
+    let (seeds, sum) = (totals.passed + totals.failed, &totals.sum);
     let wall_ms = started.elapsed().as_secs_f64() * 1000.0;
-    let by_name: BTreeMap<&str, u64> = totals
+    let by_name: BTreeMap<&str, u64> = sum
         .faults
         .iter()
         .map(|(fault, count)| (fault.name(), *count))
@@ -263,28 +252,20 @@ fn summarise(totals: &Totals, started: Instant) {
     let object = serde_json::json!({
         "passed": totals.passed,
         "failed": totals.failed,
-        "faults": totals.faults.values().sum::<u64>(),
-        "acked_records": totals.acked_records,
+        "faults": sum.faults.values().sum::<u64>(),
+        "acked_records": sum.acked_records,
         "faults_by_kind": by_name,
-        "acked_cache_writes": totals.acked_cache_writes,
-        "acked_quorum_records": totals.acked_quorum,
-        "replication": {
-            "openings": totals.replication.openings,
-            "marks": totals.replication.marks,
-            "truncations": totals.replication.truncations,
-            "conflicts": totals.replication.conflicts,
-            "bootstraps": totals.replication.bootstraps,
-            "rebuilds": totals.replication.rebuilds,
-            "refused_requests": totals.replication.refused_requests,
-        },
-        "readings": totals.readings,
-        "storage": totals.storage,
-        "requests": totals.requests,
-        "refused": totals.refused,
-        "indeterminate": totals.indeterminate,
-        "client_gone": totals.gone,
-        "events": totals.events,
-        "virtual_s": totals.virtual_ms / 1000,
+        "acked_cache_writes": sum.acked_cache_writes,
+        "acked_quorum_records": sum.acked_quorum,
+        "replication": sum.replication,
+        "readings": sum.readings,
+        "storage": sum.storage,
+        "requests": sum.requests,
+        "refused": sum.refused,
+        "indeterminate": sum.indeterminate,
+        "client_gone": sum.gone,
+        "events": sum.events,
+        "virtual_s": sum.virtual_ms / 1000,
         "ms_per_seed": (wall_ms / seeds.max(1) as f64 * 1000.0).round() / 1000.0,
     });
     println!("{object}");

@@ -19,26 +19,57 @@
 //! assert_eq!(shard_for_key(None, 12, Routing::JumpHash), 0);
 //! ```
 
+#![warn(missing_docs, unreachable_pub)]
 // Hooks that only the simulator reads.
 #![cfg_attr(
     all(feature = "broker-only", not(feature = "sim")),
     allow(dead_code, unused_imports)
 )]
 
+/// Declares an enum with a fixed name beside each variant, and the method that returns that name.
+macro_rules! named_enum {
+    (
+        $(#[$meta:meta])* pub enum $name:ident { $($(#[$attr:meta])* $variant:ident = $text:literal,)+ }
+        $(#[$doc:meta])* pub const fn $method:ident;
+    ) => {
+        $(#[$meta])*
+        pub enum $name { $($(#[$attr])* $variant,)+ }
+
+        impl $name {
+            #[allow(dead_code, reason = "only some of the enums are enumerated")]
+            const VARIANTS: [Self; [$($text),+].len()] = [$(Self::$variant),+];
+
+            $(#[$doc])*
+            pub const fn $method(self) -> &'static str {
+                match self { $(Self::$variant => $text,)+ }
+            }
+        }
+    };
+}
+
 pub mod auth;
+#[doc(hidden)]
 pub mod catalog;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+#[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
 pub mod dump;
+#[doc(hidden)]
 pub mod home;
 pub mod ids;
 pub mod limits;
+#[doc(hidden)]
 pub mod logging;
+#[doc(hidden)]
 pub mod metrics;
+#[doc(hidden)]
 pub mod proto;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+#[doc(hidden)]
 pub mod shared;
 #[cfg(any(feature = "sim", not(feature = "broker-only")))]
+#[doc(hidden)]
 pub mod sim;
 mod time;
 pub mod tls;

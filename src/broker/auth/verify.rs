@@ -241,7 +241,7 @@ impl Verifier {
             self.stats.remembered += 1;
             return Ok(verified);
         }
-        let verified = self.verify_anew(token, tenant)?;
+        let verified = self.verify_uncached(token, tenant)?;
         check_time(&verified.grant)?;
         self.check_standing(&verified.grant, &verified.issue)?;
         self.stats.verified += 1;
@@ -249,7 +249,7 @@ impl Verifier {
         Ok(verified)
     }
 
-    fn verify_anew(&self, token: &str, tenant: &str) -> Result<Verified, AuthError> {
+    fn verify_uncached(&self, token: &str, tenant: &str) -> Result<Verified, AuthError> {
         if token.len() > MAX_CREDENTIAL_BYTES {
             return Err(AuthError::TooLong);
         }

@@ -92,7 +92,6 @@ impl MetricsHub {
         &self.cores
     }
 
-    #[doc(hidden)]
     pub fn health(&self, core: usize) -> &HealthMetrics {
         &self.health[core]
     }
@@ -153,6 +152,7 @@ pub fn reference() -> String {
     let hub = MetricsHub::with_cores(1);
     let mut text = String::from("| Metric | Type | Meaning |\n|---|---|---|\n");
     for column in hub.columns() {
+        let (name, kind, help) = (column.name, column.prometheus_type(), column.help);
         let labels = match column.cores.first() {
             Some(SampleValue::Number(Kind::CounterPerCore | Kind::GaugePerCore, _)) => {
                 " By `core`.".to_string()
@@ -162,40 +162,26 @@ pub fn reference() -> String {
             }
             Some(SampleValue::Number(..) | SampleValue::Histogram(_)) | None => String::new(),
         };
-        let _ = writeln!(
-            text,
-            "| `{}` | {} | {}{labels} |",
-            column.name,
-            column.prometheus_type(),
-            column.help
-        );
+        let _ = writeln!(text, "| `{name}` | {kind} | {help}{labels} |");
         if let Some(name) = column.name_in_seconds() {
-            let _ = writeln!(
-                text,
-                "| `{name}` | {} | The same in seconds. |",
-                column.prometheus_type()
-            );
+            let _ = writeln!(text, "| `{name}` | {kind} | The same in seconds. |");
         }
     }
     text
 }
 
 fn transpose(cores: Vec<Vec<Sample<'_>>>) -> Vec<Column<'_>> {
-    let mut columns: Vec<Column<'_>> = Vec::new();
-    for samples in cores {
-        let first = columns.is_empty();
-        for (index, sample) in samples.into_iter().enumerate() {
-            if first {
-                columns.push(Column {
-                    key: sample.key,
-                    name: sample.name,
-                    help: sample.help,
-                    cores: vec![sample.value],
-                });
-            } else {
-                columns[index].cores.push(sample.value);
-            }
+    let mut columns = Vec::new();
+    for (index, sample) in cores.into_iter().flat_map(|it| it.into_iter().enumerate()) {
+        if index == columns.len() {
+            columns.push(Column {
+                key: sample.key,
+                name: sample.name,
+                help: sample.help,
+                cores: Vec::new(),
+            });
         }
+        columns[index].cores.push(sample.value);
     }
     columns
 }
@@ -267,9 +253,6 @@ impl Column<'_> {
     }
 
     fn render(&self, out: &mut String) {
-        if self.cores.is_empty() {
-            return;
-        }
         let name = self.name;
         // Writing to a String cannot fail.
         let _ = writeln!(out, "# HELP {name} {}", self.help);

@@ -98,8 +98,7 @@ impl Backoff {
     /// Records the orderly end of a link that was up; no wait follows from it.
     pub fn on_link_closed(&mut self, now: MonoTime, up_since: MonoTime) {
         if now.since(up_since) >= self.limits.stable_after {
-            self.failures = 0;
-            self.refusals = 0;
+            self.forget();
         }
     }
 

@@ -53,9 +53,13 @@ pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)>
             Answer::ReplicateOk(PeerReply::Durable(durable_offset))
         }
         Message::NotLeader(redirect) => redirect_of(&redirect),
-        Message::ForwardPublishError(refusal) => Answer::PublishError(error_of(&refusal)),
-        Message::CacheError(refusal) => Answer::CacheError(error_of(&refusal)),
-        Message::ReplicateError(refusal) => Answer::ReplicateError(replicate_error_of(&refusal)),
+        Message::ForwardPublishError(it) => {
+            Answer::PublishError(error_of(it.code, &it.detail, Offset(0)))
+        }
+        Message::CacheError(it) => Answer::CacheError(error_of(it.code, &it.detail, Offset(0))),
+        Message::ReplicateError(it) => {
+            Answer::ReplicateError(error_of(it.code, &it.detail, it.expected_offset))
+        }
         Message::ForwardPublish(_)
         | Message::Hello(_)
         | Message::Records(_)
@@ -127,19 +131,11 @@ fn redirect_of(redirect: &internal::NotLeader) -> Answer<PeerReply> {
     }
 }
 
-fn error_of(refusal: &Refusal) -> PeerError {
+fn error_of(code: internal::ErrorCode, detail: &Text, expected_offset: Offset) -> PeerError {
     PeerError {
-        code: refusal.code,
-        detail: Box::from(refusal.detail.as_str()),
-        expected_offset: Offset(0),
-    }
-}
-
-fn replicate_error_of(refusal: &ReplicateRefusal) -> PeerError {
-    PeerError {
-        code: refusal.code,
-        detail: Box::from(refusal.detail.as_str()),
-        expected_offset: refusal.expected_offset,
+        code,
+        detail: Box::from(detail.as_str()),
+        expected_offset,
     }
 }
 

@@ -397,23 +397,17 @@ impl Forward {
 
     /// Ends without success: refused when every attempt is known to have changed nothing.
     fn abandon<R>(&mut self) -> Step<R> {
-        let doubt = match self.doubt {
-            Some(cause) if self.op.is_write() => Some(cause),
-            // A read has no effect, so it reports the last refusal if there is one, and otherwise the lost
-            // answer.
-            Some(cause) if self.last.is_none() => Some(cause),
-            Some(_) | None => None,
-        };
-        match (doubt, self.last.take()) {
-            (None, Some(refused)) => self.finish(Outcome::Refused(refused)),
-            (Some(cause), _) => {
-                self.finish(Outcome::Indeterminate(IndeterminateCause::Unknown(cause)))
+        let outcome = match self.last.take() {
+            // A read has no effect, so its last refusal counts even after a lost answer.
+            Some(refused) if self.doubt.is_none() || !self.op.is_write() => {
+                Outcome::Refused(refused)
             }
-            // Unreachable by construction; claims nothing rather than "not applied".
-            (None, None) => self.finish(Outcome::Indeterminate(IndeterminateCause::Unknown(
-                UnknownCause::Timeout,
-            ))),
-        }
+            Some(_) | None => {
+                let cause = self.doubt.unwrap_or(UnknownCause::Timeout);
+                Outcome::Indeterminate(IndeterminateCause::Unknown(cause))
+            }
+        };
+        self.finish(outcome)
     }
 
     fn finish<R>(&mut self, outcome: Outcome<R>) -> Step<R> {

@@ -82,24 +82,17 @@ impl NotSentCause {
     }
 }
 
-/// Why no answer is coming to something that was sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum UnknownCause {
-    Disconnect,
-    Timeout,
-    /// The answer was of a family the request does not allow, or could not be read.
-    ProtocolViolation,
-}
-
-impl UnknownCause {
-    /// The cause's name as written in logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Disconnect => "disconnect",
-            Self::Timeout => "timeout",
-            Self::ProtocolViolation => "protocol_violation",
-        }
+named_enum! {
+    /// Why no answer is coming to something that was sent.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum UnknownCause {
+        Disconnect = "disconnect",
+        Timeout = "timeout",
+        /// The answer was of a family the request does not allow, or could not be read.
+        ProtocolViolation = "protocol_violation",
     }
+    /// The cause's name as written in logs and metrics.
+    pub const fn name;
 }
 
 /// What one attempt to send a request came to. `R` is what a success carries.
@@ -158,30 +151,8 @@ pub enum Refused {
 impl Refused {
     /// How the client may retry after this refusal.
     pub fn retry_class(&self) -> RetryClass {
-        match self {
-            Self::Peer(error) => match error.code {
-                PeerCode::StaleRoute | PeerCode::Unavailable => RetryClass::Retry,
-                PeerCode::Overload => RetryClass::RetryAfter,
-                PeerCode::Unauthorized
-                | PeerCode::ProtocolVersion
-                | PeerCode::Malformed
-                | PeerCode::UnsupportedKind => RetryClass::Fatal,
-                // These codes never become a `Refused`; an unknown outcome is the safe answer.
-                PeerCode::StorageFailed
-                | PeerCode::LogGap
-                | PeerCode::LogConflict
-                | PeerCode::FencedEpoch => RetryClass::OutcomeUnknown,
-            },
-            Self::NotSent(cause) => match cause {
-                NotSentCause::InFlightFull => RetryClass::RetryAfter,
-                NotSentCause::Backoff { .. }
-                | NotSentCause::Unreachable
-                | NotSentCause::Draining
-                | NotSentCause::UnknownPeer => RetryClass::Retry,
-                NotSentCause::Unencodable => RetryClass::Fatal,
-            },
-            Self::RedirectLoop(_) | Self::RedirectsExhausted(_) => RetryClass::Retry,
-        }
+        let class = super::client_code::of_refused(self).class();
+        class.unwrap_or(RetryClass::OutcomeUnknown)
     }
 }
 

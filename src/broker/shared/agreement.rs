@@ -12,7 +12,6 @@ use crate::proto::client_session::Isolation;
 
 /// One for the cores of a broker.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct SharedAgreement {
     /// The setting `retention-grace-s`.
     pub grace: OnceLock<Duration>,

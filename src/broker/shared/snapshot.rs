@@ -208,7 +208,6 @@ pub struct CatalogSnapshot {
 
 /// What a broker on etcd adds to its [`CatalogSnapshot`].
 #[derive(Debug, Clone, Serialize)]
-#[doc(hidden)]
 pub struct MemberSnapshot {
     pub storage: Id,
     pub revision: u64,

@@ -57,7 +57,6 @@ struct Published {
 
 /// Where the cores write.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct DiskLayout {
     /// Each data directory with its cores.
     pub dirs: Vec<(std::path::PathBuf, Vec<usize>)>,
@@ -80,20 +79,16 @@ pub struct SharedState {
     catalog: Mutex<Option<CatalogSnapshot>>,
     member: Mutex<Option<MemberSnapshot>>,
     #[cfg(feature = "runtime")]
-    #[doc(hidden)]
     pub notices: super::notices::Notices,
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
     sizes: Mutex<Inquiry<CoreSizes>>,
-    #[doc(hidden)]
     pub usage: super::usage::Usage,
     /// The revision of the catalog that each core serves.
     served: Vec<AtomicU64>,
     /// By core, whether it has no room left for publishes.
     pub(crate) is_full: Vec<AtomicBool>,
-    #[doc(hidden)]
     pub disks: OnceLock<DiskLayout>,
-    #[doc(hidden)]
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
@@ -180,18 +175,15 @@ impl SharedState {
         self.lookup_wanted.store(true, Ordering::Release);
     }
 
-    #[doc(hidden)]
     pub fn take_lookup_request(&self) -> bool {
         self.lookup_wanted.swap(false, Ordering::AcqRel)
     }
 
     /// Seconds left, by the use of the certificate.
-    #[doc(hidden)]
     pub fn publish_certificate_expiry(&self, remaining_s: Vec<(&'static str, i64)>) {
         *lock(&self.certificate_expiry) = remaining_s;
     }
 
-    #[doc(hidden)]
     pub fn certificate_expiry(&self) -> Vec<(&'static str, i64)> {
         lock(&self.certificate_expiry).clone()
     }
@@ -236,12 +228,10 @@ impl SharedState {
         lock(&self.accepted).get(shard).copied()
     }
 
-    #[doc(hidden)]
     pub fn all_accepted(&self) -> HashMap<ShardId, Generation> {
         lock(&self.accepted).clone()
     }
 
-    #[doc(hidden)]
     pub fn publish_member(&self, snapshot: MemberSnapshot) {
         *lock(&self.member) = Some(snapshot);
     }
@@ -257,7 +247,6 @@ impl SharedState {
     }
 
     /// The object `/catalog` answers with: what a recovery needs of this broker.
-    #[doc(hidden)]
     pub fn catalog_copy(&self) -> Option<Value> {
         let member = lock(&self.member).clone()?;
         let accepted = self
@@ -272,17 +261,14 @@ impl SharedState {
         }))
     }
 
-    #[doc(hidden)]
     pub fn inquiries(&self) -> MutexGuard<'_, Inquiries> {
         lock(&self.inquiries)
     }
 
-    #[doc(hidden)]
     pub fn lag(&self) -> MutexGuard<'_, LagInquiry> {
         lock(&self.lag)
     }
 
-    #[doc(hidden)]
     pub fn sizes(&self) -> MutexGuard<'_, Inquiry<CoreSizes>> {
         lock(&self.sizes)
     }
@@ -294,7 +280,6 @@ impl SharedState {
     }
 
     /// Whether every core serves the catalog of that revision.
-    #[doc(hidden)]
     pub fn is_served(&self, revision: u64) -> bool {
         self.served
             .iter()
@@ -302,7 +287,6 @@ impl SharedState {
     }
 
     /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
-    #[doc(hidden)]
     pub fn attention(&self) -> Option<Vec<crate::catalog::engine::health::Attention>> {
         let view = lock(&self.member).as_ref()?.view.clone()?;
         // The copy on disk has no registrations.
@@ -313,17 +297,8 @@ impl SharedState {
     }
 
     /// What all data directories have left before publishes are refused.
-    #[doc(hidden)]
     pub fn headroom_bytes(&self) -> u64 {
-        let free = |core: &usize| {
-            Some(
-                lock(&self.cores[*core])
-                    .as_ref()?
-                    .snapshot
-                    .storage
-                    .free_bytes,
-            )
-        };
+        let free = |core: &usize| Some(self.storage_of(*core)?.free_bytes);
         let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
         let free = dirs.filter_map(|(_, cores)| cores.iter().filter_map(free).max());
         free.map(|bytes| self.headroom(bytes)).sum()
@@ -334,13 +309,15 @@ impl SharedState {
         free_bytes.saturating_sub(self.disks.get().map_or(0, |disks| disks.min_free_bytes))
     }
 
+    fn storage_of(&self, core: usize) -> Option<super::StorageSnapshot> {
+        Some(lock(&self.cores[core]).as_ref()?.snapshot.storage.clone())
+    }
+
     fn data_dirs(&self) -> Value {
-        let storage =
-            |core: &usize| Some(lock(&self.cores[*core]).as_ref()?.snapshot.storage.clone());
         let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
         let is_full = |core: &usize| self.is_full[*core].load(Ordering::Relaxed);
         dirs.map(|(path, cores)| {
-            let logs: Vec<_> = cores.iter().filter_map(storage).collect();
+            let logs: Vec<_> = cores.iter().filter_map(|it| self.storage_of(*it)).collect();
             let free_bytes = logs.iter().map(|log| log.free_bytes).max();
             let state = match free_bytes {
                 None => "unused",
@@ -378,14 +355,13 @@ impl SharedState {
 
     /// A line for every core whose log has failed.
     pub fn log_failures(&self) -> Vec<String> {
-        let failure = |(index, slot): (usize, &Mutex<Option<Published>>)| {
-            let slot = lock(slot);
-            let why = slot.as_ref()?.snapshot.storage.failure.as_ref()?;
+        let failure = |index| {
+            let why = self.storage_of(index)?.failure?;
             Some(format!(
                 "the log of core {index} has failed and takes no writes until a restart: {why}"
             ))
         };
-        self.cores.iter().enumerate().filter_map(failure).collect()
+        (0..self.cores.len()).filter_map(failure).collect()
     }
 
     fn is_starting(&self) -> bool {

@@ -20,7 +20,6 @@ const MAX_ROWS: usize = 20_000;
 
 /// Each core takes these locks about once a second.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Usage {
     ledger: Mutex<Ledger>,
     samples: Mutex<Inquiry<Sample>>,

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::core::stream_of;
 use super::disk::{Change, Journal, LogKey, SimLog};
 use super::env::{CoreAt, Env, Fault};
 use super::random::Choices;
@@ -129,13 +130,9 @@ impl Env {
 
     /// Trims expired records, as the storage's timer does on a real broker. Returns true if it queued a trim.
     pub(super) fn sweep(&mut self, at: CoreAt, journal: &mut Journal, led: &[usize]) -> bool {
-        let stream = |shard| LogKey {
-            shard,
-            log: SimLog::Stream,
-        };
         for &shard in led {
             let base = self.ageing.leaders_base.entry(shard).or_default();
-            *base = journal.seen(stream(shard)).base().max(*base);
+            *base = journal.seen(stream_of(shard)).base().max(*base);
         }
         let swept_us = self.ageing.swept_us.entry((at.node, at.core)).or_default();
         if !self.may_inject || self.now_us < *swept_us + SWEEP_PERIOD_US {
@@ -143,7 +140,7 @@ impl Env {
         }
         *swept_us = self.now_us;
         let mut has_trimmed = false;
-        for key in (0..self.catalog.shards.len()).map(stream) {
+        for key in (0..self.catalog.shards.len()).map(stream_of) {
             let due = journal.expired_below(key);
             journal.note_due(key, due);
             let (from, base) = (

@@ -102,10 +102,7 @@ impl Journal {
 
     /// What the process sees, changes in flight included.
     pub fn seen(&self, key: LogKey) -> LogImageRef<'_> {
-        match self.seen.get(&key).or_else(|| self.disk.get(&key)) {
-            Some(image) => LogImageRef(Some(image)),
-            None => LogImageRef(None),
-        }
+        LogImageRef(self.seen.get(&key).or_else(|| self.disk.get(&key)))
     }
 
     /// The end offset of the durable records, lowered by any pending truncation or rebuild.
@@ -240,17 +237,27 @@ impl Journal {
 
     /// The offset at which the event loop stops retention from trimming.
     pub(crate) fn retention_bound(&self, key: LogKey) -> u64 {
-        self.storage.disk().retention_bound(key)
+        let disk = self.storage.disk();
+        disk.find(key)
+            .map_or(0, |log| disk.sim.machine.retention_bound(log))
     }
 
     /// The offset below which records exceed the age limit, by the time that the event loop has given the storage.
     pub(crate) fn expired_below(&mut self, key: LogKey) -> u64 {
-        self.storage.disk().expired_below(key)
+        let mut disk = self.storage.disk();
+        let time_us = disk.retention_origin_us + disk.sim.now_us;
+        let is_limited = |log: &_| disk.sim.machine.retention(*log).age_us > 0;
+        let log = disk.find(key).filter(is_limited);
+        log.map_or(0, |log| disk.sim.machine.expired_below(log, time_us))
     }
 
     /// Notes that the retention limits allow a trim to `end`. The event loop may still hold the records back.
     pub(crate) fn note_due(&mut self, key: LogKey, end: u64) {
-        self.storage.disk().note_due(key, end);
+        let mut disk = self.storage.disk();
+        if let Some(log) = disk.find(key) {
+            let due = disk.due.entry(log).or_default();
+            *due = end.max(*due);
+        }
     }
 
     /// Retention trims a log, at most to its durable tail. False when nothing is trimmed.

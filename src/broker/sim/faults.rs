@@ -55,14 +55,9 @@ impl Plan {
 impl Env {
     /// Whether the commit group that starts now fails.
     pub fn draw_disk_fault(&mut self, node: usize) -> bool {
-        let Some(fault) = self.next_group_fails[node]
-            .take()
-            .filter(|_| self.may_inject)
-        else {
-            return false;
-        };
-        self.count_fault(fault);
-        true
+        let planned = self.next_group_fails[node].take();
+        let fault = planned.filter(|_| self.may_inject);
+        fault.inspect(|it| self.count_fault(*it)).is_some()
     }
 
     /// During a compaction of a companion log, sometimes loses the leader, or fills a follower's disk for a moment.
@@ -76,8 +71,8 @@ impl Env {
             .pick(&self.catalog.current(key.shard).replicas);
         if !key.log.is_main() && node != leader && self.injects(Fault::FullDisk, 45) {
             self.disk_is_full[node] = true;
-            let at_us = self.now_us + self.random.heirs.between(1_000, 200_000);
-            self.queue.push(at_us, Event::Mend { node });
+            let after_us = self.random.heirs.between(1_000, 200_000);
+            self.schedule(after_us, Event::Mend { node });
         }
     }
 
@@ -86,24 +81,18 @@ impl Env {
         if !log.is_main() && self.may_inject && self.random.heirs.chance(500) {
             self.judge
                 .count("leaders_lost_before_their_heirs_had_it_all", 1);
-            let at_us = self.now_us + self.random.heirs.below(10 * self.plan.sync_us + 10_000);
-            self.queue
-                .push(at_us, Event::StopLeader(Replacement { shard, old }));
+            let after_us = self.random.heirs.below(10 * self.plan.sync_us + 10_000);
+            self.schedule(after_us, Event::StopLeader(Replacement { shard, old }));
         }
     }
 
     /// Whether the process dies as its commit group ends.
     pub fn take_disk_crash(&mut self, node: usize) -> Option<DiskCrash> {
-        let (groups, crash) = self.disk_crash[node]?;
-        if !self.may_inject {
-            self.disk_crash[node] = None;
-            return None;
-        }
+        let (groups, crash) = self.disk_crash[node].take().filter(|_| self.may_inject)?;
         if groups > 0 {
             self.disk_crash[node] = Some((groups - 1, crash));
             return None;
         }
-        self.disk_crash[node] = None;
         self.count_fault(match crash {
             DiskCrash::AtWrite => Fault::CrashAtWrite,
             DiskCrash::AtSync => Fault::CrashAtSync,
@@ -119,14 +108,17 @@ impl World {
         let nodes = self.env.plan.nodes;
         let node = self.env.random.faults.index(nodes);
         let for_us = self.env.random.faults.between(20_000, LONGEST_US);
+        let conns = self.env.network.open_conns();
         match self.env.random.faults.below(17) {
-            0 | 1 => self.drop_connection(),
+            0..=2 if conns.is_empty() => {}
+            0 | 1 => {
+                self.env.count_fault(Fault::DropConnection);
+                let conn = *self.env.random.faults.pick(&conns);
+                self.env.drop_connection(conn);
+            }
             2 => {
-                let conns = self.env.network.open_conns();
-                if !conns.is_empty() {
-                    let conn = *self.env.random.faults.pick(&conns);
-                    self.env.reset_inside_frame(conn);
-                }
+                let conn = *self.env.random.faults.pick(&conns);
+                self.env.reset_inside_frame(conn);
             }
             3 | 4 => {
                 let other = self.another_node(node);
@@ -136,8 +128,7 @@ impl World {
             5 => {
                 let other = self.another_node(node);
                 self.env.count_fault(Fault::TwoWayCut);
-                self.env.cut(node, other, for_us);
-                self.env.cut(other, node, for_us);
+                self.env.cut_both_ways(node, other, for_us);
             }
             6 | 7 => {
                 if self.is_up(node) {
@@ -147,18 +138,13 @@ impl World {
             }
             8 => {
                 let groups = self.env.random.faults.below(6);
-                let crash = match self.env.random.faults.chance(500) {
-                    true => DiskCrash::AtWrite,
-                    false => DiskCrash::AtSync,
-                };
+                let points = [DiskCrash::AtWrite, DiskCrash::AtSync];
+                let crash = *self.env.random.faults.pick(&points);
                 self.env.disk_crash[node] = Some((groups, crash));
             }
             9 => {
-                let fault = match self.env.random.faults.chance(500) {
-                    true => Fault::FailedSync,
-                    false => Fault::ShortWrite,
-                };
-                self.env.next_group_fails[node] = Some(fault);
+                let faults = [Fault::FailedSync, Fault::ShortWrite];
+                self.env.next_group_fails[node] = Some(*self.env.random.faults.pick(&faults));
             }
             10 => {
                 self.env.count_fault(Fault::SlowDisk);
@@ -203,10 +189,7 @@ impl World {
         else {
             return;
         };
-        let key = LogKey {
-            shard,
-            log: SimLog::Stream,
-        };
+        let key = LogKey::new(shard, SimLog::Stream);
         let as_a_broker_does = self.env.random.faults.chance(700);
         let owner = &self.nodes[node][core];
         let durable = owner.journal.durable_tail(key);
@@ -294,8 +277,7 @@ impl World {
     }
 
     pub(super) fn mend_later(&mut self, node: usize, after_us: u64) {
-        let at_us = self.env.now_us + after_us;
-        self.env.queue.push(at_us, Event::Mend { node });
+        self.env.schedule(after_us, Event::Mend { node });
     }
 
     /// Ends a broker's slow network, slow disk and full disk.
@@ -303,15 +285,5 @@ impl World {
         self.env.disk_factor[node] = 1;
         self.env.slow_factor[node] = 1;
         self.env.disk_is_full[node] = false;
-    }
-
-    fn drop_connection(&mut self) {
-        let conns = self.env.network.open_conns();
-        if conns.is_empty() {
-            return;
-        }
-        self.env.count_fault(Fault::DropConnection);
-        let conn = *self.env.random.faults.pick(&conns);
-        self.env.drop_connection(conn);
     }
 }

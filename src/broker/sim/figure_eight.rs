@@ -148,8 +148,7 @@ impl World {
     fn go_on(&mut self, shard: usize, step: Step, after_us: u64) {
         let looks = 0;
         self.figure_eight = Some(FigureEight { shard, step, looks });
-        let at_us = self.env.now_us + after_us;
-        self.env.queue.push(at_us, Event::FigureEight);
+        self.env.schedule(after_us, Event::FigureEight);
     }
 
     fn look_again(&mut self, shard: usize, step: Step, looks: u32) {
@@ -160,7 +159,7 @@ impl World {
     }
 
     /// The shard's replicas, except those in `but`.
-    fn others(&self, shard: usize, but: &[usize]) -> Vec<usize> {
+    pub(super) fn others(&self, shard: usize, but: &[usize]) -> Vec<usize> {
         let holders = self.env.catalog.current(shard).replicas.iter().copied();
         holders.filter(|node| !but.contains(node)).collect()
     }
@@ -170,8 +169,7 @@ impl World {
         self.env.heal_cuts();
         for outside in self.others(shard, group) {
             for inside in group {
-                self.env.cut(*inside, outside, CUT_US);
-                self.env.cut(outside, *inside, CUT_US);
+                self.env.cut_both_ways(*inside, outside, CUT_US);
             }
         }
     }
@@ -193,9 +191,7 @@ impl World {
             return None;
         }
         self.held[old] = true;
-        if self.is_up(old) {
-            self.crash(old);
-        }
+        self.crash_if_up(old);
         self.promote(Replacement { shard, old }, Some(seen));
         let leader = self.env.catalog.current(shard).leader;
         (leader != old).then_some(leader)

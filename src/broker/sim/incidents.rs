@@ -54,8 +54,8 @@ impl World {
         if self.incidents.is_on && self.can_bear_an_incident(shard) {
             self.cause_incident(shard);
         }
-        let at_us = self.env.now_us + self.incidents.choices.below(LOOK_GAP_US);
-        self.env.queue.push(at_us, Event::Incident);
+        let after_us = self.incidents.choices.below(LOOK_GAP_US);
+        self.env.schedule(after_us, Event::Incident);
     }
 
     fn can_bear_an_incident(&mut self, shard: usize) -> bool {
@@ -137,9 +137,7 @@ impl World {
     }
 
     pub(super) fn replace_logs(&mut self, shard: usize, node: usize, images: Vec<LogImage>) {
-        if self.is_up(node) {
-            self.crash(node);
-        }
+        self.crash_if_up(node);
         self.env
             .note(|| format!("n{node} has other logs of shard {shard}: {images:?}"));
         self.file_floor[node] = self.files[node];
@@ -154,11 +152,8 @@ impl World {
     fn name_leader(&mut self, shard: usize, leader: usize) {
         let replicas = self.env.catalog.current(shard).replicas.clone();
         let holders = self.holders_after_replacement(shard, &replicas);
-        let version = self.env.catalog.assign(shard, leader, holders);
-        self.env
-            .note(|| format!("shard {shard}: n{leader} is named, version {version}"));
         self.incidents.unsettled.insert(shard);
-        self.distribute(version);
+        self.reassign_shard(shard, leader, holders);
     }
 
     /// Deletes a broker's replica of a shard, as `felix-uring log delete` does.
@@ -242,7 +237,7 @@ impl World {
                     self.name_leader(shard, best);
                 }
             } else if let Some(halt) =
-                with(HaltReason::Diverged).filter(|_| self.has_looked_again())
+                with(HaltReason::Diverged).filter(|_| self.has_retried_halts())
             {
                 let node = super::catalog::node_index(&halt.follower);
                 self.delete_replica(shard, node);

@@ -15,6 +15,12 @@ pub struct LogKey {
     pub log: SimLog,
 }
 
+impl LogKey {
+    pub(super) fn new(shard: usize, log: SimLog) -> Self {
+        Self { shard, log }
+    }
+}
+
 /// [`ReplicaLog`] with `Ord`, so that maps keyed by it iterate in the same order in every run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SimLog {

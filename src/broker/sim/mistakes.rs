@@ -111,8 +111,7 @@ impl World {
             self.env.catalog.parsed(version),
         );
         let accepted = |id: &ShardId| -> Option<Generation> {
-            let at = (0..self.env.catalog.shards.len())
-                .find(|at| self.env.catalog.shards[*at].id == *id)?;
+            let at = self.env.catalog.index_of(id);
             let owner = &self.nodes[node][at % self.env.plan.cores];
             let logs = logs_of_shard(&self.env, at).into_iter();
             logs.map(|key| Generation(owner.journal.seen(key).accepted()))

@@ -17,56 +17,33 @@
 
 mod administration;
 mod ageing;
-#[doc(hidden)]
 pub mod applications;
-#[doc(hidden)]
 pub mod catalog;
-#[doc(hidden)]
 pub mod check;
 mod clones;
-#[doc(hidden)]
 pub mod consumers;
-#[doc(hidden)]
 pub mod core;
-#[doc(hidden)]
 pub mod disk;
-#[doc(hidden)]
 pub mod env;
 mod etcd;
-#[doc(hidden)]
 pub mod faults;
-#[doc(hidden)]
 pub mod figure_eight;
 mod incidents;
-#[doc(hidden)]
 pub mod linearizability;
-#[doc(hidden)]
 pub mod log;
-#[doc(hidden)]
 pub mod mistakes;
-#[doc(hidden)]
 pub mod moves;
-#[doc(hidden)]
 pub mod network;
-#[doc(hidden)]
 pub mod operator;
-#[doc(hidden)]
 pub mod queue;
-#[doc(hidden)]
 pub mod random;
-#[doc(hidden)]
 pub mod reports;
 mod scenarios;
 pub mod seeds;
-#[doc(hidden)]
 pub mod storage;
-#[doc(hidden)]
 pub mod subscribers;
-#[doc(hidden)]
 pub mod trace;
-#[doc(hidden)]
 pub mod workload;
-#[doc(hidden)]
 pub mod world;
 
 use std::any::Any;
@@ -74,9 +51,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{catch_unwind, AssertUnwindSafe};
 
-#[doc(inline)]
 pub use check::readings::ReadingCounts;
-#[doc(inline)]
 pub use env::Fault;
 use storage_uring::sim::HistoryCounts;
 use world::World;
@@ -108,7 +83,7 @@ pub struct SeedReport {
 }
 
 /// What replication did in one run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct ReplicationCounts {
     pub openings: u64,
     pub marks: u64,
@@ -218,12 +193,7 @@ fn run_world(mut world: World, seed: u64, run: fn(&mut World)) -> SeedReport {
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    match (
-        panic.downcast_ref::<String>(),
-        panic.downcast_ref::<&'static str>(),
-    ) {
-        (Some(text), _) => text,
-        (None, Some(text)) => text,
-        (None, None) => "without a message",
-    }
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let literal = panic.downcast_ref::<&str>().copied();
+    formatted.or(literal).unwrap_or("without a message")
 }

@@ -79,8 +79,7 @@ impl World {
         if self.moves.contains_key(&shard) || self.held[current.leader] || !self.mended(shard) {
             return;
         }
-        let members = current.replicas.iter().copied();
-        let others: Vec<usize> = members.filter(|node| *node != current.leader).collect();
+        let others = self.others(shard, &[current.leader]);
         let to = *self.env.random.schedule.pick(&others);
         self.env.count_fault(Fault::MoveBegun);
         let planned = PlannedMove {
@@ -93,22 +92,19 @@ impl World {
             was_caught_up: false,
             looks: 0,
         };
-        self.write_step(shard, vec![current.leader, to], planned);
+        self.write_step(shard, current.leader, vec![current.leader, to], planned);
         self.look_later(shard);
     }
 
-    fn write_step(&mut self, shard: usize, holders: Vec<usize>, planned: PlannedMove) {
-        let version = self.env.catalog.assign(shard, holders[0], holders);
-        self.env
-            .note(|| format!("shard {shard}: {planned:?}, version {version}"));
+    fn write_step(&mut self, shard: usize, leader: usize, set: Vec<usize>, planned: PlannedMove) {
+        self.env.note(|| format!("shard {shard}: {planned:?}"));
         self.moves.insert(shard, planned);
-        self.distribute(version);
+        self.reassign_shard(shard, leader, set);
     }
 
     fn look_later(&mut self, shard: usize) {
         let after_us = self.env.random.schedule.between(20_000, 300_000);
-        let event = Event::MoveOn { shard };
-        self.env.queue.push(self.env.now_us + after_us, event);
+        self.env.schedule(after_us, Event::MoveOn { shard });
     }
 
     /// Polls the move, and takes its next step if the current one is complete.
@@ -137,13 +133,8 @@ impl World {
                 self.env.count_fault(Fault::MoveSwitched);
                 self.judge_switch(shard, planned.to);
                 let holders = vec![planned.to, leader];
-                let (step, former) = (Step::Switched, Vec::new());
-                let planned = PlannedMove {
-                    step,
-                    former,
-                    ..planned
-                };
-                self.write_step(shard, holders, planned);
+                (planned.step, planned.former) = (Step::Switched, Vec::new());
+                self.write_step(shard, planned.to, holders, planned);
             }
             Step::Switched if is_open => self.widen(shard, leader, planned, &current.replicas),
             Step::Narrowed | Step::Switched if has_timed_out => {
@@ -155,18 +146,9 @@ impl World {
         self.look_later(shard);
     }
 
-    fn widen(&mut self, shard: usize, leader: usize, planned: PlannedMove, narrow: &[usize]) {
-        let (step, former, holders) = (Step::Widened, narrow.to_vec(), planned.all.clone());
-        let planned = PlannedMove {
-            step,
-            former,
-            ..planned
-        };
-        let version = self.env.catalog.assign(shard, leader, holders);
-        self.env
-            .note(|| format!("shard {shard}: {planned:?}, version {version}"));
-        self.moves.insert(shard, planned);
-        self.distribute(version);
+    fn widen(&mut self, shard: usize, leader: usize, mut planned: PlannedMove, narrow: &[usize]) {
+        (planned.step, planned.former) = (Step::Widened, narrow.to_vec());
+        self.write_step(shard, leader, planned.holders(), planned);
     }
 
     /// Whether the shard's leader takes writes at the newest generation.

@@ -160,6 +160,17 @@ impl Network {
         self.conns[id.0 as usize].ends[side as usize].at
     }
 
+    /// The broker at `side` of a connection, and the one at its other end.
+    fn nodes(&self, id: ConnId, side: Side) -> (usize, usize) {
+        (self.place(id, side).node, self.place(id, side.other()).node)
+    }
+
+    fn ends_at(&self, node: usize) -> Vec<(ConnId, Side)> {
+        let ids = (0..self.next_conn().0).map(ConnId);
+        let ends = ids.flat_map(|id| [(id, Side::Dialler), (id, Side::Listener)]);
+        Vec::from_iter(ends.filter(|&(id, side)| self.place(id, side).node == node))
+    }
+
     pub fn is_cut(&self, from: usize, to: usize, now_us: u64) -> bool {
         self.cut_until_us[from][to] > now_us
     }
@@ -227,10 +238,7 @@ impl Env {
             return true;
         }
         for chunk in self.cut_into_chunks(bytes) {
-            let (a, b) = (
-                self.network.place(id, from).node,
-                self.network.place(id, to).node,
-            );
+            let (a, b) = self.network.nodes(id, from);
             let mut at_us = self.now_us + self.one_way_us(a, b);
             if self.may_inject && self.random.network.chance(self.plan.stall_per_mille) {
                 self.count_fault(Fault::Stall);
@@ -267,10 +275,7 @@ impl Env {
         }
         end.state = EndState::Closed;
         let other = side.other();
-        let (from, to) = (
-            self.network.place(id, side).node,
-            self.network.place(id, other).node,
-        );
+        let (from, to) = self.network.nodes(id, side);
         let (after_us, cause) = match self.network.is_cut(from, to, self.now_us) {
             true => (IDLE_TIMEOUT_US, CloseCause::TimedOut),
             false => (self.one_way_us(from, to), CloseCause::ClosedByPeer),
@@ -280,20 +285,14 @@ impl Env {
 
     fn notice_later(&mut self, conn: ConnId, side: Side, after_us: u64, cause: CloseCause) {
         let event = NetworkEvent::Notice { conn, side, cause };
-        self.queue
-            .push(self.now_us + after_us, Event::Network(event));
+        self.schedule(after_us, Event::Network(event));
     }
 
     /// Drops the connections of a dead process without a close frame, so its peers time out.
     pub fn drop_ends_of(&mut self, node: usize) {
-        for index in 0..self.network.conns.len() {
-            let id = ConnId(index as u32);
-            for side in [Side::Dialler, Side::Listener] {
-                let end = self.network.end(id, side);
-                if end.at.node != node || end.state == EndState::Closed {
-                    continue;
-                }
-                end.state = EndState::Closed;
+        for (id, side) in self.network.ends_at(node) {
+            let state = &mut self.network.end(id, side).state;
+            if std::mem::replace(state, EndState::Closed) != EndState::Closed {
                 let after_us = IDLE_TIMEOUT_US + self.random.network.below(200_000);
                 self.notice_later(id, side.other(), after_us, CloseCause::TimedOut);
             }
@@ -312,8 +311,12 @@ impl Env {
             to,
             since_us: self.network.cut_since_us[from][to],
         };
-        self.queue
-            .push(self.now_us + IDLE_TIMEOUT_US, Event::Network(event));
+        self.schedule(IDLE_TIMEOUT_US, Event::Network(event));
+    }
+
+    pub(super) fn cut_both_ways(&mut self, one: usize, other: usize, for_us: u64) {
+        self.cut(one, other, for_us);
+        self.cut(other, one, for_us);
     }
 
     pub fn heal_cuts(&mut self) {
@@ -325,14 +328,8 @@ impl Env {
     /// Times out the connections between two nodes. `to` notices first, because it receives
     /// nothing.
     pub fn silence(&mut self, from: usize, to: usize) {
-        for index in 0..self.network.conns.len() {
-            let id = ConnId(index as u32);
-            for side in [Side::Dialler, Side::Listener] {
-                let there = self.network.place(id, side).node;
-                let here = self.network.place(id, side.other()).node;
-                if there != to || here != from {
-                    continue;
-                }
+        for (id, side) in self.network.ends_at(to) {
+            if self.network.nodes(id, side) == (to, from) {
                 let soon = self.random.network.below(200_000);
                 self.notice_later(id, side, soon, CloseCause::TimedOut);
                 let later = self.random.network.below(IDLE_TIMEOUT_US);
@@ -352,16 +349,10 @@ impl Env {
 
     /// Times out all connections of a broker that is paused for longer than the idle timeout.
     pub fn silence_node_later(&mut self, node: usize) {
-        for index in 0..self.network.conns.len() {
-            let id = ConnId(index as u32);
-            for side in [Side::Dialler, Side::Listener] {
-                if self.network.place(id, side).node != node {
-                    continue;
-                }
-                let after_us = IDLE_TIMEOUT_US + self.random.network.below(200_000);
-                self.notice_later(id, side, after_us, CloseCause::TimedOut);
-                self.notice_later(id, side.other(), after_us, CloseCause::TimedOut);
-            }
+        for (id, side) in self.network.ends_at(node) {
+            let after_us = IDLE_TIMEOUT_US + self.random.network.below(200_000);
+            self.notice_later(id, side, after_us, CloseCause::TimedOut);
+            self.notice_later(id, side.other(), after_us, CloseCause::TimedOut);
         }
     }
 
@@ -400,16 +391,10 @@ impl Env {
             NetworkEvent::SentAgain { conn, to, stream } => self.on_chunk(conn, to, stream, true),
             NetworkEvent::Notice { conn, side, cause } => {
                 let end = self.network.end(conn, side);
-                if end.state == EndState::Closed {
-                    return None;
+                match (std::mem::replace(&mut end.state, EndState::Closed), side) {
+                    (EndState::Closed, _) | (EndState::Pending, Side::Listener) => None,
+                    _ => Some((end.at, conn, side, Arrival::Closed(cause))),
                 }
-                let was_pending = end.state == EndState::Pending;
-                end.state = EndState::Closed;
-                let at = end.at;
-                if was_pending && side == Side::Listener {
-                    return None;
-                }
-                Some((at, conn, side, Arrival::Closed(cause)))
             }
             NetworkEvent::Silence { from, to, since_us } => {
                 let still = self.network.is_cut(from, to, self.now_us)
@@ -438,15 +423,13 @@ impl Env {
         let Some(incarnation) = self.incarnation[to.node].filter(|_| reaches) else {
             if self.now_us < until_us {
                 let event = NetworkEvent::DialAttempt { conn, until_us };
-                self.queue
-                    .push(self.now_us + DIAL_RETRY_US, Event::Network(event));
+                self.schedule(DIAL_RETRY_US, Event::Network(event));
             }
             return None;
         };
         let back_us = self.one_way_us(to.node, from.node);
         let event = NetworkEvent::Established { conn };
-        self.queue
-            .push(self.now_us + back_us, Event::Network(event));
+        self.schedule(back_us, Event::Network(event));
         let end = self.network.end(conn, Side::Listener);
         end.state = EndState::Open;
         end.at.incarnation = incarnation;

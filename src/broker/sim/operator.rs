@@ -53,13 +53,7 @@ impl World {
             if self.env.injects(Fault::FullDisk, 300) {
                 self.starve_followers(shard, current.leader);
             }
-            let version = self
-                .env
-                .catalog
-                .assign(shard, current.leader, current.replicas);
-            self.env
-                .note(|| format!("shard {shard}: same leader, version {version}"));
-            return self.distribute(version);
+            return self.reassign_shard(shard, current.leader, current.replicas);
         }
         if self.env.random.schedule.chance(250) {
             return self.begin_move(shard);
@@ -69,6 +63,14 @@ impl World {
             true => self.isolate(shard, old, &current.replicas),
             false => self.stop_leader(Replacement { shard, old }),
         }
+    }
+
+    /// Assigns a shard at its next generation, and sends the new catalog to every broker.
+    pub(super) fn reassign_shard(&mut self, shard: usize, leader: usize, replicas: Vec<usize>) {
+        let version = self.env.catalog.assign(shard, leader, replicas);
+        self.env
+            .note(|| format!("shard {shard} to n{leader}, version {version}"));
+        self.distribute(version);
     }
 
     /// Fills the followers' disks, so that they accept the next generation but no records. Their leader is then
@@ -97,8 +99,7 @@ impl World {
         }
         for inside in &group {
             for outside in (0..self.env.plan.nodes).filter(|node| !group.contains(node)) {
-                self.env.cut(*inside, outside, for_us);
-                self.env.cut(outside, *inside, for_us);
+                self.env.cut_both_ways(*inside, outside, for_us);
             }
         }
         if let Some(at) = self.core_at(old, 0).filter(|_| self.has_bursts) {
@@ -109,8 +110,8 @@ impl World {
                 }
             }
         }
-        let event = Event::StopLeader(Replacement { shard, old });
-        self.env.queue.push(self.env.now_us + for_us, event);
+        self.env
+            .schedule(for_us, Event::StopLeader(Replacement { shard, old }));
     }
 
     /// Stops the leader, and schedules the choice of its replacement.
@@ -124,12 +125,10 @@ impl World {
             self.trim_a_log(shard);
         }
         self.held[old] = true;
-        if self.is_up(old) {
-            self.crash(old);
-        }
+        self.crash_if_up(old);
         let after_us = self.env.random.schedule.between(1_000, 1_000_000);
-        let event = Event::Promote(Replacement { shard, old });
-        self.env.queue.push(self.env.now_us + after_us, event);
+        self.env
+            .schedule(after_us, Event::Promote(Replacement { shard, old }));
     }
 
     /// Promotes a replica in place of the stopped leader, if one qualifies, and then lets the old leader restart.
@@ -162,8 +161,8 @@ impl World {
                 .note(|| format!("shard {shard}: nobody qualifies; saw {seen:?}"));
         }
         self.held[old] = false;
-        let at_us = self.env.now_us + self.env.random.schedule.below(2_000_000);
-        self.env.queue.push(at_us, Event::Restart { node: old });
+        let after_us = self.env.random.schedule.below(2_000_000);
+        self.env.schedule(after_us, Event::Restart { node: old });
     }
 
     /// The replica set for a new leader: the full set if this interrupts a move, otherwise the current set
@@ -194,8 +193,6 @@ impl World {
         sets: &[Vec<usize>],
         reached: Option<&[usize]>,
     ) -> Vec<Seen> {
-        let log = self.env.catalog.shards[shard].main_log();
-        let key = LogKey { shard, log };
         let holders: BTreeSet<usize> = sets.iter().flatten().copied().collect();
         let mut seen = Vec::new();
         for node in holders {
@@ -210,11 +207,7 @@ impl World {
             if !is_reached || is_mending || self.is_refilling(shard, node) {
                 continue;
             }
-            let images = self.nodes[node]
-                .iter()
-                .filter_map(|core| core.journal.on_disk(key));
-            let rank = images.map(LogImage::rank).next().unwrap_or((0, 0));
-            seen.push((node, rank));
+            seen.push((node, self.images(shard, node)[0].rank()));
         }
         seen
     }

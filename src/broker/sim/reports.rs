@@ -48,6 +48,7 @@ pub enum SimGate {
 
 impl SimGate {
     /// The gate for a new leader. It starts from any report that an earlier process stored at this generation.
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn new(env: &Env, (shard, generation): (usize, u64), followers: &[usize]) -> Self {
         let reports = &env.reports;
         if !reports.is_on {
@@ -65,6 +66,7 @@ impl SimGate {
     }
 
     /// Reports to be sent now.
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn take_unsent(&self) -> Vec<Draft> {
         match self {
             Self::MajorityAlone => Vec::new(),
@@ -73,6 +75,7 @@ impl SimGate {
     }
 
     /// Handles the outcome of a report. A report that is not confirmed may still have been stored.
+    #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn on_answer(&self, id: ReportId, is_stored: bool) {
         if let Self::Engine { desk, .. } = self {
             if is_stored {
@@ -133,7 +136,6 @@ impl Reports {
 
 impl Env {
     /// Sends a leader's report to the engine, with a random delay.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn send_report(&mut self, at: CoreAt, shard: usize, draft: Draft) {
         let chance = &mut self.random.reports;
@@ -142,7 +144,7 @@ impl Env {
             false => chance.between(200, 10_000),
         };
         let event = Event::Report { at, shard, draft };
-        self.queue.push(self.now_us + after_us, event);
+        self.schedule(after_us, event);
     }
 
     /// Handles a report that reaches the engine, and schedules the answer.
@@ -185,7 +187,6 @@ impl Env {
 
 impl World {
     /// Draws whether this run has an engine.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn plan_reports(&mut self) {
         let shards = 0..self.env.catalog.shards.len();
@@ -196,7 +197,6 @@ impl World {
 
     /// Promotes a follower that the stored report names, and leaves the old leader running. Returns false if it
     /// promotes nobody.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn promote_by_report(&mut self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard).clone();
@@ -216,10 +216,7 @@ impl World {
         let holders = self.holders_after_replacement(shard, &current.replicas);
         self.env.count_fault(Fault::PromotedByReport);
         self.judge_promotion(shard, leader);
-        let version = self.env.catalog.assign(shard, leader, holders);
-        self.env
-            .note(|| format!("shard {shard} to n{leader} by its report, version {version}"));
-        self.distribute(version);
+        self.reassign_shard(shard, leader, holders);
         true
     }
 }

@@ -59,8 +59,8 @@ impl World {
     }
 
     fn subscriber_event_within(&mut self, most_us: u64, event: SubscriberEvent) {
-        let at_us = self.env.now_us + self.env.random.subscribers.between(1, most_us);
-        self.env.queue.push(at_us, Event::Subscriber(event));
+        let after_us = self.env.random.subscribers.between(1, most_us);
+        self.env.schedule(after_us, Event::Subscriber(event));
     }
 
     pub(super) fn on_subscriber(&mut self, event: SubscriberEvent) {
@@ -107,12 +107,10 @@ impl World {
             self.subscribers.connections += 1;
             let conn = self.subscribers.connections;
             subscriber.connection = Some((core.at, conn));
-            core.subscribe(
-                env,
-                conn,
-                shard,
-                subscriber.next.map_or(fresh_start, StartAt::Offset),
-            );
+            let start = subscriber.next.map_or(fresh_start, StartAt::Offset);
+            let request = serde_json::json!({"type": "subscribe", "start": start});
+            core.authenticate(conn, 0, true);
+            core.send_json(env, conn, shard, request);
         }
     }
 
@@ -165,22 +163,14 @@ impl World {
         let (subscriber, judge) = (&mut self.subscribers.all[who.number], &mut self.env.judge);
         let (reason, resume) = match frame {
             ToClient::Events(batch) => {
-                let (first, skipped, records) = (
-                    batch.base_offset.unwrap_or(0),
-                    batch.skipped_before,
-                    &batch.payloads[..],
-                );
-                subscriber.next = Some(first + records.len() as u64);
+                let handed = Handed {
+                    first: batch.base_offset.unwrap_or(0),
+                    skipped: batch.skipped_before,
+                    records: &batch.payloads[..],
+                };
+                subscriber.next = Some(handed.first + handed.records.len() as u64);
                 let journal = &self.nodes[who.node][who.shard % self.env.plan.cores].journal;
-                return judge.on_handed(
-                    who,
-                    &Handed {
-                        first,
-                        skipped,
-                        records,
-                    },
-                    journal,
-                );
+                return judge.on_handed(who, &handed, journal);
             }
             ToClient::Answer(Answer::EventStreamHello(_)) => return,
             ToClient::Answer(Answer::Subscribed(it)) => {

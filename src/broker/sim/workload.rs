@@ -82,15 +82,6 @@ pub struct RecordMark {
 const MARK_BYTES: usize = 12;
 
 impl RecordMark {
-    fn write(self, fill: usize) -> Bytes {
-        let mut out = Vec::with_capacity(MARK_BYTES + fill);
-        out.extend_from_slice(&self.request.to_be_bytes());
-        out.extend_from_slice(&self.place.to_be_bytes());
-        out.extend_from_slice(&self.shard.to_be_bytes());
-        out.resize(MARK_BYTES + fill, self.request as u8);
-        Bytes::from(out)
-    }
-
     /// `None` for a record without this header: an empty value, a short record or a commit.
     pub fn read(record: &[u8]) -> Option<Self> {
         if record.first() == Some(&COMMIT_VERSION) {
@@ -105,6 +96,15 @@ impl RecordMark {
             shard: u16::from_be_bytes(*shard),
         })
     }
+}
+
+/// A record that consists of a [`RecordMark`] and `fill` further bytes.
+fn record(request: u64, place: u64, shard: usize, fill: u64) -> Bytes {
+    let mut out = request.to_be_bytes().to_vec();
+    out.extend((place as u16).to_be_bytes());
+    out.extend((shard as u16).to_be_bytes());
+    out.resize(MARK_BYTES + fill as usize, request as u8);
+    Bytes::from(out)
 }
 
 /// The delta of a counter add. It is unique, so that the record in the log identifies its request.
@@ -138,9 +138,7 @@ impl Env {
             has_good_credential: !is_bad,
         })
     }
-}
 
-impl Env {
     /// Reports the end of a request to the checkers.
     pub(super) fn end_request(&mut self, request: &Request, ended: super::check::Ended) {
         self.judge.on_end(request.id, self.now_us, ended);
@@ -161,21 +159,16 @@ impl Env {
 
     /// One write for each log that clients write directly (stream, cache, counters), with ids from `id` on.
     pub fn last_requests(&mut self, id: u64, shard: usize) -> Vec<Arc<Request>> {
-        let mark = RecordMark {
-            request: id,
-            place: 0,
-            shard: shard as u16,
-        };
         let key: Arc<str> = Arc::from("last");
         let works = match self.catalog.shards[shard].is_cache() {
             false => vec![Work::Publish(
-                Payloads::from_slices([mark.write(0)]).expect("one short record fits"),
+                Payloads::from_slices([record(id, 0, shard, 0)]).expect("one short record fits"),
             )],
             true => vec![
                 Work::Cache(CacheRequest {
                     key: Arc::clone(&key),
                     operation: Operation::Put {
-                        value: mark.write(0),
+                        value: record(id, 0, shard, 0),
                         ttl_ms: None,
                     },
                 }),
@@ -206,15 +199,7 @@ fn batch(choices: &mut Choices, id: u64, shard: usize) -> Payloads {
         true => 0,
         false => choices.between(1, 4),
     };
-    let record = |place| {
-        let mark = RecordMark {
-            request: id,
-            place: place as u16,
-            shard: shard as u16,
-        };
-        mark.write((id % 7) as usize)
-    };
-    let records: Vec<Bytes> = (0..records).map(record).collect();
+    let records = Vec::from_iter((0..records).map(|place| record(id, place, shard, id % 7)));
     Payloads::from_slices(records).expect("a few short records fit a frame")
 }
 
@@ -223,14 +208,9 @@ fn cache_request(choices: &mut Choices, id: u64, shard: usize) -> CacheRequest {
         Arc::from(format!("k{}", choices.below(KEYS).min(choices.below(KEYS))).as_str());
     let operation = match choices.below(11) {
         0..=2 => {
-            let mark = RecordMark {
-                request: id,
-                place: 0,
-                shard: shard as u16,
-            };
             let value = match choices.chance(100) {
                 true => Bytes::new(),
-                false => mark.write(0),
+                false => record(id, 0, shard, 0),
             };
             let ttl_ms = match choices.chance(500) {
                 true => NonZeroU64::new(1 << choices.below(12)),

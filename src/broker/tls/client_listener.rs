@@ -16,7 +16,7 @@ use rustls::ServerConfig;
 
 use super::check::{judge_pair, read_pair, Demands};
 use super::fault::TlsFault;
-use super::peer::{unusable, PeerTls};
+use super::peer::{server_config, PeerTls};
 use super::provider::crypto_provider;
 use super::rotate::{CertOrigin, CertWatch};
 use super::shared::SharedCert;
@@ -56,23 +56,6 @@ impl fmt::Debug for ClientTls {
             .field("not_after_s", &self.not_after_s())
             .finish_non_exhaustive()
     }
-}
-
-fn server_config(
-    provider: &Arc<CryptoProvider>,
-    shared: &Arc<SharedCert>,
-    alpn: &[&[u8]],
-) -> Result<Arc<ServerConfig>, TlsFault> {
-    let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(|error| unusable(&error))?
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::clone(shared) as _);
-    config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-    // A session store is one lock that every core would meet at.
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
 }
 
 impl ClientTls {
@@ -119,9 +102,10 @@ impl ClientTls {
                 (shared, None, Some(made.cert.cert_pem), Vec::new())
             }
         };
+        let config = |alpn| server_config(&provider, None, &shared, alpn);
         Ok(Self {
-            with_alpn: server_config(&provider, &shared, &[CLIENT_ALPN]).map_err(|f| vec![f])?,
-            without_alpn: server_config(&provider, &shared, &[]).map_err(|f| vec![f])?,
+            with_alpn: config(Some(CLIENT_ALPN))?,
+            without_alpn: config(None)?,
             shared,
             origin,
             self_signed_pem,

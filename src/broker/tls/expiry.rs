@@ -20,7 +20,6 @@ pub struct ExpiryWatch {
 }
 
 impl ExpiryWatch {
-    #[doc(hidden)]
     pub fn new(client: ClientTls, peers: Arc<PeerTls>) -> Self {
         let ends = decoded(peers.authorities()).map(|ca| ca.validity().not_after.timestamp());
         let ca_not_after_s = ends.min();
@@ -33,7 +32,6 @@ impl ExpiryWatch {
     }
 
     /// Seconds left, by use; negative after the expiry.
-    #[doc(hidden)]
     pub fn remaining_s(&self, now_s: i64) -> Vec<(&'static str, i64)> {
         let mut remaining = vec![("client", self.client.not_after_s() - now_s)];
         // Without authorities nobody verifies the internal certificate.
@@ -45,7 +43,6 @@ impl ExpiryWatch {
     }
 
     /// The warnings that are due.
-    #[doc(hidden)]
     pub fn poll_warnings(&mut self, now_s: i64) -> Vec<String> {
         let mut warnings = Vec::new();
         for (used_for, left_s) in self.remaining_s(now_s) {

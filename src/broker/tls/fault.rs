@@ -41,7 +41,8 @@ pub enum TlsFaultKind {
 }
 
 /// One fault of one file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {cause}; {remedy}", file.display())]
 pub struct TlsFault {
     /// Which fault.
     pub kind: TlsFaultKind,
@@ -76,17 +77,3 @@ impl TlsFault {
         )
     }
 }
-
-impl fmt::Display for TlsFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}: {}; {}",
-            self.file.display(),
-            self.cause,
-            self.remedy
-        )
-    }
-}
-
-impl std::error::Error for TlsFault {}

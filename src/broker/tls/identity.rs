@@ -9,13 +9,8 @@ use crate::ids::NodeId;
 /// The DNS names of the first certificate of a chain; none when it cannot be read. The common
 /// name does not count.
 pub fn peer_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
-    let Some(leaf) = chain.first() else {
-        return Vec::new();
-    };
-    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(leaf) else {
-        return Vec::new();
-    };
-    dns_names(&parsed)
+    let leaf = decoded(chain.get(..1).unwrap_or_default()).next();
+    leaf.as_ref().map(dns_names).unwrap_or_default()
 }
 
 /// Those of `certificates` that can be decoded.
@@ -35,15 +30,7 @@ pub(super) fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
     names
         .filter_map(|name| match name {
             GeneralName::DNSName(dns) => Some((*dns).to_string()),
-            GeneralName::OtherName(..)
-            | GeneralName::RFC822Name(_)
-            | GeneralName::X400Address(_)
-            | GeneralName::DirectoryName(_)
-            | GeneralName::EDIPartyName(_)
-            | GeneralName::URI(_)
-            | GeneralName::IPAddress(_)
-            | GeneralName::Invalid(..)
-            | GeneralName::RegisteredID(_) => None,
+            _ => None,
         })
         .collect()
 }

@@ -166,7 +166,7 @@ fn load_issuer(paths: &PeerTlsPaths, provider: &Arc<CryptoProvider>) -> Result<I
     })
 }
 
-pub(super) fn unusable(error: &Error) -> TlsFault {
+fn unusable(error: &Error) -> TlsFault {
     TlsFault::new(
         TlsFaultKind::Refused,
         "(configuration)",
@@ -179,10 +179,10 @@ fn client_config(
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
     shared: &Arc<SharedCert>,
-) -> Result<Arc<ClientConfig>, TlsFault> {
+) -> Result<Arc<ClientConfig>, Vec<TlsFault>> {
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&TLS13])
-        .map_err(|error| unusable(&error))?
+        .map_err(|error| vec![unusable(&error)])?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_cert_resolver(Arc::clone(shared) as _);
@@ -192,20 +192,22 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-fn server_config(
+pub(super) fn server_config(
     provider: &Arc<CryptoProvider>,
     clients: Option<&Arc<dyn ClientCertVerifier>>,
     shared: &Arc<SharedCert>,
-) -> Result<Arc<ServerConfig>, TlsFault> {
+    alpn: Option<&[u8]>,
+) -> Result<Arc<ServerConfig>, Vec<TlsFault>> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&TLS13])
-        .map_err(|error| unusable(&error))?;
+        .map_err(|error| vec![unusable(&error)])?;
     let builder = match clients {
         Some(verifier) => builder.with_client_cert_verifier(Arc::clone(verifier)),
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::clone(shared) as _);
-    config.alpn_protocols = vec![INTERNAL_ALPN.to_vec()];
+    config.alpn_protocols = Vec::from_iter(alpn.map(Vec::from));
+    // All cores would contend for the lock of a session store.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
@@ -217,13 +219,8 @@ impl PeerTls {
     pub fn load(paths: &PeerTlsPaths, node: &NodeId, now_s: u64) -> Result<Self, Vec<TlsFault>> {
         let provider = crypto_provider();
         let mut faults: Vec<TlsFault> = check_node_id(node, paths).into_iter().collect();
-        let issuer = match load_issuer(paths, &provider) {
-            Ok(issuer) => Some(issuer),
-            Err(fault) => {
-                faults.push(fault);
-                None
-            }
-        };
+        let issuer = load_issuer(paths, &provider);
+        let issuer = issuer.map_err(|fault| faults.push(fault)).ok();
         let demands = Demands {
             name: Some(node.as_str().to_string()),
             server: true,
@@ -246,10 +243,10 @@ impl PeerTls {
         let verifier = Arc::new(ExactNameVerifier {
             authorities: issuer.servers,
         });
+        let alpn = Some(INTERNAL_ALPN);
         Ok(Self {
-            client: client_config(&provider, verifier, &shared).map_err(|f| vec![f])?,
-            server: server_config(&provider, Some(&issuer.clients), &shared)
-                .map_err(|f| vec![f])?,
+            client: client_config(&provider, verifier, &shared)?,
+            server: server_config(&provider, Some(&issuer.clients), &shared, alpn)?,
             shared,
             origin: Some(CertOrigin {
                 cert: paths.cert.clone(),
@@ -269,10 +266,11 @@ impl PeerTls {
         let names = [node.as_str().to_string()];
         let (key, made) = fresh_self_signed(&names, &provider).map_err(|fault| vec![fault])?;
         let shared = SharedCert::new(key, made.not_after_s);
-        let verifier = AcceptAnyServer::new(Arc::clone(&provider));
+        let verifier = Arc::new(AcceptAnyServer(provider.signature_verification_algorithms));
+        let alpn = Some(INTERNAL_ALPN);
         Ok(Self {
-            client: client_config(&provider, verifier, &shared).map_err(|f| vec![f])?,
-            server: server_config(&provider, None, &shared).map_err(|f| vec![f])?,
+            client: client_config(&provider, verifier, &shared)?,
+            server: server_config(&provider, None, &shared, alpn)?,
             shared,
             origin: None,
             warnings: Vec::new(),

@@ -9,29 +9,33 @@ pub enum RefusedBy {
     Us,
 }
 
-/// Why a handshake was refused. Never a passing network fault: dialling again soon is useless.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum TlsRefusal {
-    /// No certificate was presented.
-    NoCertificate,
-    /// Another authority issued it.
-    UnknownIssuer,
-    /// It has expired or is not valid yet.
-    OutsideValidity,
-    /// It does not carry the name, or cannot be decoded.
-    WrongName,
-    /// It may not be used for this side of a connection.
-    WrongUsage,
-    /// It was withdrawn.
-    Revoked,
-    /// It is not acceptable for another reason, such as being an authority's.
-    NotAcceptable,
-    /// The other side does not speak the brokers' protocol.
-    WrongProtocol,
-    /// Its signature is wrong: it does not hold the key.
-    BadSignature,
-    /// Any other alert of the handshake.
-    Other,
+named_enum! {
+    /// Why a handshake was refused. Never a passing network fault: dialling again soon is useless.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum TlsRefusal {
+        /// No certificate was presented.
+        NoCertificate = "no_certificate",
+        /// Another authority issued it.
+        UnknownIssuer = "unknown_issuer",
+        /// It has expired or is not valid yet.
+        OutsideValidity = "outside_validity",
+        /// It does not carry the name, or cannot be decoded.
+        WrongName = "wrong_name",
+        /// It may not be used for this side of a connection.
+        WrongUsage = "wrong_usage",
+        /// It was withdrawn.
+        Revoked = "revoked",
+        /// It is not acceptable for another reason, such as being an authority's.
+        NotAcceptable = "not_acceptable",
+        /// The other side does not speak the brokers' protocol.
+        WrongProtocol = "wrong_protocol",
+        /// Its signature is wrong: it does not hold the key.
+        BadSignature = "bad_signature",
+        /// Any other alert of the handshake.
+        Other = "other",
+    }
+    /// A short name for a counter's label.
+    pub const fn reason;
 }
 
 /// QUIC carries TLS alert `n` as error code `0x100 + n`.
@@ -39,18 +43,7 @@ const QUIC_CRYPTO_BASE: u64 = 0x100;
 
 impl TlsRefusal {
     /// All of them, for counters.
-    pub const ALL: [Self; 10] = [
-        Self::NoCertificate,
-        Self::UnknownIssuer,
-        Self::OutsideValidity,
-        Self::WrongName,
-        Self::WrongUsage,
-        Self::Revoked,
-        Self::NotAcceptable,
-        Self::WrongProtocol,
-        Self::BadSignature,
-        Self::Other,
-    ];
+    pub const ALL: [Self; 10] = Self::VARIANTS;
 
     /// The reason behind a QUIC transport error code; `None` when it is not about TLS.
     pub fn from_quic_code(code: u64) -> Option<Self> {
@@ -71,22 +64,6 @@ impl TlsRefusal {
             51 => Self::BadSignature,
             120 => Self::WrongProtocol,
             _ => Self::Other,
-        }
-    }
-
-    /// A short name for a counter's label.
-    pub fn reason(self) -> &'static str {
-        match self {
-            Self::NoCertificate => "no_certificate",
-            Self::UnknownIssuer => "unknown_issuer",
-            Self::OutsideValidity => "outside_validity",
-            Self::WrongName => "wrong_name",
-            Self::WrongUsage => "wrong_usage",
-            Self::Revoked => "revoked",
-            Self::NotAcceptable => "not_acceptable",
-            Self::WrongProtocol => "wrong_protocol",
-            Self::BadSignature => "bad_signature",
-            Self::Other => "other",
         }
     }
 

@@ -33,12 +33,8 @@ pub enum CertEvent {
 
 /// Notices renewed certificate files. Runs on a control thread.
 pub struct CertWatch {
-    cert: PathBuf,
-    key: PathBuf,
-    demands: Demands,
-    provider: Arc<CryptoProvider>,
+    in_use: CertOrigin,
     shared: Arc<SharedCert>,
-    in_use: PairBytes,
     reported: Option<Vec<TlsFault>>,
     due: Instant,
 }
@@ -46,8 +42,8 @@ pub struct CertWatch {
 impl std::fmt::Debug for CertWatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CertWatch")
-            .field("cert", &self.cert)
-            .field("key", &self.key)
+            .field("cert", &self.in_use.cert)
+            .field("key", &self.in_use.key)
             .finish_non_exhaustive()
     }
 }
@@ -65,12 +61,8 @@ pub(super) struct CertOrigin {
 impl CertOrigin {
     pub(super) fn watch(&self, shared: &Arc<SharedCert>, now: Instant) -> CertWatch {
         CertWatch {
-            cert: self.cert.clone(),
-            key: self.key.clone(),
-            demands: self.demands.clone(),
-            provider: Arc::clone(&self.provider),
+            in_use: self.clone(),
             shared: Arc::clone(shared),
-            in_use: self.bytes.clone(),
             reported: None,
             due: now + POLL_INTERVAL,
         }
@@ -95,19 +87,20 @@ impl CertWatch {
             return None;
         }
         self.due = now + POLL_INTERVAL;
-        let bytes = match read_pair(&self.cert, &self.key) {
+        let (origin, cert, key) = (&self.in_use, &self.in_use.cert, &self.in_use.key);
+        let bytes = match read_pair(cert, key) {
             Ok(bytes) => bytes,
             Err(faults) => return self.keep(faults),
         };
-        if bytes == self.in_use {
+        if bytes == self.in_use.bytes {
             self.reported = None;
             return None;
         }
-        let (cert, key) = (&self.cert, &self.key);
-        match judge_pair(cert, key, &bytes, &self.demands, &self.provider, now_s) {
+
+        match judge_pair(cert, key, &bytes, &origin.demands, &origin.provider, now_s) {
             Ok(accepted) => {
                 self.shared.replace(accepted.key, accepted.not_after_s);
-                self.in_use = bytes;
+                self.in_use.bytes = bytes;
                 self.reported = None;
                 Some(CertEvent::Replaced {
                     not_after_s: accepted.not_after_s,

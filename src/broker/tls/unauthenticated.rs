@@ -15,15 +15,7 @@ use super::files;
 
 /// Accepts whatever certificate a server shows.
 #[derive(Debug)]
-pub(super) struct AcceptAnyServer {
-    provider: Arc<CryptoProvider>,
-}
-
-impl AcceptAnyServer {
-    pub(super) fn new(provider: Arc<CryptoProvider>) -> Arc<Self> {
-        Arc::new(Self { provider })
-    }
-}
+pub(super) struct AcceptAnyServer(pub rustls::crypto::WebPkiSupportedAlgorithms);
 
 impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
@@ -43,8 +35,7 @@ impl ServerCertVerifier for AcceptAnyServer {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, algorithms)
+        verify_tls12_signature(message, cert, dss, &self.0)
     }
 
     fn verify_tls13_signature(
@@ -53,14 +44,11 @@ impl ServerCertVerifier for AcceptAnyServer {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, algorithms)
+        verify_tls13_signature(message, cert, dss, &self.0)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        self.0.supported_schemes()
     }
 }
 

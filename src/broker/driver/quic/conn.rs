@@ -296,24 +296,18 @@ impl ConnTable {
     /// Schedules the connection's next deadline. An existing earlier entry stays: an early wake-up costs less
     /// than moving the entry on every acknowledgement.
     pub(super) fn arm(&mut self, index: u32) {
-        let Some(conn) = self
-            .slots
-            .get_mut(index as usize)
-            .and_then(|s| s.conn.as_deref_mut())
-        else {
+        let Some(conn) = self.at(index) else {
             return;
         };
         let Some(wanted) = conn.deadline() else {
             return;
         };
-        match conn.armed {
-            Some(armed) if armed <= wanted => return,
-            Some(armed) => {
-                self.deadlines.remove(&(armed, index));
-            }
-            None => {}
+        if conn.armed.is_some_and(|armed| armed <= wanted) {
+            return;
         }
-        conn.armed = Some(wanted);
+        if let Some(armed) = conn.armed.replace(wanted) {
+            self.deadlines.remove(&(armed, index));
+        }
         self.deadlines.insert((wanted, index));
     }
 

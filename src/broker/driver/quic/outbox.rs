@@ -135,11 +135,9 @@ impl Outbox {
         let contents = &buffer[..transmit.size];
         let address = Address {
             destination: transmit.destination,
-            ecn: transmit.ecn.map(|e| match e {
-                quinn_proto::EcnCodepoint::Ect0 => quinn_udp::EcnCodepoint::Ect0,
-                quinn_proto::EcnCodepoint::Ect1 => quinn_udp::EcnCodepoint::Ect1,
-                quinn_proto::EcnCodepoint::Ce => quinn_udp::EcnCodepoint::Ce,
-            }),
+            ecn: transmit
+                .ecn
+                .and_then(|it| quinn_udp::EcnCodepoint::from_bits(it as u8)),
             src_ip: transmit.src_ip,
         };
         let segment_bytes = transmit.segment_size.unwrap_or(transmit.size).max(1);

@@ -178,10 +178,7 @@ impl Pump {
             .map_err(|_| SetupError::OutOfRange("UDP payload size"))?;
         // A restarted broker has as many resets to send as it had connections, and soon.
         config.min_reset_interval(Duration::from_millis(1));
-        let server = match &spec.server {
-            Some(setup) => Some(setup.build(&keys)?),
-            None => None,
-        };
+        let server = spec.server.map(|it| it.build(&keys)).transpose()?;
         let allow_mtu_discovery = !spec.io.may_fragment();
         self.endpoints.push(Endpoint {
             role: spec.role,

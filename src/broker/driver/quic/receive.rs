@@ -95,11 +95,7 @@ impl Pump {
         meta: &RecvMeta,
         mut bytes: BytesMut,
     ) {
-        let ecn = meta.ecn.map(|e| match e {
-            quinn_udp::EcnCodepoint::Ect0 => EcnCodepoint::Ect0,
-            quinn_udp::EcnCodepoint::Ect1 => EcnCodepoint::Ect1,
-            quinn_udp::EcnCodepoint::Ce => EcnCodepoint::Ce,
-        });
+        let ecn = meta.ecn.and_then(|it| EcnCodepoint::from_bits(it as u8));
         self.counters.received_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             let data = bytes.split_to(meta.stride.clamp(1, bytes.len()));

@@ -55,12 +55,11 @@ impl Pump {
         while let Some(event) = conn.proto.poll() {
             match event {
                 Event::Connected => {
-                    let accepted = conn.proto.side().is_server();
                     conn.phase = Phase::Connected;
                     conn.handshake_deadline = None;
                     self.counters.connected += 1;
                     self.events.push_back(connected_event(conn));
-                    if accepted {
+                    if conn.proto.side().is_server() {
                         self.endpoints[conn.endpoint.index()]
                             .handshakes
                             .finish(index);

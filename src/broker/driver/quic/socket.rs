@@ -147,7 +147,7 @@ pub fn bind_reuseport(addr: SocketAddr, cores: u16) -> io::Result<Vec<UdpSocket>
 }
 
 fn bind_patiently(addr: SocketAddr, share: bool, patience: Duration) -> io::Result<Socket> {
-    let give_up = Instant::now() + patience;
+    let deadline = Instant::now() + patience;
     loop {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
         if share {
@@ -155,7 +155,7 @@ fn bind_patiently(addr: SocketAddr, share: bool, patience: Duration) -> io::Resu
         }
         match socket.bind(&addr.into()) {
             Ok(()) => return Ok(socket),
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < give_up => {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(e) => {

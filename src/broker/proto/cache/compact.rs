@@ -32,7 +32,7 @@ use crate::proto::MonoTime;
 /// The storage overhead of a record, beyond its payload.
 const STORED_OVERHEAD_BYTES: u64 = 32;
 /// How long a pass waits for writes in flight, or after a refused append or trim.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What compaction does with a record below the cut.
 #[derive(Debug)]
@@ -326,7 +326,7 @@ impl Compaction {
             Some(offset) if self.rounds < self.limits.rounds => {
                 self.rounds += 1;
                 self.scan = offset;
-                self.resume_at = now + LOOK_AGAIN;
+                self.resume_at = now + RETRY_DELAY;
                 let until = self.resume_at;
                 CompactionStep::Wait { until }
             }
@@ -372,7 +372,7 @@ impl Compaction {
         // A copy failed, so read the records again later, from the start of this batch.
         self.pending.clear();
         self.scan = self.batch_from;
-        self.resume_at = now + LOOK_AGAIN;
+        self.resume_at = now + RETRY_DELAY;
         self.count_failure();
     }
 
@@ -381,7 +381,7 @@ impl Compaction {
     /// logs.
     pub fn on_raise_refused(&mut self, now: MonoTime) {
         self.phase = Phase::Copying;
-        self.resume_at = now + LOOK_AGAIN;
+        self.resume_at = now + RETRY_DELAY;
         self.count_failure();
     }
 

@@ -182,16 +182,11 @@ impl CounterIndex {
     /// Applies an add that is durable at `offset`, and returns the new sum.
     pub fn applied(&mut self, add: StagedAdd, offset: u64) -> i64 {
         self.unstage(&add.key, 0);
-        let next = self.take_offset(offset);
-        self.log_use.appended(offset, add.record.len());
+        self.note_record(offset, add.record.len());
         let before = self.get(&add.key).unwrap_or(0);
         let sum = before.checked_add(add.delta);
-        self.next_offset = next;
-        assert!(
-            sum.is_some(),
-            "CACHE-3: an add that was checked does not fit"
-        );
-        let sum = sum.unwrap_or_default();
+        self.next_offset = offset + 1;
+        let sum = sum.expect("CACHE-3: an add that was checked does not fit");
         self.set(&add.key, sum, offset, add.is_checkpoint);
         sum
     }
@@ -203,8 +198,7 @@ impl CounterIndex {
 
     /// Applies a record of the log.
     pub fn replay(&mut self, offset: u64, record: &[u8]) -> Result<(), RecordFault> {
-        let next = self.take_offset(offset);
-        self.log_use.appended(offset, record.len());
+        self.note_record(offset, record.len());
         match CounterRecord::decode(record)? {
             CounterRecord::Delta { key, delta } => {
                 let (sum, is_over) = self.get(key).unwrap_or(0).overflowing_add(delta);
@@ -218,7 +212,7 @@ impl CounterIndex {
                 self.out_of_range.remove(key);
             }
         }
-        self.next_offset = next;
+        self.next_offset = offset + 1;
         Ok(())
     }
 
@@ -230,18 +224,18 @@ impl CounterIndex {
         }
     }
 
-    fn take_offset(&self, offset: u64) -> u64 {
+    fn note_record(&mut self, offset: u64, bytes: usize) {
         assert_eq!(offset, self.next_offset, "CACHE-1: a record out of order");
-        offset + 1
+        self.log_use.appended(offset, bytes);
     }
 
-    /// Sets a counter's sum as of the record at `offset`. `is_whole` says that the record is a
+    /// Sets a counter's sum as of the record at `offset`. `is_checkpoint` says that the record is a
     /// checkpoint.
-    fn set(&mut self, key: &str, sum: i64, offset: u64, is_whole: bool) {
+    fn set(&mut self, key: &str, sum: i64, offset: u64, is_checkpoint: bool) {
         match self.sums.get_mut(key) {
             Some(counter) => {
                 counter.sum = sum;
-                if is_whole {
+                if is_checkpoint {
                     self.log_use.moved(counter.anchor);
                     counter.anchor = offset;
                 }

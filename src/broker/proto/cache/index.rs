@@ -75,6 +75,16 @@ impl Staged {
     }
 }
 
+/// Makes the same call on whichever kind of index a log has.
+macro_rules! either {
+    ($log:expr, $index:ident => $call:expr) => {
+        match $log {
+            LogIndex::Values($index) => $call,
+            LogIndex::Counters($index) => $call,
+        }
+    };
+}
+
 impl LogIndex {
     /// The state of a log that starts at `base`, before its first record is read.
     pub fn new(log: CacheLog, base: u64) -> Self {
@@ -87,42 +97,27 @@ impl LogIndex {
 
     /// The offset of the next record to apply.
     pub fn next_offset(&self) -> u64 {
-        match self {
-            Self::Values(index) => index.next_offset(),
-            Self::Counters(index) => index.next_offset(),
-        }
+        either!(self, index => index.next_offset())
     }
 
     /// How many records are staged and neither applied nor abandoned.
     pub fn staged(&self) -> usize {
-        match self {
-            Self::Values(index) => index.staged(),
-            Self::Counters(index) => index.staged(),
-        }
+        either!(self, index => index.staged())
     }
 
     /// Keys held.
     pub fn keys(&self) -> usize {
-        match self {
-            Self::Values(index) => index.keys(),
-            Self::Counters(index) => index.keys(),
-        }
+        either!(self, index => index.keys())
     }
 
     /// The bytes of memory that the keys take, without their values.
     pub fn index_bytes(&self) -> usize {
-        match self {
-            Self::Values(index) => index.index_bytes(),
-            Self::Counters(index) => index.index_bytes(),
-        }
+        either!(self, index => index.index_bytes())
     }
 
     /// Memory the values take.
     pub fn resident_bytes(&self) -> usize {
-        match self {
-            Self::Values(index) => index.resident_bytes(),
-            Self::Counters(_) => 0,
-        }
+        self.values().map_or(0, CacheIndex::resident_bytes)
     }
 
     /// The values, for those logs that have them.
@@ -143,10 +138,7 @@ impl LogIndex {
 
     /// Applies a record of the log.
     pub fn replay(&mut self, offset: u64, record: &[u8]) -> Result<(), RecordFault> {
-        match self {
-            Self::Values(index) => index.replay(offset, record),
-            Self::Counters(index) => index.replay(offset, record),
-        }
+        either!(self, index => index.replay(offset, record))
     }
 
     /// The damage found in the log as a whole. Call it after the whole log has been replayed.
@@ -250,26 +242,17 @@ impl LogIndex {
 
     /// The log's size, and how much of it is live.
     pub fn log_use(&self) -> &LogUse {
-        match self {
-            Self::Values(index) => index.log_use(),
-            Self::Counters(index) => index.log_use(),
-        }
+        either!(self, index => index.log_use())
     }
 
     /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
-        match self {
-            Self::Values(index) => index.begin_compaction(),
-            Self::Counters(index) => index.begin_compaction(),
-        }
+        either!(self, index => index.begin_compaction())
     }
 
     /// Compaction is over; with `raised` the log starts at its cut.
     pub fn end_compaction(&mut self, raised: bool) {
-        match self {
-            Self::Values(index) => index.end_compaction(raised),
-            Self::Counters(index) => index.end_compaction(raised),
-        }
+        either!(self, index => index.end_compaction(raised))
     }
 
     /// Stages a copy of a record below the cut, if the record is still live.

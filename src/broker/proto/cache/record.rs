@@ -17,7 +17,7 @@
 //! A checkpoint holds the whole sum, and later deltas add to it. Keys are UTF-8. Anything else is refused: a
 //! record this version does not know is never guessed at.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
 const OP_PUT: u8 = 0;
@@ -105,15 +105,12 @@ fn decode(record: &[u8]) -> Result<Parts<'_>, RecordFault> {
     let (head, rest) = record
         .split_at_checked(HEAD_BYTES)
         .ok_or(RecordFault::Short)?;
-    let mut number = [0; 8];
-    number.copy_from_slice(&head[2..10]);
-    let mut key_bytes = [0; 4];
-    key_bytes.copy_from_slice(&head[10..14]);
-    let key_bytes = u32::from_le_bytes(key_bytes) as usize;
+    let mut fields = &head[2..];
+    let (number, key_bytes) = (fields.get_u64_le(), fields.get_u32_le() as usize);
     let (key, rest) = rest.split_at_checked(key_bytes).ok_or(RecordFault::Short)?;
     Ok(Parts {
         op: head[1],
-        number: u64::from_le_bytes(number),
+        number,
         key: std::str::from_utf8(key).map_err(|_| RecordFault::KeyNotUtf8)?,
         rest,
     })

@@ -339,11 +339,7 @@ impl CacheIndex {
     /// Stages a delete. `None` if the key has no live value and no write in flight, so that nothing need
     /// be written.
     pub fn stage_delete(&mut self, key: &Arc<str>, now_ms: u64) -> Option<StagedWrite> {
-        let is_live = self
-            .entries
-            .get(key)
-            .is_some_and(|entry| !entry.is_expired(self.own_time(now_ms)));
-        if !is_live && !self.staged.contains_key(key) {
+        if self.version(key, now_ms).is_none() && !self.staged.contains_key(key) {
             return None;
         }
         let record = ValueRecord::Delete { key }.encode();
@@ -401,8 +397,7 @@ impl CacheIndex {
     /// The write is durable at `offset`.
     pub fn applied(&mut self, write: StagedWrite, offset: u64, now_ms: u64) -> Applied {
         self.unstage(&write.key);
-        let next = self.take_offset(offset);
-        self.log_use.appended(offset, write.record.len());
+        self.note_record(offset, write.record.len());
         let applied = match write.change {
             Change::Put { expires_at_ms } => {
                 let value = write.record.slice(HEAD_BYTES + write.key.len()..);
@@ -424,7 +419,7 @@ impl CacheIndex {
                 Applied::Copied
             }
         };
-        self.next_offset = next;
+        self.next_offset = offset + 1;
         applied
     }
 
@@ -439,8 +434,7 @@ impl CacheIndex {
 
     /// Applies a record of the log.
     pub fn replay(&mut self, offset: u64, record: &[u8]) -> Result<(), RecordFault> {
-        let next = self.take_offset(offset);
-        self.log_use.appended(offset, record.len());
+        self.note_record(offset, record.len());
         match ValueRecord::decode(record)? {
             ValueRecord::Put {
                 key,
@@ -453,7 +447,7 @@ impl CacheIndex {
             }
             ValueRecord::Delete { key } => self.remove(key),
         }
-        self.next_offset = next;
+        self.next_offset = offset + 1;
         Ok(())
     }
 
@@ -464,7 +458,7 @@ impl CacheIndex {
             let Some(offset) = self.resident.pop_front() else {
                 return;
             };
-            self.let_go(offset);
+            self.evict_value(offset);
         }
     }
 
@@ -487,7 +481,7 @@ impl CacheIndex {
     }
 
     /// Removes the value at `offset` from memory, if it is resident.
-    fn let_go(&mut self, offset: u64) -> Option<Bytes> {
+    fn evict_value(&mut self, offset: u64) -> Option<Bytes> {
         let value = self.values.remove(&offset)?;
         self.resident_bytes -= resident_cost(&value);
         Some(value)
@@ -525,16 +519,12 @@ impl CacheIndex {
     fn move_entry(&mut self, key: &Arc<str>, from: u64, (version, to): Held) {
         let entry = self.entries.get_mut(key);
         let entry = entry.filter(|entry| entry.offset == from);
-        assert!(
-            entry.is_some(),
-            "CACHE-5: an entry changed while it was being copied"
-        );
-        let Some(entry) = entry else { return };
+        let entry = entry.expect("CACHE-5: an entry changed while it was being copied");
         let old = entry.clone();
         entry.offset = to;
         entry.version = version;
         self.log_use.moved(from);
-        if let Some(value) = self.let_go(from) {
+        if let Some(value) = self.evict_value(from) {
             self.keep(to, value);
         }
         self.leave_offset(key, &old);
@@ -544,7 +534,7 @@ impl CacheIndex {
     /// Takes an entry that is replaced or removed out of the totals.
     fn forget(&mut self, key: &str, entry: &Entry) {
         self.log_use.removed(entry.offset, record_bytes(key, entry));
-        self.let_go(entry.offset);
+        self.evict_value(entry.offset);
         self.leave_offset(key, entry);
     }
 
@@ -590,9 +580,9 @@ impl CacheIndex {
         }
     }
 
-    fn take_offset(&self, offset: u64) -> u64 {
+    fn note_record(&mut self, offset: u64, bytes: usize) {
         assert_eq!(offset, self.next_offset, "CACHE-1: a record out of order");
-        offset + 1
+        self.log_use.appended(offset, bytes);
     }
 
     /// Drops stale offsets once the eviction queue has doubled, which is amortised constant work for each

@@ -7,13 +7,17 @@ use std::time::Duration;
 
 use crate::proto::MonoTime;
 
-/// An application close.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ConnectionClose {
-    /// The broker is shutting down: code 0.
-    ShuttingDown,
-    /// Nothing on the connection authenticated in time: code 1.
-    AuthenticationTimeout,
+named_enum! {
+    /// An application close.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum ConnectionClose {
+        /// The broker is shutting down: code 0.
+        ShuttingDown = "shutting down",
+        /// Nothing on the connection authenticated in time: code 1.
+        AuthenticationTimeout = "authentication timeout",
+    }
+    /// The reason in the close frame.
+    pub const fn reason;
 }
 
 impl ConnectionClose {
@@ -22,14 +26,6 @@ impl ConnectionClose {
         match self {
             Self::ShuttingDown => 0,
             Self::AuthenticationTimeout => 1,
-        }
-    }
-
-    /// The reason in the close frame.
-    pub const fn reason(self) -> &'static str {
-        match self {
-            Self::ShuttingDown => "shutting down",
-            Self::AuthenticationTimeout => "authentication timeout",
         }
     }
 }
@@ -78,13 +74,9 @@ impl ConnectionSession {
 
     /// The broker is stopping. Streams must be told too.
     pub fn begin_drain(&mut self, now: MonoTime, patience: Duration) {
-        match self.state {
-            State::Anonymous { .. } | State::Authenticated => {
-                self.state = State::Draining {
-                    deadline: now + patience,
-                };
-            }
-            State::Draining { .. } | State::Closed => {}
+        if self.is_stranger() || self.is_authenticated() {
+            let deadline = now + patience;
+            self.state = State::Draining { deadline };
         }
     }
 

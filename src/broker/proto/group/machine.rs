@@ -40,13 +40,8 @@ pub(super) enum DeliveryState {
 impl Delivery {
     /// How many deliveries reached a member, which excludes one whose poll is still being read.
     pub fn told(&self) -> u32 {
-        match self.state {
-            DeliveryState::Taken => self.attempts.saturating_sub(1),
-            DeliveryState::Ready
-            | DeliveryState::Delayed { .. }
-            | DeliveryState::Claimed { .. }
-            | DeliveryState::Writing => self.attempts,
-        }
+        let is_taken = matches!(self.state, DeliveryState::Taken);
+        self.attempts.saturating_sub(is_taken.into())
     }
 }
 

@@ -140,11 +140,7 @@ impl Group {
                     member: Some(member),
                     ..
                 } => member.name == by.name && member.session != by.session,
-                DeliveryState::Claimed { member: None, .. }
-                | DeliveryState::Ready
-                | DeliveryState::Delayed { .. }
-                | DeliveryState::Taken
-                | DeliveryState::Writing => false,
+                _ => false,
             })
             .map(|(offset, _)| *offset)
             .collect();
@@ -308,13 +304,11 @@ impl Group {
 
     /// The log is trimmed up to `base`.
     pub fn on_trimmed(&mut self, now: MonoTime, base: u64) {
-        let Some(active) = self.active.take() else {
+        if self.active.is_none() {
             return self.on_bounds(now, base, self.tail);
-        };
-        let tail = self.tail.max(base);
-        // Put back first: the trimming must not start another poll.
-        self.active = Some(active);
-        self.on_bounds(now, base, tail);
+        }
+        // The poll stays active meanwhile, so that the trim starts no other.
+        self.on_bounds(now, base, self.tail.max(base));
         let Some(active) = self.active.take() else {
             return;
         };

@@ -41,9 +41,7 @@ impl EntryWrite {
             Self::Finish { .. } | Self::Discard { .. } | Self::Tidy | Self::Delete => None,
         }
     }
-}
 
-impl EntryWrite {
     /// The ticket of the request that waits for this write.
     pub fn waiter(self) -> Option<u64> {
         match self {
@@ -67,7 +65,7 @@ pub(super) struct CursorWrite {
 
 /// Writes the position to the cursor log, one write at a time. Changes made meanwhile go into the next
 /// write.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
@@ -92,13 +90,7 @@ impl CursorWriter {
         Self {
             committed,
             committed_progress,
-            has_failed: false,
-            is_in_doubt: false,
-            writing: None,
-            is_dirty: false,
-            has_progress: false,
-            waiting: Vec::new(),
-            retry_at: None,
+            ..Self::default()
         }
     }
 }
@@ -213,13 +205,7 @@ impl Group {
             (_, 0) if delivery.told() == 0 => Err(GroupRefusal::NotHandedOut),
             (_, 0) => Ok(()),
             (DeliveryState::Claimed { .. }, meant) if delivery.attempts == meant => Ok(()),
-            (
-                DeliveryState::Claimed { .. }
-                | DeliveryState::Ready
-                | DeliveryState::Taken
-                | DeliveryState::Delayed { .. },
-                _,
-            ) => Err(GroupRefusal::ClaimGone),
+            _ => Err(GroupRefusal::ClaimGone),
         }
     }
 
@@ -302,52 +288,40 @@ impl Group {
         let Some(write) = self.entry_writes.remove(&offset) else {
             return;
         };
+        let mut outcome = result.map_err(GroupRefusal::Log);
         match (write, result) {
-            (EntryWrite::Bury { waiter }, Ok(())) => {
+            (EntryWrite::Bury { .. }, Ok(())) => {
                 self.drop_delivery(offset);
                 self.dead.insert(offset);
                 self.advance();
-                if let Some(ticket) = waiter {
-                    self.answer(ticket, Ok(GroupReply::Settled));
-                }
             }
-            (EntryWrite::Bury { waiter }, Err(failure)) => {
-                self.put_off(now, offset);
-                if let Some(ticket) = waiter {
-                    self.answer(ticket, Err(GroupRefusal::Log(failure)));
-                }
-            }
-            (EntryWrite::Finish { waiter }, Ok(())) => {
+            (EntryWrite::Bury { .. }, Err(_)) => self.put_off(now, offset),
+            (EntryWrite::Finish { .. }, Ok(())) => {
                 self.drop_delivery(offset);
                 self.note_finished(offset);
-                self.answer(waiter, Ok(GroupReply::Settled));
             }
-            (EntryWrite::Finish { waiter }, Err(failure)) => {
-                // The ack was not stored, so the record is redelivered or dead-lettered again.
-                self.owe_again(now, offset, Duration::ZERO);
-                self.answer(waiter, Err(GroupRefusal::Log(failure)));
-            }
-            (EntryWrite::Redrive { waiter }, Ok(())) if offset < self.base => {
-                // Trimmed while its entry was written: there is nothing to hand out again.
+            // The ack was not stored, so the record is redelivered or dead-lettered again.
+            (EntryWrite::Finish { .. }, Err(_)) => self.owe_again(now, offset, Duration::ZERO),
+            (EntryWrite::Redrive { .. }, Ok(())) if offset < self.base => {
+                // The record was trimmed while its entry was being written, so it cannot be redelivered.
                 self.dead.remove(&offset);
                 self.write_entry(offset, EntryWrite::Tidy);
-                self.answer(waiter, Err(GroupRefusal::Trimmed));
+                outcome = Err(GroupRefusal::Trimmed);
             }
-            (EntryWrite::Redrive { waiter }, Ok(())) => {
+            (EntryWrite::Redrive { .. }, Ok(())) => {
                 self.dead.remove(&offset);
                 self.owe_redriven(offset);
-                self.answer(waiter, Ok(GroupReply::Settled));
             }
-            (EntryWrite::Discard { waiter }, Ok(())) => {
+            (EntryWrite::Discard { .. }, Ok(())) => {
                 self.dead.remove(&offset);
                 self.note_finished(offset);
-                self.answer(waiter, Ok(GroupReply::Settled));
             }
-            (EntryWrite::Redrive { waiter } | EntryWrite::Discard { waiter }, Err(failure)) => {
-                self.answer(waiter, Err(GroupRefusal::Log(failure)));
-            }
-            (EntryWrite::Tidy, Ok(()) | Err(_)) => {}
+            (EntryWrite::Redrive { .. } | EntryWrite::Discard { .. }, Err(_)) => {}
+            (EntryWrite::Tidy, _) => {}
             (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
+        }
+        if let Some(ticket) = write.waiter() {
+            self.answer(ticket, outcome.map(|()| GroupReply::Settled));
         }
         self.run_polls(now);
     }
@@ -376,11 +350,11 @@ impl Group {
         let waiters = std::mem::take(&mut self.cursor.waiting);
         self.cursor.has_progress = false;
         let progress = position.map_or_else(Progress::default, |_| self.progress());
+        self.cursor.is_dirty = false;
+        self.cursor.retry_at = None;
         let is_durable =
             position == self.cursor.committed && progress == self.cursor.committed_progress;
         if position.is_some() && is_durable && !self.cursor.is_in_doubt {
-            self.cursor.is_dirty = false;
-            self.cursor.retry_at = None;
             for (ticket, after) in waiters {
                 self.answer(ticket, Ok(after.reply()));
             }
@@ -391,8 +365,6 @@ impl Group {
             progress,
             waiters,
         });
-        self.cursor.is_dirty = false;
-        self.cursor.retry_at = None;
         self.actions
             .push_back(GroupAction::WriteCursor { position });
     }
@@ -425,10 +397,7 @@ impl Group {
             }
         }
         for (ticket, after) in waiters {
-            let result = match result {
-                Ok(()) => Ok(after.reply()),
-                Err(failure) => Err(GroupRefusal::Log(failure)),
-            };
+            let result = result.map(|()| after.reply()).map_err(GroupRefusal::Log);
             self.answer(ticket, result);
         }
         if self.deleting.is_some() {

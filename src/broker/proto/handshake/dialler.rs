@@ -17,39 +17,30 @@ use crate::proto::MonoTime;
 /// The correlation id of our Hello; the in-flight table never hands it out.
 pub const HELLO_CORRELATION: CorrelationId = CorrelationId(0);
 
-/// Why a connection ended, as the transport tells it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum CloseCause {
-    /// The peer's TLS refused our certificate (an alert about a certificate, or an access denial).
-    CertificateRefused,
-    /// We refused the peer's certificate.
-    PeerCertificateInvalid,
-    /// The two ends have no application protocol in common: no broker's internal port is there.
-    NoCommonProtocol,
-    /// Nothing was heard for the idle timeout.
-    TimedOut,
-    /// The peer closed, or reset.
-    ClosedByPeer,
-    /// The transport itself broke: protocol error, socket error.
-    Transport,
-    /// This side closed.
-    ClosedLocally,
+named_enum! {
+    /// Why a connection ended, as the transport tells it.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum CloseCause {
+        /// The peer's TLS refused our certificate (an alert about a certificate, or an access denial).
+        CertificateRefused = "peer refused our certificate",
+        /// We refused the peer's certificate.
+        PeerCertificateInvalid = "peer's certificate is not acceptable",
+        /// The two ends have no application protocol in common: no broker's internal port is there.
+        NoCommonProtocol = "no common protocol",
+        /// Nothing was heard for the idle timeout.
+        TimedOut = "timed out",
+        /// The peer closed, or reset.
+        ClosedByPeer = "closed by peer",
+        /// The transport itself broke: protocol error, socket error.
+        Transport = "transport error",
+        /// This side closed.
+        ClosedLocally = "closed locally",
+    }
+    /// The cause's name as written in logs and metrics.
+    pub const fn name;
 }
 
 impl CloseCause {
-    /// The cause's name as written in logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::CertificateRefused => "peer refused our certificate",
-            Self::PeerCertificateInvalid => "peer's certificate is not acceptable",
-            Self::NoCommonProtocol => "no common protocol",
-            Self::TimedOut => "timed out",
-            Self::ClosedByPeer => "closed by peer",
-            Self::Transport => "transport error",
-            Self::ClosedLocally => "closed locally",
-        }
-    }
-
     /// How soon dialling again can help.
     pub const fn severity(self) -> Severity {
         match self {
@@ -129,55 +120,38 @@ pub enum DiallerStep {
     Failed(HandshakeFailure),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    AwaitingHelloOk { deadline: MonoTime },
-    Done,
-}
-
 /// The greeting of one dialled connection. The driver sends Hello when it makes this.
 #[derive(Debug)]
 pub struct DiallerHandshake {
     dialled: NodeId,
-    state: State,
+    /// `None` once the handshake has ended.
+    deadline: Option<MonoTime>,
 }
 
 impl DiallerHandshake {
     /// Hello is being sent to `dialled` under [`HELLO_CORRELATION`].
     pub fn new(dialled: NodeId, now: MonoTime, timeout: Duration) -> Self {
-        Self {
-            dialled,
-            state: State::AwaitingHelloOk {
-                deadline: now + timeout,
-            },
-        }
+        let deadline = Some(now + timeout);
+        Self { dialled, deadline }
     }
 
     /// When the handshake times out.
     pub fn deadline(&self) -> Option<MonoTime> {
-        match self.state {
-            State::AwaitingHelloOk { deadline } => Some(deadline),
-            State::Done => None,
-        }
+        self.deadline
     }
 
     /// HelloOk arrived.
     pub fn on_hello_ok(&mut self, correlation: CorrelationId, node_id: &str) -> DiallerStep {
-        match self.state {
-            State::Done => DiallerStep::Wait,
-            State::AwaitingHelloOk { .. } if correlation != HELLO_CORRELATION => DiallerStep::Wait,
-            State::AwaitingHelloOk { .. } => {
-                self.state = State::Done;
-                if node_id == self.dialled.as_str() {
-                    DiallerStep::Up
-                } else {
-                    DiallerStep::Failed(HandshakeFailure::WrongNode {
-                        dialled: self.dialled.clone(),
-                        answered: Box::from(node_id),
-                    })
-                }
-            }
+        if correlation != HELLO_CORRELATION || self.deadline.take().is_none() {
+            return DiallerStep::Wait;
         }
+        if node_id == self.dialled.as_str() {
+            return DiallerStep::Up;
+        }
+        DiallerStep::Failed(HandshakeFailure::WrongNode {
+            dialled: self.dialled.clone(),
+            answered: Box::from(node_id),
+        })
     }
 
     /// Another answer arrived: an error in any shape refuses the greeting, anything else is a
@@ -188,7 +162,7 @@ impl DiallerHandshake {
         shape: AnswerShape,
         detail: &str,
     ) -> DiallerStep {
-        if self.state == State::Done || correlation != HELLO_CORRELATION {
+        if correlation != HELLO_CORRELATION {
             return DiallerStep::Wait;
         }
         let code = match shape {
@@ -220,21 +194,16 @@ impl DiallerHandshake {
 
     /// Time passed.
     pub fn on_time(&mut self, now: MonoTime) -> DiallerStep {
-        match self.state {
-            State::AwaitingHelloOk { deadline } if now >= deadline => {
-                self.fail(HandshakeFailure::TimedOut)
-            }
-            State::AwaitingHelloOk { .. } | State::Done => DiallerStep::Wait,
+        match self.deadline {
+            Some(deadline) if now >= deadline => self.fail(HandshakeFailure::TimedOut),
+            Some(_) | None => DiallerStep::Wait,
         }
     }
 
     fn fail(&mut self, failure: HandshakeFailure) -> DiallerStep {
-        match self.state {
-            State::Done => DiallerStep::Wait,
-            State::AwaitingHelloOk { .. } => {
-                self.state = State::Done;
-                DiallerStep::Failed(failure)
-            }
+        match self.deadline.take() {
+            Some(_) => DiallerStep::Failed(failure),
+            None => DiallerStep::Wait,
         }
     }
 }

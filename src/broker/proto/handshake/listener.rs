@@ -59,26 +59,18 @@ pub enum Incoming<'a> {
     Answer,
 }
 
-/// Why the listener closes a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum CloseReason {
-    RequestBeforeHello,
-    NameNotInCertificate,
-    /// A second Hello with another name than the first.
-    NameChanged,
-    GreetingTimeout,
-}
-
-impl CloseReason {
-    /// The reason's name as written in logs, metrics and the close frame.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::RequestBeforeHello => "request before hello",
-            Self::NameNotInCertificate => "node id not in certificate",
-            Self::NameChanged => "node id changed",
-            Self::GreetingTimeout => "greeting timeout",
-        }
+named_enum! {
+    /// Why the listener closes a connection.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum CloseReason {
+        RequestBeforeHello = "request before hello",
+        NameNotInCertificate = "node id not in certificate",
+        /// A second Hello with another name than the first.
+        NameChanged = "node id changed",
+        GreetingTimeout = "greeting timeout",
     }
+    /// The reason's name as written in logs, metrics and the close frame.
+    pub const fn name;
 }
 
 /// What to do with a frame.
@@ -170,12 +162,7 @@ impl ListenerHandshake {
 
     /// Closes a connection that never greeted.
     pub fn on_time(&mut self, now: MonoTime) -> Option<ListenerAction> {
-        match self.state {
-            State::Waiting { deadline } if now >= deadline => {
-                Some(self.close(CloseReason::GreetingTimeout))
-            }
-            State::Waiting { .. } | State::Greeted { .. } | State::Closed => None,
-        }
+        (now >= self.deadline()?).then(|| self.close(CloseReason::GreetingTimeout))
     }
 
     /// Decides about one frame.
@@ -183,12 +170,13 @@ impl ListenerHandshake {
         match (&self.state, place) {
             (State::Closed, _) => ListenerAction::Ignore,
             (State::Waiting { .. }, StreamPlace::Later) => ListenerAction::Hold,
-            (State::Waiting { .. }, StreamPlace::First) => self.before_greeting(frame),
-            (State::Greeted { .. }, _) => self.after_greeting(frame),
+            (State::Waiting { .. }, StreamPlace::First) | (State::Greeted { .. }, _) => {
+                self.admit(frame)
+            }
         }
     }
 
-    fn before_greeting(&mut self, frame: Incoming<'_>) -> ListenerAction {
+    fn admit(&mut self, frame: Incoming<'_>) -> ListenerAction {
         match frame {
             Incoming::Hello {
                 correlation,
@@ -196,20 +184,8 @@ impl ListenerHandshake {
             } => self.greet(correlation, node_id),
             Incoming::UndecodableHello { correlation } => malformed(correlation, "hello"),
             Incoming::UnknownKind { correlation } => unsupported(correlation),
+            Incoming::Request if self.is_greeted() => ListenerAction::Deliver,
             Incoming::Request => self.close(CloseReason::RequestBeforeHello),
-            Incoming::Answer => self.drop_answer(),
-        }
-    }
-
-    fn after_greeting(&mut self, frame: Incoming<'_>) -> ListenerAction {
-        match frame {
-            Incoming::Hello {
-                correlation,
-                node_id,
-            } => self.greet(correlation, node_id),
-            Incoming::UndecodableHello { correlation } => malformed(correlation, "hello"),
-            Incoming::UnknownKind { correlation } => unsupported(correlation),
-            Incoming::Request => ListenerAction::Deliver,
             Incoming::Answer => self.drop_answer(),
         }
     }
@@ -221,18 +197,11 @@ impl ListenerHandshake {
         if !self.identity.covers(node_id) {
             return self.refuse_and_close(correlation, CloseReason::NameNotInCertificate);
         }
-        match &self.state {
-            State::Greeted { peer } if **peer != *node_id => {
-                return self.refuse_and_close(correlation, CloseReason::NameChanged);
-            }
-            State::Greeted { .. } => {}
-            State::Waiting { .. } => {
-                self.state = State::Greeted {
-                    peer: Arc::from(node_id),
-                };
-            }
-            State::Closed => return ListenerAction::Ignore,
+        if self.peer().is_some_and(|peer| peer != node_id) {
+            return self.refuse_and_close(correlation, CloseReason::NameChanged);
         }
+        let peer = Arc::from(node_id);
+        self.state = State::Greeted { peer };
         ListenerAction::Greet {
             correlation,
             node_id: self.local.clone(),

@@ -123,12 +123,7 @@ impl<T: Copy, R> PeerLink<T, R> {
     pub fn retry_at(&self) -> Option<MonoTime> {
         match self.state {
             State::Backoff { until } => Some(until),
-            State::Idle
-            | State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Draining { .. }
-            | State::Retired => None,
+            _ => None,
         }
     }
 
@@ -190,21 +185,15 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     /// Whether [`Self::poll_action`] has something.
+    #[deprecated(since = "0.2.0", note = "use `poll_action`")]
     pub fn has_actions(&self) -> bool {
         !self.actions.is_empty()
     }
 
     /// Dials without a request, unless a connection exists, is being made, or may not be made yet.
     pub fn connect(&mut self, now: MonoTime) {
-        match self.state {
-            State::Idle => self.dial(now),
-            State::Backoff { until } if now >= until => self.dial(now),
-            State::Backoff { .. }
-            | State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Draining { .. }
-            | State::Retired => {}
+        if matches!(self.state, State::Idle) || self.retry_at().is_some_and(|at| now >= at) {
+            self.dial(now);
         }
     }
 
@@ -235,74 +224,46 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(crate) fn end_backoff(&mut self) {
-        match self.state {
-            State::Backoff { .. } => {
-                self.backoff.forget();
-                self.state = State::Idle;
-            }
-            State::Idle => self.backoff.forget(),
-            State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Draining { .. }
-            | State::Retired => {}
+        if matches!(self.state, State::Idle | State::Backoff { .. }) {
+            self.backoff.forget();
+            self.state = State::Idle;
         }
     }
 
     /// Takes a request: sends it, keeps it for the connection being made, or refuses it.
     pub fn request(&mut self, now: MonoTime, request: Request<T>) {
-        match self.state {
-            State::Backoff { until } if now < until => {
+        let has_room = self.has_room(request.bytes);
+        let refusal = match &mut self.state {
+            State::Backoff { until } if now < *until => {
                 self.counters.refused_in_backoff += 1;
-                self.not_sent(request.token, request.kind, NotSentCause::Backoff { until });
-                return;
+                NotSentCause::Backoff { until: *until }
             }
-            State::Draining { .. } | State::Retired => {
-                self.not_sent(request.token, request.kind, NotSentCause::Draining);
-                return;
+            State::Draining { .. } | State::Retired => NotSentCause::Draining,
+            _ if !has_room => {
+                self.counters.shed += 1;
+                NotSentCause::InFlightFull
             }
-            State::Idle
-            | State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Backoff { .. } => {}
-        }
-        if !self.has_room(request.bytes) {
-            self.counters.shed += 1;
-            self.not_sent(request.token, request.kind, NotSentCause::InFlightFull);
-            return;
-        }
-        match &mut self.state {
             State::Up { used, .. } => {
                 *used = now;
-                self.transmit(now, request);
+                return self.transmit(now, request);
             }
-            State::Connecting { .. } | State::Greeting { .. } => self.enqueue(request),
+            State::Connecting { .. } | State::Greeting { .. } => return self.enqueue(request),
             State::Idle | State::Backoff { .. } => {
                 self.enqueue(request);
-                self.dial(now);
+                return self.dial(now);
             }
-            State::Draining { .. } | State::Retired => {}
-        }
+        };
+        self.not_sent(request.token, request.kind, refusal);
     }
 
     /// The transport has connected, TLS included, and stream 0 is open. The link is not up yet.
     pub fn on_connected(&mut self, epoch: ConnectionEpoch, now: MonoTime) {
-        match self.state {
-            State::Connecting { deadline } if epoch == self.epoch => {
-                let handshake = DiallerHandshake::new(self.peer.clone(), now, deadline.since(now));
-                self.state = State::Greeting { handshake };
-                self.actions.push_back(LinkAction::SendHello {
-                    correlation: HELLO_CORRELATION,
-                });
-            }
-            State::Connecting { .. }
-            | State::Idle
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Draining { .. }
-            | State::Backoff { .. }
-            | State::Retired => {}
+        if let (&State::Connecting { deadline }, true) = (&self.state, epoch == self.epoch) {
+            let handshake = DiallerHandshake::new(self.peer.clone(), now, deadline.since(now));
+            self.state = State::Greeting { handshake };
+            self.actions.push_back(LinkAction::SendHello {
+                correlation: HELLO_CORRELATION,
+            });
         }
     }
 
@@ -378,12 +339,9 @@ impl<T: Copy, R> PeerLink<T, R> {
                 let since = *since;
                 self.lose(now, since, cause, UnknownCause::Disconnect);
             }
-            State::Draining {
-                up_since, reason, ..
-            } => {
-                let (since, reason) = (*up_since, *reason);
+            State::Draining { .. } => {
                 self.fail_in_flight(UnknownCause::Disconnect);
-                self.after_drain(now, since, reason);
+                self.after_drain(now);
             }
             State::Idle | State::Backoff { .. } | State::Retired => {}
         }
@@ -408,15 +366,8 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.backoff.on_link_closed(now, since);
                 self.state = State::Idle;
             }
-            State::Draining {
-                deadline,
-                up_since,
-                reason,
-            } if now >= *deadline => {
-                let (since, reason) = (*up_since, *reason);
+            State::Draining { deadline, .. } if now >= *deadline => {
                 self.fail_in_flight(UnknownCause::Timeout);
-                self.close(reason);
-                self.after_drain(now, since, reason);
             }
             State::Connecting { .. }
             | State::Up { .. }
@@ -437,15 +388,7 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.state = State::Retired;
             }
             State::Up { since, .. } => self.drain(now, since, LinkClose::ShuttingDown),
-            State::Draining {
-                deadline, up_since, ..
-            } => {
-                self.state = State::Draining {
-                    deadline,
-                    up_since,
-                    reason: LinkClose::ShuttingDown,
-                };
-            }
+            State::Draining { ref mut reason, .. } => *reason = LinkClose::ShuttingDown,
             State::Idle | State::Backoff { .. } | State::Retired => self.state = State::Retired,
         }
         self.finish_drain_when_empty(now);

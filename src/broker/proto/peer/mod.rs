@@ -143,28 +143,19 @@ pub enum LinkAction<T, R> {
     Report(LinkReport),
 }
 
-/// Why this side closes a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum LinkClose {
-    Idle,
-    GreetingFailed,
-    /// The peer could not read a request: the two sides disagree about a layout.
-    LayoutDispute,
-    ProtocolViolation,
-    ShuttingDown,
-}
-
-impl LinkClose {
-    /// The reason's name as written in logs, metrics and the close frame.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Idle => "idle",
-            Self::GreetingFailed => "greeting failed",
-            Self::LayoutDispute => "peer could not read a request",
-            Self::ProtocolViolation => "protocol violation",
-            Self::ShuttingDown => "shutting down",
-        }
+named_enum! {
+    /// Why this side closes a connection.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum LinkClose {
+        Idle = "idle",
+        GreetingFailed = "greeting failed",
+        /// The peer could not read a request: the two sides disagree about a layout.
+        LayoutDispute = "peer could not read a request",
+        ProtocolViolation = "protocol violation",
+        ShuttingDown = "shutting down",
     }
+    /// The reason's name as written in logs, metrics and the close frame.
+    pub const fn name;
 }
 
 /// A change worth a log line and a counter.
@@ -182,32 +173,21 @@ pub enum LinkReport {
     },
 }
 
-/// A link's state, for status reports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum LinkPhase {
-    Idle,
-    Connecting,
-    Greeting,
-    Up,
-    Draining,
-    Backoff,
-    /// Shut down for good.
-    Retired,
-}
-
-impl LinkPhase {
-    /// The phase's name as written in status reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Idle => "idle",
-            Self::Connecting => "connecting",
-            Self::Greeting => "greeting",
-            Self::Up => "up",
-            Self::Draining => "draining",
-            Self::Backoff => "backoff",
-            Self::Retired => "retired",
-        }
+named_enum! {
+    /// A link's state, for status reports.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum LinkPhase {
+        Idle = "idle",
+        Connecting = "connecting",
+        Greeting = "greeting",
+        Up = "up",
+        Draining = "draining",
+        Backoff = "backoff",
+        /// Shut down for good.
+        Retired = "retired",
     }
+    /// The phase's name as written in status reports.
+    pub const fn name;
 }
 
 /// What a link has seen, for metrics.

@@ -91,12 +91,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         match self.in_flight.complete(correlation, answer.shape()) {
             Completion::Late => {}
             Completion::Violation(sent) => {
-                self.streams.remove(sent.stream, sent.bytes);
-                self.done(
-                    sent.token,
-                    sent.kind,
-                    SendResult::Unknown(UnknownCause::ProtocolViolation),
-                );
+                self.end_unknown(sent, UnknownCause::ProtocolViolation);
                 self.break_off(now);
             }
             Completion::Matched(sent) => {
@@ -161,25 +156,12 @@ impl<T: Copy, R> PeerLink<T, R> {
     /// The peer does not follow the protocol: nothing more it says on this connection counts.
     pub(super) fn break_off(&mut self, now: MonoTime) {
         self.close(LinkClose::ProtocolViolation);
-        match self.state {
-            State::Up { since, .. } => self.lose(
-                now,
-                since,
-                CloseCause::ClosedLocally,
-                UnknownCause::ProtocolViolation,
-            ),
-            State::Draining {
-                up_since, reason, ..
-            } => {
-                self.fail_in_flight(UnknownCause::ProtocolViolation);
-                self.after_drain(now, up_since, reason);
-            }
-            State::Idle
-            | State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Backoff { .. }
-            | State::Retired => {}
+        let unknown = UnknownCause::ProtocolViolation;
+        if let State::Up { since, .. } = self.state {
+            return self.lose(now, since, CloseCause::ClosedLocally, unknown);
         }
+        self.fail_in_flight(unknown);
+        self.after_drain(now);
     }
 
     pub(super) fn lose(
@@ -226,24 +208,19 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(super) fn finish_drain_when_empty(&mut self, now: MonoTime) {
-        match self.state {
-            State::Draining {
-                up_since, reason, ..
-            } if self.in_flight.is_empty() => {
-                self.close(reason);
-                self.after_drain(now, up_since, reason);
-            }
-            State::Draining { .. }
-            | State::Idle
-            | State::Connecting { .. }
-            | State::Greeting { .. }
-            | State::Up { .. }
-            | State::Backoff { .. }
-            | State::Retired => {}
+        if let (&State::Draining { reason, .. }, true) = (&self.state, self.in_flight.is_empty()) {
+            self.close(reason);
+            self.after_drain(now);
         }
     }
 
-    pub(super) fn after_drain(&mut self, now: MonoTime, up_since: MonoTime, reason: LinkClose) {
+    pub(super) fn after_drain(&mut self, now: MonoTime) {
+        let State::Draining {
+            up_since, reason, ..
+        } = self.state
+        else {
+            return;
+        };
         self.state = match reason {
             LinkClose::ShuttingDown => State::Retired,
             LinkClose::Idle => {
@@ -260,30 +237,21 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(super) fn expire(&mut self, now: MonoTime) {
-        let streams = &mut self.streams;
-        let actions = &mut self.actions;
-        for (_, sent) in self.in_flight.expire(now) {
+        for (_, sent) in Vec::from_iter(self.in_flight.expire(now)) {
             self.counters.timeouts += 1;
-            streams.remove(sent.stream, sent.bytes);
-            actions.push_back(LinkAction::Done {
-                token: sent.token,
-                sent_as: sent.kind,
-                result: SendResult::Unknown(UnknownCause::Timeout),
-            });
+            self.end_unknown(sent, UnknownCause::Timeout);
         }
     }
 
     pub(super) fn fail_in_flight(&mut self, cause: UnknownCause) {
-        let streams = &mut self.streams;
-        let actions = &mut self.actions;
-        for (_, sent) in self.in_flight.fail_all() {
-            streams.remove(sent.stream, sent.bytes);
-            actions.push_back(LinkAction::Done {
-                token: sent.token,
-                sent_as: sent.kind,
-                result: SendResult::Unknown(cause),
-            });
+        for (_, sent) in Vec::from_iter(self.in_flight.fail_all()) {
+            self.end_unknown(sent, cause);
         }
+    }
+
+    fn end_unknown(&mut self, sent: InFlight<T>, cause: UnknownCause) {
+        self.streams.remove(sent.stream, sent.bytes);
+        self.done(sent.token, sent.kind, SendResult::Unknown(cause));
     }
 
     pub(super) fn fail_waiting(&mut self, cause: NotSentCause) {

@@ -150,18 +150,9 @@ pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), 
             .as_ref()
             .and_then(|it| operation_of(&it.0))
             .map(|(id, _)| id);
-        let follows = match (written.map(|id| (id, history.get(id))), held) {
-            (
-                Some((
-                    id,
-                    Some(Operation {
-                        ask: Ask::PutIf(condition),
-                        outcome,
-                        ..
-                    }),
-                )),
-                _,
-            ) => {
+        let operation = written.and_then(|id| history.get(id));
+        let follows = match (written, held, operation.map(|it| (&it.ask, &it.outcome))) {
+            (Some(id), _, Some((Ask::PutIf(condition), outcome))) => {
                 let before = held.map(|it: Option<u64>| {
                     it.map_or(CacheCondition::Absent, CacheCondition::Version)
                 });
@@ -169,11 +160,11 @@ pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), 
                     && versions.get(&event.offset).is_none_or(|of| *of == id)
                     && before.is_none_or(|it| it == *condition)
             }
-            (Some(_), _) | (None, Some(None)) => false,
-            (None, Some(Some(version))) => {
+            (Some(_), ..) | (None, Some(None), _) => false,
+            (None, Some(Some(version)), _) => {
                 history.iter().any(|it| it.ask == Ask::DeleteIf(version))
             }
-            (None, None) => true,
+            (None, None, _) => true,
         };
         if !follows || event.offset < next || event.key != super::LOCK {
             return Err(format!(

@@ -99,7 +99,7 @@ pub struct Applications {
     padding: usize,
     is_ending: bool,
     /// Retention is on, so some offsets hold copies of state, which readers do not see.
-    has_copies: bool,
+    pub(super) has_copies: bool,
     faults: Vec<String>,
 }
 
@@ -123,14 +123,6 @@ impl Applications {
         Self {
             padding,
             ..Self::default()
-        }
-    }
-
-    /// Tells the checker that retention is on, so offsets may have gaps.
-    pub(crate) fn with_copies(self) -> Self {
-        Self {
-            has_copies: true,
-            ..self
         }
     }
 
@@ -337,26 +329,18 @@ impl Applications {
         let split = check::stream(&self.history, log, has_leases, self.has_copies)?;
         register::check(&self.history, has_leases)?;
         check::watched(&self.history, &self.watched)?;
-        let count = |is: &dyn Fn(&Operation) -> bool| {
-            self.history.iter().filter(|it| is(it)).count() as u64
-        };
+        let outcomes = || self.history.iter().map(|it| &it.outcome);
+        let stored = outcomes().filter(|it| matches!(it, Outcome::Stored(_)));
+        let unmet = outcomes().filter(|it| matches!(it, Outcome::Unmet(_)));
+        let unknown = outcomes().filter(|it| **it == Outcome::Unknown);
         let resnapshots = self
             .watched
             .iter()
             .filter(|it| matches!(it, Watched::Resnapshot));
         Ok([
-            (
-                "writes_stored",
-                count(&|it| matches!(it.outcome, Outcome::Stored(_))),
-            ),
-            (
-                "conditions_unmet",
-                count(&|it| matches!(it.outcome, Outcome::Unmet(_))),
-            ),
-            (
-                "outcomes_unknown",
-                count(&|it| it.outcome == Outcome::Unknown),
-            ),
+            ("writes_stored", stored.count() as u64),
+            ("conditions_unmet", unmet.count() as u64),
+            ("outcomes_unknown", unknown.count() as u64),
             ("batches_in_two_pieces", split),
             ("resnapshots", resnapshots.count() as u64),
         ])

@@ -2,7 +2,7 @@
 //! publishes keep the order of their client stream, and a read matches the log at some time while
 //! the request was in flight.
 
-use super::readings::{fold, Said};
+use super::readings::{fold, KeyState};
 use super::{CacheEffect, Ended, Judge, Watched};
 use crate::proto::cache::CacheReply;
 use crate::proto::convert::PeerReply;
@@ -55,11 +55,11 @@ impl Judge {
             CacheEffect::Sum { sum } => (44, CacheReply::Sum(*sum), 0),
         };
         let expected = |end| match fold(at.log, below(end)).remove(key) {
-            Some(Said::Value {
+            Some(KeyState::Value {
                 bytes,
                 expires_at_ms: at,
             }) => CacheReply::Value((at == 0 || at > now_ms).then_some(bytes)),
-            Some(Said::Sum(sum)) => CacheReply::Sum(Some(sum)),
+            Some(KeyState::Sum(sum)) => CacheReply::Sum(Some(sum)),
             None if at.log == SimLog::Counters => CacheReply::Sum(None),
             None => CacheReply::Value(None),
         };

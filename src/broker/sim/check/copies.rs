@@ -42,7 +42,7 @@ impl Judge {
             Change::Truncate { to } => {
                 let by = (generation, is_rebuild);
                 self.check_truncation(node, key, by, *to, journal);
-                self.keeps_what_stands_for_its_head(node, key, (generation, *to), journal);
+                self.check_compacted_values_stay(node, key, (generation, *to), journal);
             }
             Change::Place { base } => {
                 if image.tail() > image.base() && !is_rebuild {
@@ -69,7 +69,7 @@ impl Judge {
             }
             Change::Append { first, records, .. } => {
                 self.check_placed(node, key, (generation, *first), records);
-                self.keeps_what_stands_for_its_head(node, key, (generation, *first), journal);
+                self.check_compacted_values_stay(node, key, (generation, *first), journal);
             }
             Change::RaiseBase { .. } => self.on_trimmed_by_leader(node, key, generation),
             Change::Accept { .. } | Change::Begin { .. } => {}
@@ -190,8 +190,6 @@ impl Judge {
             }
             let at = self.replication.answered_at.entry((node, key)).or_default();
             *at = (*at).max(generation);
-        }
-        if is_fencing {
             let named = match answer {
                 ReplicateAnswer::Ok { durable_offset } => durable_offset,
                 ReplicateAnswer::Status(status) => status.tail,
@@ -209,12 +207,7 @@ impl Judge {
         if is_damaged {
             self.fail(22, format!("n{node} {key:?} takes a damaged batch"));
         }
-        if journal.has_failed_log(key) {
-            self.fail(
-                47,
-                format!("n{node} {key:?} acknowledges after a failed sync"),
-            );
-        }
+        self.check_not_failed(node, key, journal);
         if accepted > generation {
             let seen = format!("n{node} {key:?} is Ok at {generation} and has accepted {accepted}");
             self.fail(10, seen);
@@ -231,7 +224,7 @@ impl Judge {
         }
         self.equals_leader(node, key, (generation, durable_offset), on_disk);
         if let Some(image) = on_disk.filter(|_| !is_rebuild) {
-            self.held_what_it_gave_up(node, key, (generation, durable_offset), image);
+            self.check_trimmed_were_held(node, key, (generation, durable_offset), image);
         }
         if catalog.leader_of(key.shard, generation) != Some(node) {
             let of_generation = self

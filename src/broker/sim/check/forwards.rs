@@ -105,16 +105,16 @@ impl Judge {
                 format!("publish {id} is answered like a cache operation"),
             );
         };
-        let leaves_a_mark = match &op.operation {
+        let writes_a_record = match &op.operation {
             Operation::Put { value, .. } => !value.is_empty(),
             Operation::CounterAdd { .. } => true,
             _ => false,
         };
-        if leaves_a_mark && nothing_durable {
+        if writes_a_record && nothing_durable {
             let seen = format!("request {id} is Ok and durable nowhere");
             self.fail(38, seen);
         }
-        if leaves_a_mark {
+        if writes_a_record {
             self.acked_cache_writes += 1;
         }
     }

@@ -78,14 +78,7 @@ impl Judge {
                 group.finished.extend(given.cloned());
             }
             GroupOp::Redrive { offset } => *group.redriven.entry(*offset).or_default() += 1,
-            GroupOp::Poll(_)
-            | GroupOp::Nack { .. }
-            | GroupOp::Extend { .. }
-            | GroupOp::DeadLetter { .. }
-            | GroupOp::ListDead
-            | GroupOp::Seek { .. }
-            | GroupOp::Describe
-            | GroupOp::Delete => {}
+            _ => {}
         }
     }
 
@@ -96,7 +89,7 @@ impl Judge {
         (offset, generation): (u64, Generation),
         journal: &Journal,
     ) {
-        let stream = journal.on_disk(key_of(at.shard, SimLog::Stream));
+        let stream = log_of(journal, at.shard, SimLog::Stream);
         if let Some(record) = stream.and_then(|image| image.record(offset)) {
             let group = self.groups.groups.entry(at).or_default();
             group.buried.insert((offset, generation, record.clone()));
@@ -113,7 +106,7 @@ impl Judge {
         journal: &Journal,
     ) {
         self.promises.moved_from.remove(&(node, at));
-        let stream = journal.on_disk(key_of(at.shard, SimLog::Stream));
+        let stream = log_of(journal, at.shard, SimLog::Stream);
         let (Some(stream), Some(position)) = (stream, restored.position) else {
             return;
         };
@@ -183,7 +176,7 @@ impl Judge {
         self.count("group_deliveries", 1);
         self.count("group_redeliveries", u64::from(record.attempts > 1));
         let (at, offset) = (of.at, record.offset);
-        let stream = key_of(at.shard, SimLog::Stream);
+        let stream = LogKey::new(at.shard, SimLog::Stream);
         let image = journal.on_disk(stream);
         let stored = image.and_then(|i| i.record(offset));
         // The record may have been trimmed since it was read.
@@ -192,7 +185,7 @@ impl Judge {
             let seen = format!("{owner:?} {at:?} hands out {offset} of {tail}; disk: {stored:?}");
             self.fail(48, seen);
         }
-        let cursors = journal.on_disk(key_of(at.shard, SimLog::GroupCursors));
+        let cursors = log_of(journal, at.shard, SimLog::GroupCursors);
         let position = cursors.and_then(|image| position_in(image, image.tail(), at.group));
         let ends = ends_of(journal.on_disk(stream));
         let position = position.map(|position| position.about(&ends));
@@ -260,7 +253,7 @@ impl Judge {
             shard: key.shard,
             group,
         };
-        let ends = ends_of(journal.on_disk(key_of(key.shard, SimLog::Stream)));
+        let ends = ends_of(log_of(journal, key.shard, SimLog::Stream));
         let from = before.map_or(0, |before| before.about(&ends));
         if !is_own && position > from {
             self.promises
@@ -269,7 +262,7 @@ impl Judge {
                 .or_default()
                 .insert(from);
         }
-        let stream = journal.on_disk(key_of(key.shard, SimLog::Stream));
+        let stream = log_of(journal, key.shard, SimLog::Stream);
         let base = stream.map_or(0, |image| image.base);
         let watch = self.groups.groups.entry(at).or_default();
         watch.trimmed = watch.trimmed.max(base);
@@ -305,7 +298,7 @@ impl Judge {
     /// I46: when a broker opens a stream, each group's position passes only finished records and
     /// dead letters.
     pub(super) fn on_opened_groups(&mut self, node: usize, key: LogKey, journal: &Journal) {
-        let letters = key_of(key.shard, SimLog::GroupDeadLetters);
+        let letters = LogKey::new(key.shard, SimLog::GroupDeadLetters);
         let letters_image = journal.on_disk(letters);
         if self.is_being_copied(node, letters, letters_image) {
             self.groups.partial.insert(key.shard);
@@ -323,7 +316,7 @@ impl Judge {
                 shard: key.shard,
                 group,
             };
-            let ends = ends_of(journal.on_disk(key_of(key.shard, SimLog::Stream)));
+            let ends = ends_of(log_of(journal, key.shard, SimLog::Stream));
             let finished = progress_on_disk(at, journal).finished;
             for passed in finished.iter().chain(Some(0..position.about(&ends))) {
                 self.passed_only_finished(node, at, passed, journal);
@@ -338,9 +331,9 @@ impl Judge {
         passed: std::ops::Range<u64>,
         journal: &Journal,
     ) {
-        let stream = journal.on_disk(key_of(at.shard, SimLog::Stream));
+        let stream = log_of(journal, at.shard, SimLog::Stream);
         let base = stream.map_or(0, |image| image.base);
-        let letters = journal.on_disk(key_of(at.shard, SimLog::GroupDeadLetters));
+        let letters = log_of(journal, at.shard, SimLog::GroupDeadLetters);
         let letters = letters.map_or_else(Letters::new, |image| letters_in(image, at.group));
         let group = self.groups.groups.entry(at).or_default();
         let base = base.max(group.trimmed);
@@ -380,20 +373,19 @@ impl Judge {
             let seen = format!("{owner:?} never answers the group request {ticket}");
             self.fail(40, seen);
         }
-        let mut failures = Vec::new();
         for (at, group) in &self.groups.groups {
             let Some((node, tail)) = group.drained else {
                 continue;
             };
             // The shard may have moved since, and its former leader deleted its replica.
             let holder = std::iter::once(node).chain(0..nodes).find_map(|node| {
-                let stream = disks(node, key_of(at.shard, SimLog::Stream))?;
+                let stream = disks(node, LogKey::new(at.shard, SimLog::Stream))?;
                 (stream.tail() > 0).then_some((node, stream))
             });
             let Some((node, stream)) = holder else {
                 continue;
             };
-            let letters = disks(node, key_of(at.shard, SimLog::GroupDeadLetters));
+            let letters = disks(node, LogKey::new(at.shard, SimLog::GroupDeadLetters));
             let letters = letters.map_or_else(Letters::new, |i| letters_in(&i, at.group));
             let lost = (stream.base.max(group.trimmed)..tail).find(|offset| {
                 let record = stream.record(*offset).cloned().unwrap_or_default();
@@ -402,17 +394,14 @@ impl Judge {
             });
             if let Some(offset) = lost {
                 let seen = format!("{at:?} was never given {offset}; drained to {tail} on n{node}");
-                failures.push(seen);
+                return self.fail(45, seen);
             }
-        }
-        for seen in failures {
-            self.fail(45, seen);
         }
     }
 }
 
-fn key_of(shard: usize, log: SimLog) -> LogKey {
-    LogKey { shard, log }
+fn log_of(journal: &Journal, shard: usize, log: SimLog) -> Option<&LogImage> {
+    journal.on_disk(LogKey { shard, log })
 }
 
 /// A position, and the generation it was written at.
@@ -456,20 +445,20 @@ fn position_of(record: &[u8]) -> Option<(usize, Written, &[u8])> {
 }
 
 pub(super) fn position_on_disk(at: GroupAt, journal: &Journal) -> u64 {
-    let image = journal.on_disk(key_of(at.shard, SimLog::GroupCursors));
+    let image = log_of(journal, at.shard, SimLog::GroupCursors);
     let written = image.and_then(|image| position_in(image, image.tail(), at.group));
     written.map_or(0, |it| it.offset)
 }
 
 fn progress_on_disk(at: GroupAt, journal: &Journal) -> Progress {
-    let image = journal.on_disk(key_of(at.shard, SimLog::GroupCursors));
+    let image = log_of(journal, at.shard, SimLog::GroupCursors);
     let records = image
         .into_iter()
         .flat_map(|image| image.records.iter().rev());
     let last = records
         .filter_map(|it| position_of(it))
         .find(|it| it.0 == at.group);
-    let ends = ends_of(journal.on_disk(key_of(at.shard, SimLog::Stream)));
+    let ends = ends_of(log_of(journal, at.shard, SimLog::Stream));
     Progress::decode(last.map(|it| it.2), &ends)
 }
 

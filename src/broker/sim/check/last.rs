@@ -64,15 +64,11 @@ impl Judge {
     }
 
     fn check_requests(&mut self, nodes: &[Vec<Core>], catalog: &SimCatalog) {
-        let mut failures = Vec::new();
         for (id, watched) in &self.requests {
             let shard = watched.request.shard;
-            let key = LogKey {
-                shard,
-                log: SimLog::Stream,
-            };
+            let key = LogKey::new(shard, SimLog::Stream);
             match &watched.ended {
-                None => failures.push((40, format!("request {id} never ends"))),
+                None => return self.fail(40, format!("request {id} never ends")),
                 Some(Ended::Stored { node, at }) if at.first_written().is_some() => {
                     let holders: Vec<usize> = match catalog.is_replicated(shard) {
                         false => node.iter().copied().collect(),
@@ -94,20 +90,11 @@ impl Judge {
                     };
                     if let Some(holder) = holders.iter().find(|holder| lacks(holder)) {
                         let seen = format!("request {id}, stored at {at:?}, is not on n{holder}");
-                        failures.push((26, seen));
+                        return self.fail(26, seen);
                     }
                 }
-                Some(
-                    Ended::Stored { .. }
-                    | Ended::Cached(_)
-                    | Ended::Refused
-                    | Ended::Indeterminate
-                    | Ended::Gone,
-                ) => {}
+                Some(_) => {}
             }
-        }
-        for (invariant, seen) in failures {
-            self.fail(invariant, seen);
         }
     }
 
@@ -119,10 +106,7 @@ impl Judge {
             }
             let assignment = catalog.current(shard).clone();
             for log in logs_of(catalog.shards[shard].id.kind) {
-                let key = LogKey {
-                    shard,
-                    log: SimLog::of(*log),
-                };
+                let key = LogKey::new(shard, SimLog::of(*log));
                 let leader = image_of(nodes, assignment.leader, key);
                 for replica in &assignment.replicas {
                     let copy = image_of(nodes, *replica, key);

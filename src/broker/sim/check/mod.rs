@@ -1,6 +1,6 @@
 //! The invariant checkers, which observe the brokers' state machines from outside.
 //!
-//! Invariants are numbered as in `docs/simulation.md`. The [`Judge`] is notified of sends, appends, completions and
+//! Invariants are numbered as in `docs/invariants.md`. The [`Judge`] is notified of sends, appends, completions and
 //! answers as they happen; [`last`] inspects the disks when a run is over.
 
 mod answers;
@@ -257,12 +257,7 @@ impl Judge {
         records: &[Bytes],
         journal: &Journal,
     ) {
-        if journal.has_failed_log(key) {
-            self.fail(
-                47,
-                format!("n{node} {key:?} acknowledges after a failed sync"),
-            );
-        }
+        self.check_not_failed(node, key, journal);
         let image = journal.on_disk(key);
         for (place, record) in records.iter().enumerate() {
             let offset = first + place as u64;
@@ -289,6 +284,13 @@ impl Judge {
                     watched.durable.push((node, Appended { first, last }))
                 }
             }
+        }
+    }
+
+    fn check_not_failed(&mut self, node: usize, key: LogKey, journal: &Journal) {
+        if journal.has_failed_log(key) {
+            let seen = format!("n{node} {key:?} acknowledges after a failed sync");
+            self.fail(47, seen);
         }
     }
 

@@ -95,10 +95,7 @@ impl Judge {
     }
 
     pub(crate) fn holds_promised(&mut self, node: usize, shard: usize, journal: &Journal) {
-        let key = LogKey {
-            shard,
-            log: SimLog::Counters,
-        };
+        let key = LogKey::new(shard, SimLog::Counters);
         let holds = |offset, id| {
             journal
                 .on_disk(key)

@@ -37,12 +37,12 @@ pub struct ReadingWatch {
 
 /// The state of one key after a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Said {
+pub(super) enum KeyState {
     Value { bytes: Bytes, expires_at_ms: u64 },
     Sum(i64),
 }
 
-type Fold = BTreeMap<String, Said>;
+type Fold = BTreeMap<String, KeyState>;
 
 impl Whole {
     /// Whether `image` equals the records of this log at the same offsets.
@@ -58,7 +58,7 @@ impl Whole {
 
 impl ReadingWatch {
     /// The end offset that a log compacted up to `base` must reach to hold all its live values.
-    pub(super) fn stands_for_the_head(&self, key: LogKey, base: u64) -> Option<u64> {
+    pub(super) fn compaction_end(&self, key: LogKey, base: u64) -> Option<u64> {
         self.trimmed.get(&(key, base)).copied()
     }
 }
@@ -97,7 +97,7 @@ impl Judge {
     /// because its rebuild is unfinished. The protocol allows a leader with such a companion log, but never with
     /// such a main log.
     pub(super) fn is_partial(&self, key: LogKey, image: &LogImage) -> bool {
-        let held = self.readings.stands_for_the_head(key, image.base);
+        let held = self.readings.compaction_end(key, image.base);
         !key.log.is_main() && held.is_some_and(|held| held > image.tail())
     }
 
@@ -175,7 +175,7 @@ impl Judge {
         let said = fold(key.log, records).remove(of);
         let is_due = matches!(
             said,
-            Some(Said::Value { expires_at_ms, .. }) if expires_at_ms != 0 && expires_at_ms <= now_ms
+            Some(KeyState::Value { expires_at_ms, .. }) if expires_at_ms != 0 && expires_at_ms <= now_ms
         );
         if !is_due {
             self.fail(
@@ -207,7 +207,7 @@ impl Judge {
             let seen = format!("n{node} trims {key:?} below {base}, held {held}: {durable}");
             return self.fail(44, seen);
         }
-        self.says_the_same_from((node, key), image, base..durable);
+        self.check_same_state_from((node, key), image, base..durable);
     }
 
     /// I44: a follower that trims to its leader's compaction point must hold the values that were appended again.
@@ -215,13 +215,13 @@ impl Judge {
         if base > journal.durable_tail(key) {
             self.fail(6, format!("n{node} trims unsynced records of {key:?}"));
         }
-        let held = self.readings.stands_for_the_head(key, base);
+        let held = self.readings.compaction_end(key, base);
         let image = journal.seen(key).image();
         let reaches = |image: &&LogImage| held.is_some_and(|held| held <= image.tail());
         match (image.filter(reaches), held) {
             (Some(image), Some(held)) => {
                 self.count("heads_given_up_by_followers", 1);
-                self.says_the_same_from((node, key), image, base..held);
+                self.check_same_state_from((node, key), image, base..held);
             }
             _ => {
                 let tail = image.map_or(0, LogImage::tail);
@@ -231,7 +231,7 @@ impl Judge {
         }
     }
 
-    fn says_the_same_from(
+    fn check_same_state_from(
         &mut self,
         (node, key): (usize, LogKey),
         image: &LogImage,
@@ -279,7 +279,7 @@ fn fold_value(fold: &mut Fold, record: &[u8]) {
             value,
         }) => {
             let bytes = Bytes::copy_from_slice(value);
-            let said = Said::Value {
+            let said = KeyState::Value {
                 bytes,
                 expires_at_ms,
             };
@@ -294,13 +294,13 @@ fn fold_sum(fold: &mut Fold, record: &[u8]) {
     match CounterRecord::decode(record) {
         Ok(CounterRecord::Delta { key, delta }) => {
             let before = match fold.get(key) {
-                Some(Said::Sum(sum)) => *sum,
+                Some(KeyState::Sum(sum)) => *sum,
                 _ => 0,
             };
-            fold.insert(key.to_string(), Said::Sum(before.wrapping_add(delta)));
+            fold.insert(key.to_string(), KeyState::Sum(before.wrapping_add(delta)));
         }
         Ok(CounterRecord::Checkpoint { key, sum }) => {
-            fold.insert(key.to_string(), Said::Sum(sum));
+            fold.insert(key.to_string(), KeyState::Sum(sum));
         }
         Err(_) => {}
     }

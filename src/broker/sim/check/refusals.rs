@@ -19,19 +19,6 @@ pub enum RefusedFor {
     Checksum,
 }
 
-impl RefusedFor {
-    /// The invariant that is broken if the request has an effect.
-    const fn invariant(self) -> u8 {
-        match self {
-            Self::OldGeneration
-            | Self::OtherGeneration
-            | Self::NotTheLeader
-            | Self::NotAFollower => 15,
-            Self::Checksum => 22,
-        }
-    }
-}
-
 /// Why the request must be refused, or `None` if it must be processed. `accepted` is the log's accepted generation.
 pub fn refused_for(
     me: &NodeId,
@@ -66,15 +53,16 @@ impl Judge {
         actions: &[FollowerAction],
     ) {
         self.replication.counts.refused_requests += 1;
+        let invariant = if why == RefusedFor::Checksum { 22 } else { 15 };
         let (was, is) = (before.state(), after.state());
         if !matches!(actions, [FollowerAction::Answer { .. }]) {
             let seen =
                 format!("n{node} {key:?}: a request to refuse ({why:?}) leads to {actions:?}");
-            self.fail(why.invariant(), seen);
+            self.fail(invariant, seen);
         } else if before != after {
             let seen =
                 format!("n{node} {key:?}: a refused request ({why:?}) changes {was:?} to {is:?}");
-            self.fail(why.invariant(), seen);
+            self.fail(invariant, seen);
         }
     }
 }

@@ -209,24 +209,20 @@ impl Judge {
         if mark > durable {
             self.fail(
                 23,
-                format!("n{node} marks {mark} of {key:?}, synced {durable}"),
+                format!("n{node} commits {mark} of {key:?}, synced {durable}"),
             );
         }
         let before = self.replication.marks.insert((node, key, generation), mark);
         if before.is_some_and(|before| before > mark) {
             self.fail(
                 23,
-                format!("n{node} {key:?}: mark {before:?} falls to {mark}"),
+                format!("n{node} {key:?}: commit offset {before:?} falls to {mark}"),
             );
         }
-        if self
-            .replication
-            .fenced
-            .contains(&(node, key.shard, generation))
-        {
+        if self.is_fenced(node, key, generation) {
             self.fail(
                 28,
-                format!("n{node} marks {mark} of {key:?} after it was fenced"),
+                format!("n{node} commits {mark} of {key:?} after it was fenced"),
             );
         }
         self.check_majority(node, key, (generation, mark), replicas, counted);
@@ -262,6 +258,11 @@ impl Judge {
         {
             self.fail(32, format!("n{node} commits inherited {commit} of {key:?}"));
         }
+    }
+
+    fn is_fenced(&self, node: usize, key: LogKey, generation: u64) -> bool {
+        let leader = (node, key.shard, generation);
+        self.replication.fenced.contains(&leader)
     }
 
     pub(crate) fn highest_answer(&self, key: LogKey, generation: u64, node: usize) -> u64 {
@@ -302,7 +303,7 @@ impl Judge {
             24
         };
         let seen =
-            format!("n{node} marks {mark} of {key:?} at {generation}: {answered:?}, {counted:?}");
+            format!("n{node} commits {mark} of {key:?} at {generation}: {answered:?}, {counted:?}");
         self.fail(invariant, seen);
     }
 
@@ -310,10 +311,7 @@ impl Judge {
         let Some(image) = journal.on_disk(key) else {
             return;
         };
-        let committed = self.replication.committed.entry(key).or_insert(Committed {
-            base: image.base,
-            records: Vec::new(),
-        });
+        let committed = self.replication.committed.entry(key).or_default();
         if image.base > committed.tail() {
             // A `Leader` shard may trim records that are not committed yet.
             *committed = Committed {
@@ -343,11 +341,7 @@ impl Judge {
         mark: Option<u64>,
         acknowledge: Acknowledge,
     ) {
-        if self
-            .replication
-            .fenced
-            .contains(&(node, key.shard, generation))
-        {
+        if self.is_fenced(node, key, generation) {
             let seen =
                 format!("n{node} ships {key:?} to n{to} at {generation} after it was fenced");
             self.fail(28, seen);
@@ -377,20 +371,15 @@ impl Judge {
                 *base_offset
             }
         };
-        let is_main = matches!(key.log, SimLog::Stream | SimLog::Cache);
         let bound = mark.unwrap_or(0).max(self.committed_tail(key));
-        if acknowledge == Acknowledge::Quorum && is_main && base > bound {
-            let seen = format!("n{node} places {key:?} of n{to} at {base}, mark {bound}");
+        if acknowledge == Acknowledge::Quorum && key.log.is_main() && base > bound {
+            let seen = format!("n{node} places {key:?} of n{to} at {base}, committed {bound}");
             self.fail(30, seen);
         }
     }
 
     pub fn on_ship_answer(&mut self, node: usize, shard: usize, generation: u64, answer: Answered) {
-        if let Answered::Refused {
-            code: PeerCode::FencedEpoch,
-            ..
-        } = answer
-        {
+        if answer.code() == Some(PeerCode::FencedEpoch) {
             self.replication.fenced.insert((node, shard, generation));
         }
     }
@@ -432,9 +421,9 @@ impl Judge {
             );
         }
         self.replication.labels.insert((node, key, image.rank().0));
-        let pairs = image.history.windows(2);
-        let mut pairs = pairs.map(|pair| (pair[0], pair[1]));
-        let ascends = pairs.all(|(a, b)| a.generation < b.generation && a.start <= b.start);
+        let ascends = image
+            .history
+            .is_sorted_by(|a, b| a.generation < b.generation && a.start <= b.start);
         let within = image
             .history
             .iter()

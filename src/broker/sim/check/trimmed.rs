@@ -50,7 +50,7 @@ impl Judge {
     /// I44: checks a leader's change of a follower's companion log from offset `at` on. A compacted log is complete
     /// only with the live values that compaction appended again. A leader that has not compacted as far may never have
     /// had those records, so it must not overwrite them.
-    pub(super) fn keeps_what_stands_for_its_head(
+    pub(super) fn check_compacted_values_stay(
         &mut self,
         node: usize,
         key: LogKey,
@@ -58,7 +58,7 @@ impl Judge {
         journal: &Journal,
     ) {
         let base = journal.seen(key).base();
-        let held = self.readings.stands_for_the_head(key, base);
+        let held = self.readings.compaction_end(key, base);
         let Some(held) = held.filter(|_| !key.log.is_main()) else {
             return;
         };
@@ -96,7 +96,7 @@ impl Judge {
 
     /// I16: a follower whose log starts above its leader's also confirms the records in between, so it must have held
     /// them before it trimmed. Records that the leader inherited are exempt: the follower may never have got those.
-    pub(super) fn held_what_it_gave_up(
+    pub(super) fn check_trimmed_were_held(
         &mut self,
         node: usize,
         key: LogKey,

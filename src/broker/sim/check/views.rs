@@ -38,7 +38,6 @@ impl Judge {
 
     /// I25: each follower that a leader's report names has confirmed the report's commit offset and all records that
     /// the leader inherited.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn on_report(&mut self, node: usize, key: LogKey, draft: &Draft) {
         let of_leader = (key, draft.generation);
@@ -59,7 +58,6 @@ impl Judge {
     }
 
     /// I29: a leader must not rebuild a follower that the stored report of its generation names.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_unnamed(
         &mut self,
@@ -75,7 +73,6 @@ impl Judge {
     }
 
     /// I25: a commit offset must not pass `stored`, the offset in the stored report of its generation.
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_reported(
         &mut self,

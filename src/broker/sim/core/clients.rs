@@ -229,18 +229,6 @@ impl Core {
         self.wake_in(env, 1);
     }
 
-    /// Subscribes on a new connection, numbered from 1.
-    pub(in crate::sim) fn subscribe(
-        &mut self,
-        env: &mut Env,
-        conn: u32,
-        shard: usize,
-        at: StartAt,
-    ) {
-        self.authenticate(conn, 0, true);
-        self.send_json(env, conn, shard, json!({"type": "subscribe", "start": at}));
-    }
-
     pub(in crate::sim) fn take_events(&mut self, env: &mut Env, conn: u32, bytes: usize) {
         self.io.borrow_mut().take(conn_id(conn, CLIENT), bytes);
         self.wake_in(env, 1);

@@ -73,7 +73,6 @@ pub enum CoreInput {
         most: u64,
     },
     /// Ignored: no simulated leader waits for a report.
-    #[doc(hidden)]
     ReportAnswered {
         shard: usize,
         generation: u64,

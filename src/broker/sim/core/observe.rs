@@ -42,6 +42,7 @@ pub(super) struct Seen {
 }
 
 /// The observer's state for the latest leader state machine of a shard.
+#[derive(Default)]
 pub(super) struct Led {
     pub generation: u64,
     pub followers: Vec<usize>,
@@ -52,29 +53,10 @@ pub(super) struct Led {
     is_open: bool,
 }
 
-impl Led {
-    pub fn new(generation: u64, followers: Vec<usize>) -> Self {
-        Self {
-            generation,
-            followers,
-            commit: None,
-            letters_before: BTreeMap::new(),
-            is_verified: false,
-            is_open: false,
-        }
-    }
-}
-
-/// Wraps the host to skip all checks once names are reused, since the checkers model only one use of each name.
-struct Observer<'a>(&'a SimHost);
-
-impl Observer<'_> {
-    fn index_of(&self, shard: &ShardId) -> usize {
-        self.0.index_of(shard)
-    }
-
-    fn after_turn(&self, check: impl FnOnce(&mut Core, &mut Env) + 'static) {
-        self.0.after_turn(|core, env| {
+impl SimHost {
+    /// Runs a check after the turn, unless names are reused: the checkers model only one use of each name.
+    fn check(&self, check: impl FnOnce(&mut Core, &mut Env) + 'static) {
+        self.after_turn(|core, env| {
             if !env.etcd.reuses_names {
                 check(core, env);
             }
@@ -84,17 +66,17 @@ impl Observer<'_> {
 
 /// Copies what the checkers need of a decision.
 pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
-    let host = Observer(host);
-    let key_of = |shard: &ShardId, log| LogKey {
-        shard: host.index_of(shard),
-        log,
-    };
+    let key_of = |shard: &ShardId, log| LogKey::new(host.index_of(shard), log);
     match decision {
         Decision::LeaderStarting { shard, spec } => {
             let (shard, generation) = (host.index_of(shard), spec.generation.0);
-            let led = Led::new(generation, spec.followers.iter().map(node_index).collect());
+            let led = Led {
+                generation,
+                followers: spec.followers.iter().map(node_index).collect(),
+                ..Led::default()
+            };
             // Not a check, so it is recorded even when names are reused.
-            host.0.after_turn(move |core, env| {
+            host.after_turn(move |core, env| {
                 core.seen.led.insert(shard, led);
                 let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);
                 env.on_leader_made(shard, generation, tail);
@@ -107,7 +89,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
         } => {
             let (counted, is_verified) = (counted(shard, machine), !machine.is_verifying());
             let (shard, event) = (host.index_of(shard), *event);
-            host.after_turn(move |core, env| {
+            host.check(move |core, env| {
                 core.note_verified(env, shard, is_verified);
                 core.on_leader_event(env, shard, event, &counted);
             });
@@ -118,7 +100,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
             answer,
         } => {
             let (shard, at) = (host.index_of(shard), generation.0);
-            host.after_turn(move |c, env| env.judge.on_ship_answer(c.at.node, shard, at, answer));
+            host.check(move |c, env| env.judge.on_ship_answer(c.at.node, shard, at, answer));
         }
         Decision::ReplicaRequest {
             key,
@@ -127,11 +109,11 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
         } => {
             let key = key_of(&key.shard, SimLog::of(key.log));
             let (machine, request) = (machine.clone(), request.clone());
-            host.after_turn(move |core, env| core.on_replica_request(env, key, &machine, request));
+            host.check(move |core, env| core.on_replica_request(env, key, &machine, request));
         }
         Decision::Replica { key, action } => {
             let (key, action) = (key_of(&key.shard, SimLog::of(key.log)), action.clone());
-            host.after_turn(move |core, env| core.on_replica_action(env, key, action));
+            host.check(move |core, env| core.on_replica_action(env, key, action));
         }
         Decision::CacheServed {
             shard,
@@ -146,7 +128,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 Served::Sum(sum) => Err(*sum),
                 Served::Absent | Served::Write(_) | Served::Unmet(_) | Served::Watch(_) => return,
             };
-            host.after_turn(move |core, env| {
+            host.check(move |core, env| {
                 let effect = match served.map(|found| core.value_of(at, found)) {
                     Ok(found) => CacheEffect::Get { found, now_ms },
                     Err(sum) => CacheEffect::Sum { sum },
@@ -164,7 +146,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
             now_ms,
         } => {
             let (key, record) = (key_of(shard, SimLog::Cache), record.clone());
-            host.after_turn(move |Core { at, journal, .. }, env| {
+            host.check(move |Core { at, journal, .. }, env| {
                 env.check_ttl_clock(at.node, now_ms, true);
                 if !journal.has_failed() {
                     env.judge.on_expire(at.node, key, &record, now_ms, journal);
@@ -174,10 +156,10 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
         Decision::Compaction(step) => match *step {
             CompactionStep::Append(ref copies) => {
                 let copies = copies.iter().map(|copy| copy.record().clone()).collect();
-                host.after_turn(|core, _| core.seen.copies = copies);
+                host.check(|core, _| core.seen.copies = copies);
             }
             CompactionStep::Raise { held, .. } => {
-                host.after_turn(move |core, _| core.seen.compacted_end = held);
+                host.check(move |core, _| core.seen.compacted_end = held);
             }
             _ => {}
         },
@@ -190,7 +172,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 GroupAt::named(host.index_of(shard), group),
                 restored.clone(),
             );
-            host.after_turn(move |core, env| {
+            host.check(move |core, env| {
                 *core.seen.group_lives.entry(of).or_default() += 1;
                 env.judge.count("groups_made", 1);
                 env.judge
@@ -204,7 +186,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
             action,
         } => {
             let (at, action) = (GroupAt::named(host.index_of(shard), group), action.clone());
-            host.after_turn(move |core, env| match action {
+            host.check(move |core, env| match action {
                 GroupAction::WriteEntry { offset, entry } if entry.is_some() => {
                     env.judge
                         .on_group_entry(at, (offset, generation), &core.journal);
@@ -321,7 +303,8 @@ impl Core {
             env.judge
                 .fail(23, format!("{self:?} ships unsynced {key:?}"));
         }
-        let (led, letters) = (&self.seen.led[&key.shard], letters_of(key));
+        let led = &self.seen.led[&key.shard];
+        let letters = LogKey::new(key.shard, SimLog::GroupDeadLetters);
         let held = env.judge.highest_answer(letters, led.generation, to);
         if key.log == SimLog::GroupCursors && led.letters_before.get(&(end - 1)) > Some(&held) {
             env.judge.fail(46, format!("n{to} gets {key:?} too early"));
@@ -448,7 +431,7 @@ impl Core {
                 );
                 env.judge.count("first_records", is_no_op.into());
                 if let (SimLog::GroupCursors, Some(led)) = (key.log, seen.led.get_mut(&key.shard)) {
-                    let letters = letters_of(key);
+                    let letters = LogKey::new(key.shard, SimLog::GroupDeadLetters);
                     let end = seen.applied.get(&letters).copied();
                     led.letters_before
                         .insert(first, end.unwrap_or(journal.durable_tail(letters)));
@@ -529,9 +512,4 @@ impl Core {
 
 fn is_rebuild(request: &FollowerRequest) -> bool {
     matches!(request.body, ReplicateBody::Rebuild { .. })
-}
-
-fn letters_of(LogKey { shard, .. }: LogKey) -> LogKey {
-    let log = SimLog::GroupDeadLetters;
-    LogKey { shard, log }
 }

@@ -44,6 +44,11 @@ impl Wire<'_> {
         self.env.send(self.conn, Side::Listener, self.stream, frame);
     }
 
+    fn forges(&mut self) -> bool {
+        let per_mille = self.env.plan.bad_credential_per_mille;
+        self.env.injects(Fault::BadCredential, per_mille)
+    }
+
     fn is_legacy(&self) -> bool {
         self.env.plan.legacy_nodes[self.to]
     }
@@ -161,10 +166,7 @@ impl Core {
             return;
         }
         send(&mut wire, shared.clone());
-        if wire
-            .env
-            .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
-        {
+        if wire.forges() {
             shared.credential = Credential::new(token(false)).expect("it fits");
             for it in &mut shared.publishes {
                 (it.correlation, it.payloads) = (UNAWAITED, forged_records());
@@ -369,10 +371,7 @@ fn forge(wire: &mut Wire<'_>, message: Message) {
     let Message::ForwardPublish(mut forged) = message else {
         return;
     };
-    if wire
-        .env
-        .injects(Fault::BadCredential, wire.env.plan.bad_credential_per_mille)
-    {
+    if wire.forges() {
         forged.credential = Credential::new(token(false)).ok();
         forged.payloads = forged_records();
         wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));

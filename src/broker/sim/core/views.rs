@@ -170,19 +170,13 @@ impl Core {
 }
 
 pub fn stream_of(shard: usize) -> LogKey {
-    LogKey {
-        shard,
-        log: SimLog::Stream,
-    }
+    LogKey::new(shard, SimLog::Stream)
 }
 
 /// The logs a shard has.
 pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
     let logs = crate::proto::replication::types::logs_of(env.catalog.shards[shard].id.kind);
     logs.iter()
-        .map(|log| LogKey {
-            shard,
-            log: SimLog::of(*log),
-        })
+        .map(|log| LogKey::new(shard, SimLog::of(*log)))
         .collect()
 }

@@ -114,42 +114,12 @@ impl Disk {
         }
     }
 
-    fn find(&self, key: LogKey) -> Option<LogRef> {
+    pub(super) fn find(&self, key: LogKey) -> Option<LogRef> {
         self.sim.logs.get(&number(key)).copied()
     }
 
     pub fn has_failed(&self) -> bool {
         self.sim.machine.failure().is_some()
-    }
-
-    pub fn commit(&self, key: LogKey) -> u64 {
-        self.find(key)
-            .map_or(0, |log| self.sim.machine.commit_offset(log))
-    }
-
-    pub fn note_commit(&mut self, key: LogKey, commit: u64) {
-        let log = self.sim.log(number(key));
-        self.sim.machine.note_commit(log, commit);
-    }
-
-    pub fn retention_bound(&self, key: LogKey) -> u64 {
-        self.find(key)
-            .map_or(0, |log| self.sim.machine.retention_bound(log))
-    }
-
-    pub fn expired_below(&mut self, key: LogKey) -> u64 {
-        let time_us = self.retention_origin_us + self.sim.now_us;
-        let is_limited = |log: &LogRef| self.sim.machine.retention(*log).age_us > 0;
-        let log = self.find(key).filter(is_limited);
-        log.map_or(0, |log| self.sim.machine.expired_below(log, time_us))
-    }
-
-    /// Notes that the retention limits allow a trim to `end`.
-    pub fn note_due(&mut self, key: LogKey, end: u64) {
-        if let Some(log) = self.find(key) {
-            let due = self.due.entry(log).or_default();
-            *due = end.max(*due);
-        }
     }
 
     /// The durable state of a log, without its records.
@@ -378,7 +348,9 @@ impl Disk {
         }
         logs.retain(|(key, _)| **key != replaced);
         for (key, _) in logs {
-            self.note_commit(*key, old.commit(*key));
+            let commit = old.find(*key).map(|log| old.sim.machine.commit_offset(log));
+            let log = self.sim.log(number(*key));
+            self.sim.machine.note_commit(log, commit.unwrap_or(0));
         }
         self.sim.machine.request_close();
         self.sim.settle();

@@ -6,6 +6,7 @@ use crate::catalog::engine::planner::{Planner, Presence};
 use crate::catalog::engine::shard::Goal;
 use crate::catalog::engine::values::{Id, Intent, Node};
 use crate::proto::MonoTime;
+use crate::sim::catalog::node_index;
 use crate::sim::core::logs_of_shard;
 use crate::sim::disk::Journal;
 use crate::sim::env::{Env, Fault};
@@ -75,13 +76,8 @@ impl Env {
     pub(crate) fn set_replicas(&mut self, shard: usize, count: usize) {
         let (id, state) = (&self.catalog.shards[shard].id, self.state(shard));
         if count < state.target().len() {
-            let replicas = self.etcd.view.narrowed(id, state, count);
-            self.edit_state(shard, |it| {
-                it.goal = Some(Goal {
-                    replicas,
-                    first_leads: false,
-                })
-            });
+            let kept = self.etcd.view.narrowed(id, state, count);
+            self.set_goal(shard, &Vec::from_iter(kept.iter().map(node_index)), false);
         }
         self.edit_spec(shard, |spec| spec.replicas = count as u16);
     }
@@ -89,8 +85,7 @@ impl Env {
     /// Cuts a broker off from all others, but not from the store.
     pub(crate) fn cut_off(&mut self, node: usize, for_us: u64) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
-            self.cut(node, other, for_us);
-            self.cut(other, node, for_us);
+            self.cut_both_ways(node, other, for_us);
         }
     }
 

@@ -140,31 +140,19 @@ impl Env {
             let is_same_set =
                 BTreeSet::from_iter(&old.replicas) == BTreeSet::from_iter(&new.replicas);
             let is_same = is_same_leader && is_same_set && old.joining == new.joining;
-            self.require(
-                34,
-                new.generation.0 == generation + 1 || (new.generation.0 == generation && is_same),
-                seen,
-            );
-            self.require(
-                54,
-                !is_same_leader || old.leader.storage.is_none() || old.leader == new.leader,
-                seen,
-            );
-            self.require(
-                55,
-                is_same_leader || old.in_sync.contains(&new.leader),
-                seen,
-            );
-            self.require(
-                59,
-                is_same_set || new.in_sync.len() >= few(&new).min(old.in_sync.len()),
-                seen,
-            );
-            self.require(
-                60,
-                old.unknown.keys().all(|it| new.unknown.contains_key(it)),
-                seen,
-            );
+            let next = new.generation.0;
+            let keeps_disk = old.leader.storage.is_none() || old.leader == new.leader;
+            let least_in_sync = few(&new).min(old.in_sync.len());
+            let keeps_fields = old.unknown.keys().all(|it| new.unknown.contains_key(it));
+            for (invariant, holds) in [
+                (34, next == generation + 1 || next == generation && is_same),
+                (54, !is_same_leader || keeps_disk),
+                (55, is_same_leader || old.in_sync.contains(&new.leader)),
+                (59, is_same_set || new.in_sync.len() >= least_in_sync),
+                (60, keeps_fields),
+            ] {
+                self.require(invariant, holds, seen);
+            }
             self.judge
                 .count("promotions", (!is_same_leader && !new.clean_start).into());
             self.judge

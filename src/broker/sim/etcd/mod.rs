@@ -113,8 +113,7 @@ impl Env {
     }
 
     fn etcd_in(&mut self, after_us: u64, due: Due) {
-        self.queue
-            .push(self.now_us + after_us, Event::Etcd(EtcdEvent(due)));
+        self.schedule(after_us, Event::Etcd(EtcdEvent(due)));
     }
 
     pub(super) fn state(&self, shard: usize) -> &ShardState {

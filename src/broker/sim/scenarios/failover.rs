@@ -55,8 +55,7 @@ impl World {
     fn begin(&mut self) -> (usize, usize) {
         self.boot(PLANNER);
         self.until(|it| it.member(PLANNER).is_planner());
-        (0..self.nodes.len()).for_each(|node| self.boot(node));
-        self.pass(13_000);
+        self.boot_all();
         assert_eq!(self.publish(0, 3), 3);
         let b = self.in_sync()[0];
         (b, 3 - b)

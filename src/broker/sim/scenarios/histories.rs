@@ -18,12 +18,12 @@ const ROUNDS: usize = 5;
 const PATIENCE_US: u64 = 4_000_000;
 
 scenarios! {
-    histories_on_etcd: Setup::etcd(4),
-    histories_on_a_file: Setup::quorum(3),
-    trimmed_histories_on_etcd: Setup::etcd(4),
-    trimmed_histories_on_a_file: Setup::quorum(3),
-    conditions_on_leader_shards: Setup { replicas: 3, is_on_etcd: true, ..Setup::leader(4) },
-    conditions_on_two_replicas: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(4) },
+    histories_on_etcd: Setup::etcd(4) => |w| histories(w, false),
+    histories_on_a_file: Setup::quorum(3) => |w| histories(w, false),
+    trimmed_histories_on_etcd: Setup::etcd(4) => |w| histories(w, true),
+    trimmed_histories_on_a_file: Setup::quorum(3) => |w| histories(w, true),
+    conditions_on_leader_shards: Setup { replicas: 3, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
+    conditions_on_two_replicas: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
 }
 
 #[derive(Default)]
@@ -58,26 +58,10 @@ struct Reader {
 
 impl Run<'_> {
     fn leave(&mut self, number: usize, leader: Option<usize>) {
-        let line = std::mem::replace(
-            &mut self.lines[number],
-            Line {
-                leader,
-                ..Line::default()
-            },
-        );
-        if let Some((at, conn)) = line
-            .connection
-            .filter(|(at, _)| self.w.core_at(at.node, 0) == Some(*at))
-        {
-            self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
-        }
+        let line = std::mem::take(&mut self.lines[number]);
+        self.lines[number].leader = leader;
+        self.w.disconnect(line.connection);
         self.programs.on_lost(number);
-    }
-
-    fn connect(&mut self, node: usize) -> Option<(CoreAt, u32)> {
-        let (at, conn) = (self.w.core_at(node, 0)?, self.w.new_connection());
-        self.w.nodes[node][0].authenticate(conn, 0, true);
-        Some((at, conn))
     }
 
     fn send(&mut self, (at, conn): (CoreAt, u32), request: Value) {
@@ -101,7 +85,7 @@ impl Run<'_> {
             if self.lines[number].connection.is_none() {
                 let any = self.choices.index(self.w.nodes.len());
                 let node = self.lines[number].leader.take().unwrap_or(any);
-                self.lines[number].connection = self.connect(node);
+                self.lines[number].connection = self.w.connect(node);
             }
             let line = &mut self.lines[number];
             if let (Some(connection), None, false) = (line.connection, line.asked_us, self.is_quiet)
@@ -187,11 +171,8 @@ impl Run<'_> {
 
     /// Asks the leader for the next events, on a new connection: a late answer would be for another offset.
     fn read_on(&mut self) {
-        let old = self.reader.connection.take();
-        if let Some((at, conn)) = old.filter(|(at, _)| self.w.core_at(at.node, 0) == Some(*at)) {
-            self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
-        }
-        self.reader.connection = self.connect(self.w.leader(STREAM));
+        self.w.disconnect(self.reader.connection.take());
+        self.reader.connection = self.w.connect(self.w.leader(STREAM));
         if let Some(connection) = self.reader.connection {
             let from = self.reader.next;
             let read = json!({"type": "stream_read", "shard": 0, "from": from, "request_id": 0});
@@ -225,32 +206,11 @@ impl Reader {
         }
     }
 }
-use {
-    histories_on_etcd as conditions_on_leader_shards,
-    histories_on_etcd as conditions_on_two_replicas,
-};
-
-fn histories_on_etcd(w: &mut World) {
-    histories(w, false);
-}
-
-fn histories_on_a_file(w: &mut World) {
-    histories(w, false);
-}
-
-fn trimmed_histories_on_etcd(w: &mut World) {
-    histories(w, true);
-}
-
-fn trimmed_histories_on_a_file(w: &mut World) {
-    histories(w, true);
-}
 
 fn histories(w: &mut World, has_retention: bool) {
     if w.env.etcd.is_on {
         w.env.draw_clock_rates();
-        (0..w.nodes.len()).for_each(|node| w.boot(node));
-        w.pass(13_000);
+        w.boot_all();
     }
     w.until_open();
     (w.has_bursts, w.env.judge.has_resends) = (false, true);
@@ -264,16 +224,14 @@ fn histories(w: &mut World, has_retention: bool) {
             2..Applications::WATCHER
         },
         w,
-        programs: match has_retention {
-            true => Applications::new(0).with_copies(),
-            false => Applications::new(0),
-        },
+        programs: Applications::new(0),
         lines: Default::default(),
         choices,
         has_retention,
         is_quiet: false,
         reader: Reader::default(),
     };
+    run.programs.has_copies = has_retention;
     for _ in 0..ROUNDS {
         // Inject network faults only in some rounds: false refusals soon halt the followers, and end all progress.
         run.w.env.may_inject = run.choices.chance(400);

@@ -11,14 +11,17 @@ pub(super) struct Scenario {
     pub script: fn(&mut World),
 }
 
-/// Lists scripts with their setups. A name after `|` is an earlier one that still selects the scenario.
+/// Lists scripts with their setups. A name after `|` is an earlier one that still selects the scenario. The script
+/// is the function of the scenario's name, unless one follows `=>`.
 macro_rules! scenarios {
-    ($($name:ident $(| $alias:ident)?: $setup:expr,)*) => {
+    (@script $name:ident) => { $name };
+    (@script $name:ident $script:expr) => { $script };
+    ($($name:ident $(| $alias:ident)?: $setup:expr $(=> $script:expr)?,)*) => {
         pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
             name: stringify!($name),
             aliases: &[$(stringify!($alias))?],
             world: |seed, is_shown| $setup.world(seed, is_shown),
-            script: $name,
+            script: scenarios!(@script $name $($script)?),
         }),*];
 
         #[cfg(test)]

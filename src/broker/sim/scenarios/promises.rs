@@ -18,13 +18,8 @@ scenarios! {
 }
 
 fn begin(w: &mut World, records: usize) {
-    (0..w.nodes.len()).for_each(|node| w.boot(node));
-    w.pass(13_000);
+    w.boot_all();
     assert_eq!(w.publish(0, records), records as u64);
-}
-
-fn counted(w: &World, what: &str) -> u64 {
-    w.env.judge.readings.counts.get(what).map_or(0, |it| *it)
 }
 
 /// Acks without advancing time, so that the group's timer has not stored the ack yet.
@@ -60,8 +55,7 @@ fn a_follower_returns_while_locks_are_granted(w: &mut World) {
     w.until(|w| !is_in_sync(w));
     w.env.slow_factor[1] = 100;
     w.boot(1);
-    let conn = w.new_connection();
-    w.nodes[0][0].authenticate(conn, 0, true);
+    let (_, conn) = w.connect(0).expect("the leader is up");
     let mut granted = None;
     for key in 0..2_000 {
         let lock = json!({"type": "cache_put_if", "key": key.to_string(), "value": "", "condition": "absent",
@@ -96,7 +90,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     ack_now(w, 1);
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
     w.pass(200);
-    let acked = counted(w, "group_requests_settled");
+    let acked = w.counted("group_requests_settled");
     let again: u64 = (0..3).map(|_| w.poll(1)).sum();
     assert_eq!(again, 3 - acked, "I45: an acked record is delivered again");
 }
@@ -115,7 +109,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     w.until(|w| w.env.state(STREAM).replicas.len() == 4 && w.leads_openly(STREAM));
     w.pass(200);
     assert_eq!(w.poll(1), 0);
-    let facts = ["group_requests_settled", "groups_made"].map(|it| counted(w, it));
+    let facts = ["group_requests_settled", "groups_made"].map(|it| w.counted(it));
     assert_eq!(
         facts,
         [5, 1],

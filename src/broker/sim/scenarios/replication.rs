@@ -15,7 +15,9 @@ scenarios! {
     a_conflict_without_a_majority: Setup::quorum(3),
     a_dead_letter_during_a_read_of_positions: Setup::quorum(3),
     a_dead_letter_of_a_lost_record: Setup::leader(3),
-    a_replica_that_trimmed_a_lost_record: Setup::leader(5),
+    a_replica_that_trimmed_a_lost_record: Setup::leader(5) => |w| trim_a_lost_record(w, 2),
+    an_emptied_replica_is_probed_at_its_base: Setup::leader(5) => |w| trim_a_lost_record(w, 3),
+    a_follower_is_removed_and_added_during_a_write: Setup::quorum(3),
     retention_under_a_new_leader: Setup::quorum(3),
     a_follower_that_trimmed_alone: Setup::quorum(3),
     a_leader_that_trimmed_alone: Setup::quorum(3),
@@ -35,8 +37,7 @@ impl World {
     fn reassign(&mut self, leader: usize) {
         for shard in [STREAM, CACHE] {
             let replicas = self.env.catalog.current(shard).replicas.clone();
-            let version = self.env.catalog.assign(shard, leader, replicas);
-            self.distribute(version);
+            self.reassign_shard(shard, leader, replicas);
         }
         self.pass(1_000);
     }
@@ -133,23 +134,35 @@ fn a_dead_letter_of_a_lost_record(w: &mut World) {
     );
 }
 
-fn a_replica_that_trimmed_a_lost_record(w: &mut World) {
+/// The removed replica must answer its old batches before the added one accepts a newer generation.
+fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
+    w.until_open();
+    w.env.disk_factor[2] = 2_000;
+    // The second record waits behind the slow write of the first, and shares its commit group with what follows.
+    w.publish(0, 2);
+    for replicas in [vec![0, 1], vec![0, 1, 2]] {
+        w.reassign_shard(STREAM, 0, replicas);
+        w.pass(600);
+    }
+    w.mend(2);
+    w.until_open();
+    w.publish(0, 1);
+    w.until_caught_up(2, Stream);
+}
+
+/// Broker 4 trims all its records, of which a failover then loses the last. It returns after `generations` that wrote one
+/// record each. After two, the leader probes below its base; after three, at its base.
+fn trim_a_lost_record(w: &mut World, generations: usize) {
     w.until_open();
     w.publish(0, 1);
     (1..4).for_each(|node| w.starve(node, Stream));
     w.publish(0, 1);
-    w.input(
-        4,
-        CoreInput::Trim {
-            key: key(Stream),
-            base: 2,
-        },
-    );
+    w.trim_alone(4, 2);
     w.pass(100);
     w.kill(0);
     w.kill(4);
     w.stop_tampering();
-    for _ in 0..2 {
+    for _ in 0..generations {
         w.reassign(1);
         w.until_open();
         w.publish(1, 1);
@@ -303,13 +316,7 @@ fn records_right_behind_a_rebuild(w: &mut World) {
     w.until_open();
     w.publish(0, 3);
     w.env.slow_factor[2] = 30;
-    w.input(
-        2,
-        CoreInput::Trim {
-            key: key(Stream),
-            base: 2,
-        },
-    );
+    w.trim_alone(2, 2);
     w.pass(100);
     let records = Payloads::from_slices(w.log(0, Stream).records).expect("short records");
     let refill = vec![

@@ -56,10 +56,8 @@ struct Run<'w> {
 impl Run<'_> {
     /// Sends a request on a new connection, because a refusal may end a stream.
     fn send(&mut self, node: usize, shard: usize, mut request: Value) -> Option<(CoreAt, u32)> {
-        let at = self.w.core_at(node, 0)?;
-        let conn = self.w.new_connection();
+        let (at, conn) = self.w.connect(node)?;
         request["request_id"] = conn.into();
-        self.w.nodes[node][0].authenticate(conn, 0, true);
         self.w.nodes[node][0].send_json(&mut self.w.env, conn, shard, request);
         Some((at, conn))
     }
@@ -89,9 +87,7 @@ impl Run<'_> {
                 }
                 continue;
             };
-            if self.w.core_at(at.node, 0) == Some(at) {
-                self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
-            }
+            self.w.disconnect(Some((at, conn)));
             let offset = match answer {
                 Answer::PublishOk(it) => it.offset,
                 Answer::CacheConditionResult(it) if it.applied => it.version,
@@ -157,8 +153,7 @@ impl Run<'_> {
             }
             let others = (0..w.nodes.len()).filter(|other| kind >= 6 && !side.contains(other));
             for other in others {
-                w.env.cut(node, other, for_us);
-                w.env.cut(other, node, for_us);
+                w.env.cut_both_ways(node, other, for_us);
             }
         }
         match kind {
@@ -212,9 +207,7 @@ impl Run<'_> {
             let sent = self.send(leader, shard, request.clone());
             self.step();
             let Some((at, conn)) = sent else { continue };
-            if self.w.core_at(at.node, 0) == Some(at) {
-                self.w.nodes[at.node][0].disconnect(&mut self.w.env, conn);
-            }
+            self.w.disconnect(Some((at, conn)));
             match self.answers.remove(&conn) {
                 Some(Answer::SubscribeCursorError(_)) => return,
                 Some(Answer::CacheWatchStarted(it)) if it.resnapshot => return,
@@ -229,8 +222,7 @@ impl Run<'_> {
 }
 
 fn names_are_used_again(w: &mut World) {
-    (0..w.nodes.len()).for_each(|node| w.boot(node));
-    w.pass(13_000);
+    w.boot_all();
     w.has_bursts = false;
     w.env.begin_reuse();
     let choices = Choices::new(w.env.random.workload.number(), 0);

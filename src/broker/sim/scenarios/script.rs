@@ -1,5 +1,6 @@
 //! The operations of scripted scenarios, on a cluster without random faults.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::ids::ShardKind;
@@ -11,7 +12,7 @@ use crate::sim::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatal
 use crate::sim::consumers::GroupAt;
 use crate::sim::core::{CoreInput, Work};
 use crate::sim::disk::{LogImage, LogKey, SimLog};
-use crate::sim::env::{Event, Plan};
+use crate::sim::env::{CoreAt, Event, Plan};
 use crate::sim::random::{Choices, Random};
 use crate::sim::workload::Request;
 use crate::sim::world::World;
@@ -27,18 +28,10 @@ pub(crate) enum Tamper {
     Append(Vec<ReplicateBody>),
 }
 
-/// Tampers with the batches of one log to one follower.
-#[derive(Debug)]
-struct Rule {
-    to: usize,
-    log: SimLog,
-    has_records: bool,
-    tamper: Tamper,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Wiretap {
-    rules: Vec<Rule>,
+    /// What to do to a batch, by its follower, its log, and whether it has records.
+    rules: BTreeMap<(usize, SimLog, bool), Tamper>,
     /// Requests that leaders have sent.
     pub requests: u64,
 }
@@ -47,11 +40,7 @@ impl Wiretap {
     pub fn on_request(&mut self, to: usize, log: SimLog, body: &ReplicateBody) -> Option<Tamper> {
         self.requests += 1;
         let request = (to, log, !body.batch()?.2.is_empty());
-        let rule = self
-            .rules
-            .iter()
-            .find(|it| (it.to, it.log, it.has_records) == request);
-        rule.map(|it| it.tamper.clone())
+        self.rules.get(&request).cloned()
     }
 }
 
@@ -193,13 +182,32 @@ impl World {
         self.dispatch(Event::Restart { node });
     }
 
+    /// Starts every broker of a cluster on etcd, and lets the cluster settle.
+    pub(super) fn boot_all(&mut self) {
+        (0..self.nodes.len()).for_each(|node| self.boot(node));
+        self.pass(13_000);
+    }
+
+    /// Opens an authenticated client connection, if the broker is up.
+    pub(super) fn connect(&mut self, node: usize) -> Option<(CoreAt, u32)> {
+        let (at, conn) = (self.core_at(node, 0)?, self.new_connection());
+        self.nodes[node][0].authenticate(conn, 0, true);
+        Some((at, conn))
+    }
+
+    pub(super) fn disconnect(&mut self, connection: Option<(CoreAt, u32)>) {
+        if let Some((at, conn)) = connection.filter(|it| self.core_at(it.0.node, 0) == Some(it.0)) {
+            self.nodes[at.node][0].disconnect(&mut self.env, conn);
+        }
+    }
+
+    pub(super) fn counted(&self, what: &str) -> u64 {
+        self.env.judge.readings.counts.get(what).map_or(0, |it| *it)
+    }
+
     pub(super) fn tamper(&mut self, to: usize, log: SimLog, has_records: bool, tamper: Tamper) {
-        self.env.wiretap.rules.push(Rule {
-            to,
-            log,
-            has_records,
-            tamper,
-        });
+        let rules = &mut self.env.wiretap.rules;
+        rules.entry((to, log, has_records)).or_insert(tamper);
     }
 
     /// Refuses all further records of that log that are sent to the follower `to`.
@@ -260,19 +268,11 @@ impl World {
 
     /// Returns how many records the group was given.
     pub(super) fn poll(&mut self, max_records: usize) -> u64 {
-        let delivered = |it: &Self| {
-            *it.env
-                .judge
-                .readings
-                .counts
-                .get("group_deliveries")
-                .unwrap_or(&0)
-        };
-        let before = delivered(self);
+        let before = self.counted("group_deliveries");
         self.group(GroupOp::Poll(Poll {
             max_records,
             ..Poll::default()
         }));
-        delivered(self) - before
+        self.counted("group_deliveries") - before
     }
 }

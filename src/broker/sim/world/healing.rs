@@ -24,8 +24,7 @@ impl World {
     /// Stops all faults and schedules the first round of final writes.
     pub(super) fn heal(&mut self) {
         self.stop_faults();
-        let at_us = self.env.now_us + self.round_us();
-        self.env.queue.push(at_us, Event::LastWords);
+        self.env.schedule(self.round_us(), Event::LastWords);
     }
 
     pub(in crate::sim) fn stop_faults(&mut self) {
@@ -61,7 +60,7 @@ impl World {
 
     /// Whether a round of final writes has begun, so that leaders have retried their halted
     /// replicas.
-    pub(in crate::sim) fn has_looked_again(&self) -> bool {
+    pub(in crate::sim) fn has_retried_halts(&self) -> bool {
         self.last_words > 0
     }
 
@@ -103,7 +102,6 @@ impl World {
                 self.env.to_core(after_us, at, CoreInput::Request(request));
             }
         }
-        let at_us = self.env.now_us + self.round_us();
-        self.env.queue.push(at_us, Event::LastWords);
+        self.env.schedule(self.round_us(), Event::LastWords);
     }
 }

@@ -274,9 +274,7 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Mend { node } => self.mend(node),
             Event::Incident => self.on_incident_time(),
-            Event::Heal if self.figure_eight.is_some() => {
-                self.env.queue.push(self.env.now_us + 500_000, event)
-            }
+            Event::Heal if self.figure_eight.is_some() => self.env.schedule(500_000, event),
             Event::Heal => self.heal(),
         }
         if self.env.etcd.is_on {
@@ -308,7 +306,7 @@ impl World {
                 node: at.node,
                 incarnation: at.incarnation,
             };
-            self.env.queue.push(self.env.now_us + after_us, event);
+            self.env.schedule(after_us, event);
         }
     }
 }

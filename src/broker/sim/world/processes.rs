@@ -35,10 +35,9 @@ impl World {
 
     /// Sometimes restarts a broker with an older catalog file; the newest one arrives later.
     pub(super) fn maybe_put_old_file(&mut self, node: usize) {
-        if !self.env.may_inject || !self.env.random.faults.chance(60) {
+        if !self.env.injects(Fault::OldFile, 60) {
             return;
         }
-        self.env.count_fault(Fault::OldFile);
         let (newest, oldest) = (self.files[node], self.file_floor[node]);
         self.files[node] = oldest + self.env.random.faults.index(newest - oldest + 1);
         let after_us = self.env.random.faults.below(3_000_000);
@@ -46,7 +45,7 @@ impl World {
             node,
             version: newest,
         };
-        self.env.queue.push(self.env.now_us + after_us, event);
+        self.env.schedule(after_us, event);
     }
 
     /// Sends the catalog version on the broker's disk to each of its cores.
@@ -65,8 +64,8 @@ impl World {
 
     pub(super) fn read_file_soon(&mut self, node: usize, incarnation: u32) {
         let after_us = self.env.random.schedule.below(250_000);
-        let event = Event::ReadFile { node, incarnation };
-        self.env.queue.push(self.env.now_us + after_us, event);
+        self.env
+            .schedule(after_us, Event::ReadFile { node, incarnation });
     }
 
     pub(in crate::sim) fn take_journals(&mut self, node: usize) -> Vec<Journal> {
@@ -98,8 +97,13 @@ impl World {
         // Cores of a broker that is down hold nothing but their disks.
         self.make_cores(node, 0, journals);
         let after_us = self.env.random.schedule.between(50_000, 4_000_000);
-        let event = Event::Restart { node };
-        self.env.queue.push(self.env.now_us + after_us, event);
+        self.env.schedule(after_us, Event::Restart { node });
+    }
+
+    pub(in crate::sim) fn crash_if_up(&mut self, node: usize) {
+        if self.is_up(node) {
+            self.crash(node);
+        }
     }
 
     /// Pauses the process, as SIGSTOP does. Its inputs queue up until it resumes.
@@ -114,8 +118,7 @@ impl World {
         if for_us > IDLE_TIMEOUT_US {
             self.env.silence_node_later(node);
         }
-        let at_us = self.env.now_us + for_us;
-        self.env.queue.push(at_us, Event::Resume { node });
+        self.env.schedule(for_us, Event::Resume { node });
     }
 
     pub(super) fn resume(&mut self, node: usize) {
@@ -136,10 +139,9 @@ impl World {
                 true => 3_000_000,
                 false => *self.env.random.schedule.pick(&[1_000, 50_000, 300_000]),
             };
-            let at_us = self.env.now_us + self.env.random.schedule.below(most_us);
+            let after_us = self.env.random.schedule.below(most_us);
             self.env
-                .queue
-                .push(at_us, Event::FileArrives { node, version });
+                .schedule(after_us, Event::FileArrives { node, version });
         }
     }
 }

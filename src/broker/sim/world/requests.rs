@@ -34,8 +34,7 @@ impl World {
             .random
             .workload
             .below(2 * self.env.plan.request_gap_us);
-        let at_us = self.env.now_us + gap_us;
-        self.env.queue.push(at_us, Event::Request);
+        self.env.schedule(gap_us, Event::Request);
     }
 
     pub(super) fn make_group_request(&mut self) {
@@ -45,8 +44,8 @@ impl World {
         self.group_requests_made += 1;
         self.ask_a_group();
         let gap_us = self.env.plan.request_gap_us.max(20_000);
-        let at_us = self.env.now_us + self.env.random.upkeep.below(2 * gap_us);
-        self.env.queue.push(at_us, Event::GroupRequest);
+        let after_us = self.env.random.upkeep.below(2 * gap_us);
+        self.env.schedule(after_us, Event::GroupRequest);
     }
 
     pub(super) fn make_strike(&mut self) {
@@ -68,8 +67,7 @@ impl World {
             .random
             .faults
             .below(2 * self.env.plan.strike_gap_us);
-        let at_us = self.env.now_us + gap_us;
-        self.env.queue.push(at_us, Event::Strike);
+        self.env.schedule(gap_us, Event::Strike);
     }
 
     /// Often sends writes to a shard just as a new catalog version changes it, to provoke races.
@@ -124,17 +122,14 @@ impl World {
         if self.env.may_inject {
             self.operate_once();
         }
-        let at_us = self.env.now_us + self.env.random.schedule.below(1_500_000);
-        self.env.queue.push(at_us, Event::Operator);
+        let after_us = self.env.random.schedule.below(1_500_000);
+        self.env.schedule(after_us, Event::Operator);
     }
 
     /// Moves an unreplicated shard to a random broker. Its records do not move with it.
     pub fn move_a_shard(&mut self, shard: usize) {
         let leader = self.env.random.schedule.index(self.env.plan.nodes);
         self.env.count_fault(Fault::ShardMoved);
-        let version = self.env.catalog.assign(shard, leader, vec![leader]);
-        self.env
-            .note(|| format!("shard {shard} moves to n{leader}, version {version}"));
-        self.distribute(version);
+        self.reassign_shard(shard, leader, vec![leader]);
     }
 }

@@ -99,10 +99,7 @@ impl PublishAck {
         let (code, retry) = decode_code(shape, &mut fields)?;
         let detail = decode_detail(shape, &mut fields)?;
         let owner = decode_owner(shape, &mut fields)?;
-        let offset = match shape.offset {
-            true => Some(fields.u64("the offset")?),
-            false => None,
-        };
+        let offset = fields.u64_if(shape.offset, "the offset")?;
         let outcome = match accepted {
             true => PublishOutcome::Accepted { offset },
             false => PublishOutcome::Failed(Refusal {
@@ -149,7 +146,8 @@ impl PublishAck {
             PublishOutcome::Failed(refusal) => {
                 frame.put_u8(STATUS_FAILED);
                 frame.put_u64(self.request_id);
-                frame.put_short("the message", cut(&refusal.message).as_bytes())?;
+                let end = refusal.message.floor_char_boundary(MAX_MESSAGE_BYTES);
+                frame.put_short("the message", &refusal.message.as_bytes()[..end])?;
                 encode_refusal(refusal, &mut frame)?;
             }
         }
@@ -164,14 +162,6 @@ impl PublishAck {
         }
         frame.finish(self.shape().flags())
     }
-}
-
-fn cut(text: &str) -> &str {
-    let mut end = text.len().min(MAX_MESSAGE_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
 }
 
 /// Appends the frame of a `publish_ok`, with the offset for a client that reads it.

@@ -117,6 +117,15 @@ impl Fields {
         Ok(self.rest.get_u64())
     }
 
+    /// A field that the frame has only if one of its flags says so.
+    pub fn u64_if(
+        &mut self,
+        is_present: bool,
+        field: &'static str,
+    ) -> Result<Option<u64>, BodyError> {
+        is_present.then(|| self.u64(field)).transpose()
+    }
+
     pub fn bytes(&mut self, field: &'static str, len: usize) -> Result<Bytes, BodyError> {
         self.need(field, len)?;
         Ok(self.rest.split_to(len))

@@ -32,14 +32,8 @@ impl EventBatch {
     /// Reads a body whose flags selected `shape`. Bytes behind the last event are ignored.
     pub fn decode(shape: EventShape, body: Bytes) -> Result<EventBatch, BodyError> {
         let mut fields = Fields::new(body);
-        let subscription_id = match shape.subscription {
-            true => Some(fields.u64("the subscription id")?),
-            false => None,
-        };
-        let base_offset = match shape.offsets {
-            true => Some(fields.u64("the base offset")?),
-            false => None,
-        };
+        let subscription_id = fields.u64_if(shape.subscription, "the subscription id")?;
+        let base_offset = fields.u64_if(shape.offsets, "the base offset")?;
         let skipped_before = match shape.skipped {
             true => fields.u64("the skip count")?,
             false => 0,
@@ -193,10 +187,7 @@ fn decode_events(
 }
 
 fn take_event(shape: EventShape, fields: &mut Fields) -> Result<(Option<u64>, Bytes), BodyError> {
-    let time = match shape.times {
-        true => Some(fields.u64("an event's time")?),
-        false => None,
-    };
+    let time = fields.u64_if(shape.times, "an event's time")?;
     let len = fields.u32("a payload length")?;
     Ok((time, fields.bytes("a payload", len as usize)?))
 }

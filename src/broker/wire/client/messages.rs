@@ -207,11 +207,7 @@ impl Malformed {
 
 /// A reader's explanation may quote the body, which may be long.
 fn short(mut why: String) -> String {
-    let mut end = why.len().min(MAX_WHY_BYTES);
-    while !why.is_char_boundary(end) {
-        end -= 1;
-    }
-    why.truncate(end);
+    why.truncate(why.floor_char_boundary(MAX_WHY_BYTES));
     why
 }
 

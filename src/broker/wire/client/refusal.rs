@@ -86,19 +86,23 @@ error_codes! {
     StaleWidth = 17, "stale_width", Retry;
 }
 
-/// What the client may do: chosen by what happened, not by the code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum RetryClass {
-    /// Nothing applied; send again.
-    Retry,
-    /// Nothing applied; wait first.
-    RetryAfter,
-    /// Nothing applied; ask another broker.
-    Redirect,
-    /// May have been applied.
-    OutcomeUnknown,
-    /// Do not send again.
-    Fatal,
+named_enum! {
+    /// What the client may do: chosen by what happened, not by the code.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum RetryClass {
+        /// Nothing applied; send again.
+        Retry = "retry",
+        /// Nothing applied; wait first.
+        RetryAfter = "retry_after",
+        /// Nothing applied; ask another broker.
+        Redirect = "redirect",
+        /// May have been applied.
+        OutcomeUnknown = "outcome_unknown",
+        /// Do not send again.
+        Fatal = "fatal",
+    }
+    /// The name in JSON.
+    pub const fn name;
 }
 
 impl RetryClass {
@@ -124,26 +128,10 @@ impl RetryClass {
         }
     }
 
-    /// The name in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            RetryClass::Retry => "retry",
-            RetryClass::RetryAfter => "retry_after",
-            RetryClass::Redirect => "redirect",
-            RetryClass::OutcomeUnknown => "outcome_unknown",
-            RetryClass::Fatal => "fatal",
-        }
-    }
-
     /// The class of that name; one that is not known is fatal.
     pub fn from_name(name: &str) -> RetryClass {
-        match name {
-            "retry" => RetryClass::Retry,
-            "retry_after" => RetryClass::RetryAfter,
-            "redirect" => RetryClass::Redirect,
-            "outcome_unknown" => RetryClass::OutcomeUnknown,
-            _ => RetryClass::Fatal,
-        }
+        let known = Self::VARIANTS.into_iter().find(|it| it.name() == name);
+        known.unwrap_or(Self::Fatal)
     }
 }
 

@@ -244,15 +244,15 @@ impl Client {
             now,
         )?;
         pump.flush(now);
-        let give_up = now + PATIENCE;
+        let deadline = now + PATIENCE;
         let mut connected = false;
         while !connected {
-            self.turn(give_up, |_, event| {
+            self.turn(deadline, |_, event| {
                 connected |= matches!(event, PumpEvent::Connected { conn: c, .. } if *c == conn);
             })
             .await;
             self.check(conn)?;
-            if Instant::now() > give_up {
+            if Instant::now() > deadline {
                 return Err(ProbeError::Silent);
             }
         }
@@ -325,7 +325,7 @@ impl Client {
         let message = Bytes::from(vec![0x5a; payload_bytes.max(1)]);
         let span = Span::start();
         let end = Instant::now() + duration;
-        let give_up = end + PATIENCE;
+        let deadline = end + PATIENCE;
         let mut sent_at = std::collections::VecDeque::new();
         let mut latencies = Latencies::default();
         let (mut returned, mut completed) = (0usize, 0u64);
@@ -339,7 +339,7 @@ impl Client {
                 break;
             }
             self.end.pump.flush(now);
-            self.turn(give_up, |pump, event| {
+            self.turn(deadline, |pump, event| {
                 if matches!(event, PumpEvent::Readable { .. }) {
                     pump.read_each(conn, stream, usize::MAX, |c| returned += c.len());
                 }
@@ -354,7 +354,7 @@ impl Client {
                     latencies.record(now - at);
                 }
             }
-            if now > give_up {
+            if now > deadline {
                 return Err(ProbeError::Silent);
             }
         }
@@ -396,9 +396,9 @@ impl Client {
 
     /// Drives the pump until the last close frame is sent, for at most a second.
     pub async fn shut_down(mut self) {
-        let give_up = Instant::now() + Duration::from_secs(1);
-        while !self.end.pump.is_quiet() && Instant::now() < give_up {
-            self.turn(give_up, |_, _| {}).await;
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while !self.end.pump.is_quiet() && Instant::now() < deadline {
+            self.turn(deadline, |_, _| {}).await;
         }
     }
 }

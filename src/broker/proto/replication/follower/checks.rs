@@ -59,12 +59,7 @@ impl FollowerLog {
 
     /// Checks the request's generation, then the membership of both brokers.
     fn authorise(&self, request: &FollowerRequest) -> Result<(), Refusal> {
-        let accepted = match self.health {
-            LogHealth::Opening => None,
-            LogHealth::Open | LogHealth::Poisoned | LogHealth::Broken | LogHealth::Unusable => {
-                Some(self.at.accepted)
-            }
-        };
+        let accepted = (self.health != LogHealth::Opening).then_some(self.at.accepted);
         let (me, view) = (&self.me, self.view.as_ref());
         authority(me, view, accepted, &request.sender, request.generation)
     }

@@ -228,8 +228,6 @@ impl FollowerLog {
         }
     }
 
-    // -- getters --
-
     /// A snapshot of the log's offsets and queues.
     pub fn state(&self) -> FollowerState {
         FollowerState {
@@ -283,8 +281,6 @@ impl FollowerLog {
     pub fn is_at_rest(&self) -> bool {
         self.is_idle() && self.pending.is_empty() && self.resync.is_none() && self.outbox.is_empty()
     }
-
-    // -- inputs --
 
     /// Updates the shard's assignment; `None` if the catalog has none.
     pub fn on_view(&mut self, view: Option<ReplicaView>) {
@@ -394,7 +390,7 @@ impl FollowerLog {
         result: Result<(u64, &[Bytes]), StoredReadError>,
         marks: &[Mark<'_>],
     ) {
-        let Some(mut current) = self.current.take() else {
+        let Some(current) = self.current.take() else {
             return;
         };
         match current.stage {
@@ -403,11 +399,8 @@ impl FollowerLog {
                 next,
                 until,
             } if asked == ticket => self.take_read(current, next..until, result, marks),
-            stage => {
-                // The result of a read that has been abandoned.
-                current.stage = stage;
-                self.current = Some(current);
-            }
+            // The result of a read that has been abandoned.
+            _ => self.current = Some(current),
         }
     }
 
@@ -419,8 +412,6 @@ impl FollowerLog {
             Err(error) => self.work_failed(ticket, error),
         }
     }
-
-    // -- actions --
 
     /// The next thing to do. Actions are carried out in the order in which they are given.
     pub fn poll_action(&mut self) -> Option<FollowerAction> {
@@ -446,7 +437,7 @@ impl FollowerLog {
             return false;
         }
         if let Some(current) = self.current.take() {
-            return self.go_on(current);
+            return self.resume(current);
         }
         if self.owed.len() >= FOLLOWER_OWED_ANSWERS {
             return false;
@@ -460,29 +451,23 @@ impl FollowerLog {
     }
 
     /// Resumes the request being decided. Returns false if it has to keep waiting.
-    fn go_on(&mut self, current: Current) -> bool {
-        let is_ready = match current.stage {
-            Stage::Decide => true,
-            Stage::AwaitDurable { until, .. } => self.at.durable_tail >= until,
-            Stage::AwaitQuiet(_) => self.pending.is_empty(),
-            Stage::Reading { .. } => false,
-        };
-        if !is_ready {
-            self.current = Some(current);
-            return false;
-        }
+    fn resume(&mut self, current: Current) -> bool {
         let Current { request, stage } = current;
         match stage {
             Stage::Decide => self.decide(request),
-            Stage::AwaitDurable { from, until } => self.ask_stored(request, from..until),
-            Stage::AwaitQuiet(change) => self.make_change(request, change),
-            // INV: `is_ready` is false for this stage.
-            Stage::Reading { .. } => {}
+            Stage::AwaitDurable { from, until } if self.at.durable_tail >= until => {
+                self.ask_stored(request, from..until)
+            }
+            Stage::AwaitQuiet(change) if self.pending.is_empty() => {
+                self.make_change(request, change)
+            }
+            Stage::AwaitDurable { .. } | Stage::AwaitQuiet(_) | Stage::Reading { .. } => {
+                self.wait(request, stage);
+                return false;
+            }
         }
         true
     }
-
-    // -- helpers of the request handlers --
 
     fn positions(&self) -> Positions {
         Positions {
@@ -511,8 +496,7 @@ impl FollowerLog {
     }
 
     fn refuse(&mut self, request: &FollowerRequest, code: PeerCode, detail: &'static str) {
-        let answer = ReplicateAnswer::refused(code, detail);
-        self.owe(request, OwedAnswer::Fixed(answer));
+        self.refuse_at(request, (code, detail), 0);
     }
 
     fn refuse_at(

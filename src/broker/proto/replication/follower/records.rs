@@ -65,10 +65,7 @@ impl FollowerLog {
             // that.
             return self.owe_gap(request, at.base);
         }
-        let answer = ReplicateAnswer::Ok {
-            durable_offset: first,
-        };
-        self.owe(request, OwedAnswer::Fixed(answer));
+        self.owe_ok(request, first);
     }
 
     /// Adopts the leader's commit offset, up to the match offset, and queues the acknowledgement.

@@ -117,7 +117,7 @@ impl FollowerLog {
         });
     }
 
-    fn owe_ok(&mut self, request: &FollowerRequest, durable_offset: u64) {
+    pub(super) fn owe_ok(&mut self, request: &FollowerRequest, durable_offset: u64) {
         let answer = ReplicateAnswer::Ok { durable_offset };
         self.owe(request, OwedAnswer::Fixed(answer));
     }

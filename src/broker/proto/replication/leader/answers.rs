@@ -26,6 +26,16 @@ pub enum Answered {
     Status(ReplicaStatus),
 }
 
+impl Answered {
+    /// The code of a refusal.
+    pub(crate) fn code(self) -> Option<PeerCode> {
+        match self {
+            Self::Refused { code, .. } => Some(code),
+            _ => None,
+        }
+    }
+}
+
 /// The effects of an answer that concern the whole shard, not just one cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Effects {
@@ -124,15 +134,11 @@ impl Cursor {
     /// Whether the follower harmlessly refused a notice of the leader's base: its log starts elsewhere, or it
     /// does not know the message. If the notice was lost or failed for another reason, it is sent again.
     fn base_is_refused(&mut self, base: u64, answer: Answered) -> bool {
-        let is_refused = match answer {
-            Answered::Refused { code, .. } => matches!(
-                code,
-                PeerCode::LogConflict | PeerCode::Malformed | PeerCode::UnsupportedKind
-            ),
-            Answered::Ok { .. } | Answered::NotSent | Answered::Unknown | Answered::Status(_) => {
-                false
-            }
-        };
+        use PeerCode::{LogConflict, Malformed, UnsupportedKind};
+        let is_refused = matches!(
+            answer.code(),
+            Some(LogConflict | Malformed | UnsupportedKind)
+        );
         let is_heard = is_refused || matches!(answer, Answered::Ok { .. });
         if !is_heard && self.told_base == base {
             self.told_base = 0;
@@ -271,15 +277,7 @@ impl Cursor {
         let is_anothers =
             is_anothers || (is_empty_ahead && self.position.is_none() && at.log.restated.is_none());
         // The follower wants a record to compare and the leader has none there, so it gets a bootstrap.
-        let has_nothing = match sent {
-            Sent::Probe { at: probed } => probed == expected && expected >= at.log.synced,
-            Sent::Records { .. }
-            | Sent::Bootstrap
-            | Sent::Base { .. }
-            | Sent::Rebuild
-            | Sent::Status { .. }
-            | Sent::Trim => false,
-        };
+        let has_nothing = sent == Sent::Probe { at: expected } && expected >= at.log.synced;
         let is_progress = self.gaps == 0 || expected < self.last_gap;
         self.gaps = if is_progress { 1 } else { self.gaps + 1 };
         self.last_gap = expected;

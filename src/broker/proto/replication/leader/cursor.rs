@@ -165,7 +165,7 @@ pub enum CursorPhase {
 }
 
 /// The leader's view of one follower's progress in one log, at one generation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Cursor {
     /// The offset at which the comparison of the two logs begins.
     start: u64,
@@ -232,28 +232,8 @@ impl Cursor {
         Self {
             start,
             shipped: start,
-            exchange: Exchange::default(),
             next: start,
-            position: None,
-            is_started: false,
-            probe_refused: false,
-            must_offer: false,
-            window: VecDeque::new(),
-            window_bytes: 0,
-            fetching: None,
-            next_id: 0,
-            pause: None,
-            halt: None,
-            holds_slot: false,
-            told_base: 0,
-            is_known_to_take_it: false,
-            gaps: 0,
-            last_gap: 0,
-            damaged: 0,
-            stale: Doubling::default(),
-            passing: Doubling::default(),
-            storage_failed: false,
-            refused_rebuilds: Doubling::default(),
+            ..Self::default()
         }
     }
 
@@ -288,7 +268,6 @@ impl Cursor {
         halted.or(self.holds_slot.then_some(HaltReason::NeedsBootstrap))
     }
 
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `rebuild_reason`")]
     pub fn made_anew(&self) -> Option<HaltReason> {
         self.rebuild_reason()

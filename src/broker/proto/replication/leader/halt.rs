@@ -1,63 +1,42 @@
 //! The reasons for which a leader stops shipping to a follower, and their remedies.
 
-/// Why shipping to a follower stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum HaltReason {
-    /// The follower's records differ from the leader's, and truncation is not allowed to repair
-    /// that.
-    Diverged,
-    /// The follower's log is not empty, and needs records that the leader has trimmed.
-    NeedsBootstrap,
-    /// The follower knows a newer generation.
-    Fenced,
-    /// The follower does not know the message kind.
-    Unsupported,
-    /// The follower's catalog names another leader or replica set at the same generation.
-    Unauthorized,
-    /// The follower's disk is full or has failed.
-    Storage,
-    /// The follower finds every resend of a batch malformed.
-    Malformed,
-    /// The follower holds records that the leader lacks; the shard is closed.
-    LeaderBehind,
-    /// The follower follows another process with the leader's node id; the shard is closed.
-    DuplicateLeader,
+named_enum! {
+    /// Why shipping to a follower stopped.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum HaltReason {
+        /// The follower's records differ from the leader's, and truncation is not allowed to repair
+        /// that.
+        Diverged = "diverged",
+        /// The follower's log is not empty, and needs records that the leader has trimmed.
+        NeedsBootstrap = "needs_bootstrap",
+        /// The follower knows a newer generation.
+        Fenced = "fenced",
+        /// The follower does not know the message kind.
+        Unsupported = "unsupported",
+        /// The follower's catalog names another leader or replica set at the same generation.
+        Unauthorized = "unauthorized",
+        /// The follower's disk is full or has failed.
+        Storage = "storage",
+        /// The follower finds every resend of a batch malformed.
+        Malformed = "malformed",
+        /// The follower holds records that the leader lacks; the shard is closed.
+        LeaderBehind = "leader_behind",
+        /// The follower follows another process with the leader's node id; the shard is closed.
+        DuplicateLeader = "duplicate_leader",
+    }
+    /// The reason's name as written in listings and metrics.
+    pub const fn name;
 }
 
 impl HaltReason {
     /// Every reason, in the order of the metrics.
-    pub const ALL: &'static [Self] = &[
-        Self::Diverged,
-        Self::NeedsBootstrap,
-        Self::Fenced,
-        Self::Unsupported,
-        Self::Unauthorized,
-        Self::Storage,
-        Self::Malformed,
-        Self::LeaderBehind,
-        Self::DuplicateLeader,
-    ];
-
-    /// The reason's name as written in listings and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Diverged => "diverged",
-            Self::NeedsBootstrap => "needs_bootstrap",
-            Self::Fenced => "fenced",
-            Self::Unsupported => "unsupported",
-            Self::Unauthorized => "unauthorized",
-            Self::Storage => "storage",
-            Self::Malformed => "malformed",
-            Self::LeaderBehind => "leader_behind",
-            Self::DuplicateLeader => "duplicate_leader",
-        }
-    }
+    pub const ALL: &'static [Self] = &Self::VARIANTS;
 
     /// Advice for the operator, with a catalog file.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => {
-                "it is rebuilt once a rebuild slot is free and a majority agrees with the leader; if it stays listed, compare the replicas with `felix-uring log dump`, and either name the right one leader or stop that broker and give its replica up with `felix-uring log delete`"
+                "it is rebuilt once a rebuild slot is free and a majority agrees with the leader; if it stays listed, compare the replicas with `felix-uring log dump`, and either name the right one leader or stop that broker and delete its replica with `felix-uring log delete`"
             }
             Self::Fenced => {
                 "a newer assignment exists: give every broker the same, newest catalog"
@@ -68,7 +47,7 @@ impl HaltReason {
             }
             Self::Storage => "if that broker's disk is full, free space: shipping resumes within seconds; if a write failed there (see its status), check the disk and restart it",
             Self::Malformed => "batches arrive damaged: check memory and versions of both brokers; shipping resumes when that broker reconnects",
-            Self::LeaderBehind => "name the replica that holds the most leader, at the next generation, in every broker's catalog; this broker then catches up as a follower. To give those records up instead, stop their brokers, run `felix-uring log delete` there, and restart this one",
+            Self::LeaderBehind => "name the replica that holds the most leader, at the next generation, in every broker's catalog; this broker then catches up as a follower. To discard those records instead, stop their brokers, run `felix-uring log delete` there, and restart this one",
             Self::DuplicateLeader => "two brokers run with this node id: stop this one, and do not start it again beside the other",
         }
     }
@@ -85,15 +64,6 @@ impl HaltReason {
 
     /// Whether rebuilding the follower's replica would resolve the halt.
     pub const fn is_rebuildable(self) -> bool {
-        match self {
-            Self::Diverged | Self::NeedsBootstrap => true,
-            Self::Fenced
-            | Self::Unsupported
-            | Self::Unauthorized
-            | Self::Storage
-            | Self::Malformed
-            | Self::LeaderBehind
-            | Self::DuplicateLeader => false,
-        }
+        matches!(self, Self::Diverged | Self::NeedsBootstrap)
     }
 }

@@ -41,7 +41,6 @@ pub use answers::Answered;
 pub use commit_offset::QuorumMark;
 pub use cursor::{Ask, AskId, Asked, Cursor, CursorPhase, Fetched, LogView, PauseCause};
 pub use gate::MajorityAlone;
-#[doc(hidden)]
 pub use gate::{FollowerPosition, Report, ReportGate, ReportId, Submitted};
 pub use halt::HaltReason;
 pub use limits::ShipLimits;

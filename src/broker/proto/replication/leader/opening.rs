@@ -93,32 +93,23 @@ impl LogStart {
     }
 }
 
-/// The phase of a shard's opening.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum OpeningPhase {
-    /// The generation is being made durable in this broker's own logs.
-    Recording,
-    /// Fewer than a majority of replicas have accepted the generation.
-    Probing,
-    /// The shard accepts writes.
-    Open,
-    /// A newer generation exists: nothing is accepted, shipped or committed any more.
-    Fenced,
-    /// The generation could not be made durable here.
-    Failed,
-}
-
-impl OpeningPhase {
-    /// The phase's name as written in status reports.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Recording => "recording",
-            Self::Probing => "probing",
-            Self::Open => "open",
-            Self::Fenced => "fenced",
-            Self::Failed => "failed",
-        }
+named_enum! {
+    /// The phase of a shard's opening.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum OpeningPhase {
+        /// The generation is being made durable in this broker's own logs.
+        Recording = "recording",
+        /// Fewer than a majority of replicas have accepted the generation.
+        Probing = "probing",
+        /// The shard accepts writes.
+        Open = "open",
+        /// A newer generation exists: nothing is accepted, shipped or committed any more.
+        Fenced = "fenced",
+        /// The generation could not be made durable here.
+        Failed = "failed",
     }
+    /// The phase's name as written in status reports.
+    pub const fn name;
 }
 
 /// The opening of one shard.
@@ -149,6 +140,10 @@ impl Opening {
 
     pub fn phase(&self) -> OpeningPhase {
         self.phase
+    }
+
+    pub(super) fn is_leading(&self) -> bool {
+        matches!(self.phase, OpeningPhase::Probing | OpeningPhase::Open)
     }
 
     pub fn is_open(&self) -> bool {

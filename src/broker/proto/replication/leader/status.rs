@@ -169,12 +169,7 @@ impl Cursor {
         effects: &mut Effects,
     ) -> bool {
         use PeerCode::{LogConflict, Malformed, UnsupportedKind};
-        let code = match answer {
-            Answered::Refused { code, .. } => Some(code),
-            Answered::Ok { .. } | Answered::Status(_) | Answered::NotSent | Answered::Unknown => {
-                None
-            }
-        };
+        let code = answer.code();
         let exchange = &mut self.exchange;
         match (sent, answer, code) {
             (Sent::Status { confirm }, Answered::Status(status), _) => {

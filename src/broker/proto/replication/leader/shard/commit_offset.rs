@@ -28,10 +28,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     pub(super) fn advance_mark(&mut self) {
-        let is_leading = matches!(
-            self.opening.phase(),
-            OpeningPhase::Probing | OpeningPhase::Open
-        );
+        let is_leading = self.opening.is_leading();
         if !is_leading || self.in_sync.is_some() {
             return;
         }

@@ -208,8 +208,6 @@ impl<G: ReportGate> ShardLeader<G> {
         if want == Want::Bootstrap && self.in_sync.is_some() {
             // A replica that retention has emptied may restart below the offset it has acknowledged.
             cursor.position = None;
-        }
-        if want == Want::Bootstrap && self.in_sync.is_some() {
             // Compaction left no record to compare. After a trim the follower could become in sync with an
             // old leader's suffix, which may hold values that were deleted since. So it is sent a bootstrap,
             // whose refusal leads to a rebuild.
@@ -443,8 +441,10 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// The connection to that follower has been established again.
     pub fn on_peer_up(&mut self, follower: FollowerIdx) {
-        self.each_cursor(follower, Cursor::on_peer_up);
-        self.ask_again(usize::from(follower.0));
+        let (place, logs) = (usize::from(follower.0), self.logs.iter_mut());
+        logs.filter_map(|log| log.cursors.get_mut(place))
+            .for_each(Cursor::on_peer_up);
+        self.ask_again(place);
         // The follower may no longer be halted, and may complete a majority.
         self.advance_mark();
     }
@@ -460,14 +460,6 @@ impl<G: ReportGate> ShardLeader<G> {
             }
         }
         self.advance_mark();
-    }
-
-    fn each_cursor(&mut self, follower: FollowerIdx, step: impl Fn(&mut Cursor)) {
-        for shipped in &mut self.logs {
-            if let Some(cursor) = shipped.cursors.get_mut(usize::from(follower.0)) {
-                step(cursor);
-            }
-        }
     }
 
     /// When [`Self::on_time`] is next due; `None` if no timer is running, as on an idle shard.

@@ -81,11 +81,6 @@ pub struct HaltedReplica {
 impl Ask {
     /// Whether this is a bootstrap or a rebuild, which form their own request family on the wire.
     pub const fn is_control(self) -> bool {
-        match self {
-            Self::Bootstrap { .. } | Self::Rebuild { .. } => true,
-            Self::Probe { .. } | Self::Fetch { .. } | Self::Status { .. } | Self::Trim { .. } => {
-                false
-            }
-        }
+        matches!(self, Self::Bootstrap { .. } | Self::Rebuild { .. })
     }
 }

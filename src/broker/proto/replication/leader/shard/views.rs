@@ -56,7 +56,6 @@ impl<G: ReportGate> ShardLeader<G> {
         answered.fold(shipped.synced, u64::min)
     }
 
-    #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `replicated_offset`")]
     pub fn held_by_heirs(&self, log: ReplicaLog) -> u64 {
         self.replicated_offset(log)

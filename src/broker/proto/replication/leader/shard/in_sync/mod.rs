@@ -179,10 +179,7 @@ impl<G: ReportGate> ShardLeader<G> {
             return;
         };
         set.deadline = None;
-        let is_leading = matches!(
-            self.opening.phase(),
-            OpeningPhase::Probing | OpeningPhase::Open
-        );
+        let is_leading = self.opening.is_leading();
         if is_leading {
             self.track_progress(&mut set, now, heard_at);
             set.review_hand_over(self.is_open(), now);
