@@ -61,13 +61,13 @@ pub const FOLLOWER_COMPARE_READ_BYTES: usize = 256 << 10;
 pub const SHIP_BATCH_BYTES: u32 = 1 << 20;
 /// Records of one replicated batch.
 pub const SHIP_BATCH_RECORDS: u32 = 16_384;
-/// Batches a leader has on their way to one follower of one log.
+/// The most batches of one log in flight to one follower.
 pub const SHIP_WINDOW_BATCHES: usize = 8;
-/// Their payload bytes; one batch may exceed it when it is alone.
+/// The most payload bytes of one log in flight to one follower. A single batch may be larger.
 pub const SHIP_WINDOW_BYTES: u64 = 4 << 20;
-/// Requests one core has on their way to the followers of one broker.
+/// The most replication requests in flight from one core to one broker.
 pub const SHIP_LANE_REQUESTS: usize = 256;
-/// Their bytes; one request may exceed it.
+/// The most replication bytes in flight from one core to one broker. A single request may be larger.
 pub const SHIP_LANE_BYTES: u64 = 8 << 20;
 /// Reads from the disk for the followers of one broker at once.
 pub const SHIP_LANE_DISK_READS: usize = 4;

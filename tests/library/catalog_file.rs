@@ -70,7 +70,7 @@ generation = 7
 }
 
 #[test]
-fn a_good_file_says_what_it_says() {
+fn a_valid_file_is_parsed_into_its_declarations() {
     let catalog = parse(&good()).expect("valid");
     assert_eq!(catalog.nodes().len(), 2);
     assert_eq!(&*catalog.nodes()[1].client_addr, "b.felix:5000");

@@ -48,7 +48,7 @@ fn state(is_counters: bool, base: u64) -> LogIndex {
     LogIndex::new(log, base)
 }
 
-/// Key to what it holds: a value, or a sum.
+/// Maps each key to its value or sum.
 type Model = BTreeMap<Arc<str>, Held>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -395,7 +395,7 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     };
     let put = index.stage_put(&key, b"new", None, 0);
     let records = [record.clone(), copy.record().clone(), put.record().clone()];
-    // A crash with all of it on disk.
+    // A crash after both the copy and the put have reached the disk.
     let mut rebuilt = CacheIndex::new(0);
     for (offset, record) in (0..).zip(&records) {
         rebuilt.replay(offset, record).unwrap();

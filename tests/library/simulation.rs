@@ -30,7 +30,7 @@ fn histories_of_producers_locks_commits_and_watches_hold() {
     }
 }
 
-/// Every seed ends with nothing to object to, and together they did what they are for.
+/// Checks that every seed passes, and that together they cover the intended faults and operations.
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn simulated_clusters_keep_their_invariants() {
@@ -203,7 +203,7 @@ fn promotion_by_generation_alone_is_noticed() {
     );
 }
 
-/// One seed, one run: a failure that cannot be replayed is worth little.
+/// Two runs of a seed must be identical, or a failure could not be replayed.
 #[test]
 fn a_seed_repeats_to_the_byte() {
     keep_panics_for_reports();
@@ -217,7 +217,7 @@ fn a_seed_repeats_to_the_byte() {
     assert_eq!(hashes.len(), 5, "different seeds, different runs");
 }
 
-/// Each of them has found a bug.
+/// Each of the regression seeds once found a bug.
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn kept_seeds_pass_with_both_catalogs() {

@@ -100,7 +100,7 @@ fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Ve
     found
 }
 
-/// What a module names above its own part. Items of the core's `mod.rs` belong to the highest.
+/// The imports of a module from higher parts of the core. Items of the core's `mod.rs` count as the highest part.
 fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let rank = |path: &[&str]| {
         let name = path.strip_prefix(&CORE)?.first()?;

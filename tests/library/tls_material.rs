@@ -88,7 +88,7 @@ fn one(kind: TlsFaultKind, file: &str) -> Vec<(TlsFaultKind, String)> {
 }
 
 #[test]
-fn a_good_bundle_loads_without_a_word() {
+fn a_valid_bundle_loads_without_warnings() {
     let bundle = Bundle::new();
     let tls = bundle.load().expect("good");
     assert!(tls.is_authenticated());

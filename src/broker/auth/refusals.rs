@@ -8,7 +8,7 @@ use super::Denial;
 const PERIOD: Duration = Duration::from_secs(10);
 /// Lines of one core in a period.
 const MAX_LINES: usize = 10;
-/// Of a name that a client chose.
+/// Names that a client chose are cut to this length in the log.
 const MAX_NAME_CHARS: usize = 128;
 
 /// Logs each pair of tenant and reason once a period, so that one client's retries do not hide another's refusal.

@@ -71,7 +71,6 @@ impl StrayDatagram {
         self.data.len()
     }
 
-    /// Whether the payload is empty.
     pub fn is_empty(&self) -> bool {
         self.data.is_empty()
     }
@@ -108,7 +107,7 @@ pub enum CloseReason {
     TlsRefused {
         /// TLS alert number (RFC 8446 section 6).
         alert: u8,
-        /// Who refused whom.
+        /// The side that refused the handshake.
         by: Refuser,
         /// What the TLS library says about it.
         detail: String,
@@ -127,7 +126,6 @@ pub enum CloseReason {
         code: u64,
         /// Which side detected the violation.
         by: Refuser,
-        /// Description.
         detail: String,
     },
 }
@@ -235,7 +233,6 @@ impl From<ConnectionError> for CloseReason {
 pub enum PumpEvent {
     /// The handshake is complete on this side.
     Connected {
-        /// The connection.
         conn: ConnId,
         /// The socket it lives on.
         endpoint: EndpointId,
@@ -252,69 +249,42 @@ pub enum PumpEvent {
     HandshakeFailed {
         /// The connection; `None` when the very first packet was refused.
         conn: Option<ConnId>,
-        /// The socket.
         endpoint: EndpointId,
         /// Whether we dialled.
         side: Side,
         /// The peer's address.
         remote: SocketAddr,
-        /// Why the handshake failed.
         reason: CloseReason,
     },
     /// The peer opened a stream. A `Readable` for it follows.
     StreamOpened {
-        /// The connection.
         conn: ConnId,
-        /// The stream.
         stream: StreamId,
         /// Whether the stream is bidirectional.
         bi: bool,
     },
     /// Data, the end of the stream or a reset can be read. Edge-triggered: read until the result is not a
     /// chunk.
-    Readable {
-        /// The connection.
-        conn: ConnId,
-        /// The stream.
-        stream: StreamId,
-    },
+    Readable { conn: ConnId, stream: StreamId },
     /// A send queue that flow control had held back is empty again.
-    Drained {
-        /// The connection.
-        conn: ConnId,
-        /// The stream.
-        stream: StreamId,
-    },
+    Drained { conn: ConnId, stream: StreamId },
     /// The peer has acknowledged the whole of a stream we finished.
-    StreamFinished {
-        /// The connection.
-        conn: ConnId,
-        /// The stream.
-        stream: StreamId,
-    },
+    StreamFinished { conn: ConnId, stream: StreamId },
     /// The peer sent STOP_SENDING; what was queued on the stream is dropped.
     StreamStopped {
-        /// The connection.
         conn: ConnId,
-        /// The stream.
         stream: StreamId,
         /// Application code.
         code: u64,
     },
     /// The peer granted more streams after [`Pump::open_bi`](super::quic::Pump::open_bi) or `open_uni` had failed.
     StreamsAvailable {
-        /// The connection.
         conn: ConnId,
         /// Bidirectional or unidirectional.
         bi: bool,
     },
     /// The connection has ended. Its id is now good only for reading the bytes that arrived before.
-    Closed {
-        /// The connection.
-        conn: ConnId,
-        /// Why the connection ended.
-        reason: CloseReason,
-    },
+    Closed { conn: ConnId, reason: CloseReason },
     /// A datagram for another core; never given to the QUIC state machine of this one, which would
     /// answer it with a reset.
     Stray {
@@ -322,7 +292,6 @@ pub enum PumpEvent {
         core: u16,
         /// The socket it came in on; endpoints have the same order on every core.
         endpoint: EndpointId,
-        /// The datagram.
         datagram: StrayDatagram,
     },
 }
@@ -371,7 +340,6 @@ pub enum StreamError {
     NoCredit,
 }
 
-/// Statistics of one connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConnStats {
     /// Smoothed round-trip time.
@@ -382,23 +350,18 @@ pub struct ConnStats {
     pub mtu_bytes: u16,
     /// Times that path MTU discovery detected a black hole and lowered the MTU.
     pub black_holes: u64,
-    /// Congestion window.
     pub congestion_window_bytes: u64,
     /// Times the congestion controller cut its window.
     pub congestion_events: u64,
-    /// QUIC packets sent.
     pub sent_packets: u64,
     /// QUIC packets declared lost, probes for a larger size not counted.
     pub lost_packets: u64,
-    /// Bytes in lost packets.
     pub lost_bytes: u64,
     /// UDP payload bytes sent.
     pub sent_bytes: u64,
     /// UDP payload bytes received.
     pub received_bytes: u64,
-    /// UDP datagrams sent.
     pub sent_datagrams: u64,
-    /// UDP datagrams received.
     pub received_datagrams: u64,
     /// ACK frames sent.
     pub acks_sent: u64,

@@ -12,7 +12,6 @@ macro_rules! labels {
             /// Every value, in the order of the label texts.
             pub const ALL: &'static [$name] = &[$($name::$variant,)+];
 
-            /// The label text.
             pub fn as_str(self) -> &'static str {
                 <Self as Label>::VALUES[self as usize]
             }

@@ -38,7 +38,7 @@ impl Default for BackoffLimits {
     }
 }
 
-/// What kind of failure a dial ended in.
+/// Whether a failed dial is worth repeating soon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Severity {
     /// A timeout, a refused port, a lost connection: try again soon.
@@ -102,7 +102,7 @@ impl Backoff {
         }
     }
 
-    /// Starts over: what failed so far concerned another address.
+    /// Resets the counts of failures, for example because the peer has a new address.
     pub fn forget(&mut self) {
         self.failures = 0;
         self.refusals = 0;

@@ -1,8 +1,7 @@
 //! What a client is told about a failure: code, class, reason.
 //!
-//! Pure tables from what happened to a [`Refusal`]. The class is what the client acts on, so it
-//! says what happened and not what the code usually means: a class that claims "nothing applied"
-//! is given only where that is proven.
+//! These functions map a failure to a [`Refusal`]. Clients retry by its retry class, so a class that means "nothing was
+//! applied" is used only where that is certain.
 
 use super::forward::ForwardOp;
 use super::outcome::{IndeterminateCause, NotSentCause, PeerCode, Refused, UnknownCause};
@@ -12,7 +11,7 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
 /// How long a client is asked to wait when a bounded queue was full.
 const OVERLOAD_WAIT_MS: u64 = 50;
-/// How long a client is asked to wait for something that only an operator or a rollout brings.
+/// The retry delay for an unknown stream or cache, which only a catalog change can create.
 const ABSENT_WAIT_MS: u64 = 500;
 
 /// Why a local append did not happen, or is not known to have happened.
@@ -47,7 +46,7 @@ pub fn of_append_failure(failure: AppendFailure) -> Refusal {
     }
 }
 
-/// What a client is told when its request goes nowhere.
+/// The error for a request that cannot be routed to its shard.
 pub fn of_route_refusal(refusal: RouteRefusal) -> Refusal {
     match refusal {
         RouteRefusal::NotFound => Refusal::new(ErrorCode::NotFound, "no such stream or cache")
@@ -149,7 +148,7 @@ pub fn of_indeterminate(op: ForwardOp, cause: IndeterminateCause) -> Refusal {
     refusal.with_class(class)
 }
 
-/// What a client is told when the broker stopped waiting.
+/// The error for a publish that timed out with an unknown outcome.
 pub fn unacknowledged() -> Refusal {
     Refusal::new(ErrorCode::Unacknowledged, "no outcome in time")
 }
@@ -165,7 +164,7 @@ pub(crate) fn isolated() -> Refusal {
     Refusal::new(ErrorCode::Draining, why)
 }
 
-/// What a client is told about something that cannot be done as sent.
+/// The error for an invalid request.
 pub fn invalid(message: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
     Refusal::new(ErrorCode::InvalidRequest, message)
 }
@@ -178,7 +177,7 @@ fn overloaded(message: &'static str) -> Refusal {
     Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
 }
 
-/// What `publish_refused` says, as an ordinary refusal.
+/// Converts the reason of a `publish_refused` answer to an ordinary error, for clients that do not read that answer.
 pub(crate) fn of_refused_batch(reason: &RefusedReason) -> Refusal {
     match reason {
         RefusedReason::SequenceGap { expected } => {

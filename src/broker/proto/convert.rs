@@ -33,7 +33,7 @@ pub enum PeerReply {
     Versioned(Versioned),
 }
 
-/// An answer as the link takes it; `None` for a request, which no peer may send here.
+/// Converts a peer's message to an answer; `None` if it is a request, which a dialled peer must not send.
 pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)> {
     let correlation = message.correlation();
     let answer = match message {
@@ -139,8 +139,7 @@ fn error_of(code: internal::ErrorCode, detail: &Text, expected_offset: Offset) -
     }
 }
 
-/// What the greeting has to know of something that arrived; `None` when the connection closes
-/// anyway.
+/// Converts an inbound frame to the handshake's input; `None` if the frame closes the connection.
 pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     match inbound {
         Inbound::Request(Message::Hello(hello)) => Some(Incoming::Hello {

@@ -22,21 +22,20 @@ const NIL: u32 = u32::MAX;
 /// What kinds of answer a request allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Family {
-    /// Kinds 1 and 22.
+    /// A forwarded publish (message kinds 1 and 22).
     Publish,
-    /// Kinds 11 and 23.
+    /// A forwarded cache operation (message kinds 11 and 23).
     Cache,
     /// Records of a log: kinds 7, 14, 16, 18 and 20.
     ReplicateRecords,
     /// Bootstraps and the rebuild: kinds 10, 15, 17, 19, 21 and 24.
     ReplicateControl,
-    /// Kind 5.
+    /// The handshake of a connection (message kind 5).
     Hello,
-    /// Kinds 11 and 23 with a key and no value, so that no client can make them `Malformed`.
+    /// A forwarded cache operation without a value. Unlike with `Cache`, a client cannot provoke a `Malformed` answer.
     CacheKey,
 }
 
-/// The shape of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AnswerShape {
     ForwardPublishOk,
@@ -83,7 +82,7 @@ pub struct InFlightFull {
     pub capacity: usize,
 }
 
-/// What an answer turned out to be.
+/// The result of matching an answer to the requests in flight.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Completion<C> {
     /// The answer of this request.
@@ -146,7 +145,6 @@ impl<C> Slots<C> {
         self.live_count
     }
 
-    /// Whether nothing is in flight.
     pub fn is_empty(&self) -> bool {
         self.live_count == 0
     }

@@ -1,8 +1,7 @@
 //! The life of one forwarded request: which broker to ask, when to ask again, when to stop.
 //!
-//! The retry table of the internal protocol. It does not send, route or encode: it says what to
-//! do next and is told what came of it. A target that is this very broker (a redirect may name
-//! us) is reported like any other; the driver puts it through its own ownership check.
+//! This implements the retry rules of the broker-to-broker protocol. The caller sends each attempt and reports its
+//! result. A redirect may name this broker itself; the caller then applies its own ownership check.
 //!
 //! Invariants:
 //! * FWD-1: exactly one [`Step::Finish`] per request, and nothing after it.
@@ -36,7 +35,6 @@ pub enum ForwardOp {
 }
 
 impl ForwardOp {
-    /// Every operation.
     pub const ALL: [ForwardOp; 6] = [
         Self::Publish,
         Self::CachePut,
@@ -46,7 +44,7 @@ impl ForwardOp {
         Self::CounterGet,
     ];
 
-    /// Whether sending it again after a lost answer lands on the same state.
+    /// Whether the operation is idempotent, and so may be resent after a lost answer.
     pub const fn is_resendable(self) -> bool {
         match self {
             Self::CacheGet | Self::CacheDelete | Self::CounterGet => true,
@@ -63,7 +61,6 @@ impl ForwardOp {
     }
 }
 
-/// The bounds of one forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardLimits {
     /// Attempts in all: redirects, the legacy fallback and attempts that were shed count.
@@ -88,7 +85,6 @@ impl Default for ForwardLimits {
     }
 }
 
-/// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<R> {
     /// Send the request, resolved for `target`, and report with [`Forward::on_result`].
@@ -166,7 +162,6 @@ impl Forward {
         self.failover_until = self.sent_at + FAILOVER_WAIT;
     }
 
-    /// The operation being forwarded.
     pub fn op(&self) -> ForwardOp {
         self.op
     }
@@ -186,8 +181,8 @@ impl Forward {
         self.phase == Phase::Finished
     }
 
-    /// What the attempt came to. `sent_as` is the layout that was really used: a link that
-    /// remembers an old peer sends the legacy one at once.
+    /// Takes the result of an attempt. `sent_as` is the message kind that was really sent, since a link to an older
+    /// peer uses the legacy kind at once.
     pub fn on_result<R>(
         &mut self,
         now: MonoTime,
@@ -305,7 +300,7 @@ impl Forward {
             PeerCode::StorageFailed => {
                 self.finish(Outcome::Indeterminate(IndeterminateCause::StorageFailed))
             }
-            // Codes of replication: such an owner proves nothing about this request.
+            // These codes belong to replication, so they do not show whether the request was applied.
             code @ (PeerCode::LogGap | PeerCode::LogConflict | PeerCode::FencedEpoch) => self
                 .finish(Outcome::Indeterminate(IndeterminateCause::UnexpectedCode(
                     code,
@@ -347,8 +342,8 @@ impl Forward {
         self.wait(now, now)
     }
 
-    /// Waits for the next place in the schedule, and not before `not_before`; gives up at once
-    /// when the next attempt would be over a bound, because waiting could not change that.
+    /// Schedules the next attempt with backoff, no earlier than `not_before`. Fails at once if that attempt would
+    /// exceed the attempt limit or the deadline.
     fn wait<R>(&mut self, now: MonoTime, not_before: MonoTime) -> Step<R> {
         if now < self.failover_until && self.lacks_leader() && self.limits.max_attempts < u8::MAX {
             let until = now + FAILOVER_POLL;

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// What may become of a request that is to be sent.
+/// Whether a request may be sent without breaking the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Turn {
     /// Send it now.
@@ -49,8 +49,8 @@ struct Entry {
 
 /// Unfinished requests of one client stream and shard, oldest first.
 ///
-/// Nothing here grows faster than the logarithm of their number for requests that are answered, refused or
-/// retried in their order; out of order, finding one may pass over all of them.
+/// Operations take logarithmic time while requests are answered, refused or retried in order. Otherwise finding a
+/// request may take a linear scan.
 #[derive(Debug, Default)]
 pub struct OrderChain {
     entries: VecDeque<Entry>,
@@ -61,12 +61,11 @@ pub struct OrderChain {
     overtaken: usize,
     /// `Held` entries among the overtaken ones.
     overtaken_held: usize,
-    /// Where an entry was found last: the next one looked for mostly is its neighbour.
+    /// The index of the last lookup. The next lookup is usually for its neighbour.
     last_found: usize,
 }
 
 impl OrderChain {
-    /// Whether nothing is unfinished.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -140,7 +139,7 @@ impl OrderChain {
         turn
     }
 
-    /// A request is over. `may_be_applied` unless it surely was not.
+    /// Removes a finished request. `may_be_applied` is false only if it certainly had no effect.
     pub fn on_finished(&mut self, token: u64, may_be_applied: bool) {
         let Some(at) = self.position(token) else {
             return;
@@ -180,7 +179,7 @@ impl OrderChain {
         })
     }
 
-    /// What may become of an entry that is not sent.
+    /// Whether the unsent entry at index `at` may be sent, must wait, or must fail.
     fn turn_of(&self, at: usize) -> Turn {
         if at < self.overtaken {
             return Turn::GiveUp;
@@ -428,8 +427,8 @@ mod tests {
         }
     }
 
-    /// Random schedules over two ways, each in order, to owners that apply or refuse: what is applied is
-    /// applied in order, and everything ends.
+    /// Sends requests over two ordered routes to leaders that apply or refuse them at random. The applied requests must
+    /// be in order, and every request must end.
     #[test]
     fn whatever_is_refused_the_applied_ones_are_in_order() {
         for seed in 0..5_000u64 {
@@ -469,7 +468,7 @@ mod tests {
                             continue;
                         };
                         match below(4) {
-                            // Applied, and the answer may be lost: over either way.
+                            // The request was applied, so it is finished whether or not its answer arrives.
                             0 | 1 => {
                                 applied.push(token);
                                 chain.on_finished(token, true);

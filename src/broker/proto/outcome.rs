@@ -15,7 +15,7 @@ use crate::ids::{Generation, NodeId, Offset};
 /// The typed refusals of the internal protocol.
 pub use crate::wire::internal::ErrorCode as PeerCode;
 
-/// A broker at an assignment generation: where a request goes, and what a redirect loop is made of.
+/// The destination of a forward: a broker, and the generation at which it is thought to lead.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Target {
     pub node: NodeId,
@@ -60,7 +60,7 @@ pub enum NotSentCause {
     Unreachable,
     /// The peer already holds as many unanswered requests, or bytes, as it may.
     InFlightFull,
-    /// The link is being closed in order.
+    /// The link is being closed gracefully.
     Draining,
     /// The catalog knows no address for that broker.
     UnknownPeer,
@@ -95,7 +95,7 @@ named_enum! {
     pub const fn name;
 }
 
-/// What one attempt to send a request came to. `R` is what a success carries.
+/// The result of one attempt to send a request. `R` is the payload of a success.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SendResult<R> {
     Ok(R),
@@ -105,7 +105,7 @@ pub enum SendResult<R> {
     Unknown(UnknownCause),
 }
 
-/// The two layouts of a forward: with the client's credential, or the one from before it.
+/// The two message formats of a forward: with the client's credential, or the older one without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ForwardKind {
     Authorized,
@@ -138,9 +138,9 @@ pub use crate::wire::client::RetryClass;
 /// Why a forwarded request surely was not applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// The last owner asked said so.
+    /// The broker that got the last attempt refused it.
     Peer(PeerError),
-    /// It never left.
+    /// The request was never sent.
     NotSent(NotSentCause),
     /// The owner named a broker that was already asked at that generation.
     RedirectLoop(Target),

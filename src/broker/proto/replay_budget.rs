@@ -82,7 +82,7 @@ mod tests {
 
     const BATCH: u64 = 1 << 20;
 
-    /// Batches that an eager subscriber gets in the second of two seconds.
+    /// Simulates two seconds of a subscriber that always wants more, and counts its batches in the last one.
     fn replayed(budget: &mut ReplayBudget, busy_ms: u64, received_per_period: u64) -> usize {
         let mut batches = 0;
         for period in 0..200 {

@@ -11,7 +11,7 @@ const HELD_TO_FREE: usize = 3;
 
 /// A tenant's time for one [`Activity`] in a turn, while other tenants use the core.
 const CONTENDED_SLICE: Duration = Duration::from_micros(100);
-/// The same while it is alone. The loop must still turn for heartbeats and leases.
+/// The slice of a tenant that has the core to itself. It is bounded so that heartbeats and leases are still served.
 const SOLE_SLICE: Duration = Duration::from_millis(10);
 /// How long after its last work a tenant counts as using the core.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
@@ -205,13 +205,13 @@ impl<T> Queues<T> {
 pub(crate) enum Activity {
     /// Reading and decoding frames of clients.
     Receiving,
-    /// Requests at their shards.
+    /// Executing requests on their shards.
     Serving,
     /// Encoding answers.
     Answering,
     /// Encoding events.
     Delivering,
-    /// What the disk has read for clients.
+    /// Handling completed disk reads for clients.
     Reading,
     /// Scans of a cache's keys.
     Scanning,

@@ -92,7 +92,6 @@ pub struct Ended {
     pub resume_from: Offset,
 }
 
-/// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SubscriptionStep {
     /// Fetch records from memory or from the log, at most so many bytes but at least one record,
@@ -271,7 +270,7 @@ impl Subscription {
             return SubscriptionStep::AwaitRecords;
         }
         self.fetching = true;
-        // Always a whole batch, so that subscribers at one place read the same one.
+        // Always fetch a full batch, so that subscribers at the same offset can share the read.
         SubscriptionStep::Fetch {
             from: self.next,
             before: self.readable_end,
@@ -327,12 +326,12 @@ impl Subscription {
         self.fetching = false;
     }
 
-    /// So many offsets below the cursor held nothing to send. The next delivery says so.
+    /// Counts offsets just below the cursor that hold no event. The next delivery reports them as skipped.
     pub(crate) fn on_no_events(&mut self, offsets: u64) {
         self.skipped = offsets;
     }
 
-    /// Bytes were handed over that are not records at the cursor.
+    /// Counts bytes as in flight that were sent to the client without advancing the cursor.
     pub(crate) fn on_sent(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
     }

@@ -15,7 +15,7 @@ use crate::proto::client_session::Isolation;
 pub struct SharedAgreement {
     /// The setting `retention-grace-s`.
     pub grace: OnceLock<Duration>,
-    /// The setting of that name.
+    /// The setting `streams-outlive-tokens`.
     pub streams_outlive_tokens: OnceLock<bool>,
     /// When the first core started, and its wall clock then.
     pub(crate) start: OnceLock<(Instant, u64)>,

@@ -45,14 +45,13 @@ pub struct ShardSnapshot {
     pub next_offset: u64,
     /// One past the last durable record.
     pub durable_offset: u64,
-    /// Of a copy: below it the copy is known to equal the log of its present leader.
+    /// On a follower: the offset below which its log is known to equal the current leader's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub matched_offset: Option<u64>,
-    /// One past the last record a majority is known to hold; absent for a shard nobody else holds,
-    /// and before the first mark of a generation.
+    /// The commit offset. Absent for an unreplicated shard, and until the generation has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mark: Option<u64>,
-    /// How far a replicated shard is on its way to taking writes.
+    /// The phase of a replicated shard's opening.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opening: Option<String>,
     /// With etcd: the followers that commits wait for.
@@ -84,7 +83,7 @@ pub struct BehindSnapshot {
     pub node: String,
 }
 
-/// A copy of a log nothing is shipped to, why, and what to do about it.
+/// A halted replica of a log, with the reason and the remedy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct HaltedSnapshot {
     pub shard: String,
@@ -97,7 +96,6 @@ pub struct HaltedSnapshot {
     pub remedy: String,
 }
 
-/// The storage of one core.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct StorageSnapshot {
     pub commits: u64,
@@ -136,7 +134,6 @@ pub struct PeerSnapshot {
     pub last_error: Option<String>,
 }
 
-/// The network path of a connection.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct PathSnapshot {
     /// Smoothed round-trip time.
@@ -153,11 +150,11 @@ pub struct PathSnapshot {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct AcceptedPeersSnapshot {
     pub connections: u64,
-    /// More are refused.
+    /// The most connections that the core accepts from brokers.
     pub limit: u64,
-    /// More under one certificate are refused.
+    /// The most connections with the same certificate.
     pub limit_per_certificate: u64,
-    /// Those that have most of them; empty when peers show no certificates.
+    /// The certificates with the most connections; empty without peer authentication.
     pub by_certificate: Vec<CertificateConnections>,
 }
 

@@ -384,7 +384,7 @@ impl SharedState {
             .collect()
     }
 
-    /// The list `/replication/halted` answers with: every copy nothing is shipped to.
+    /// The body of `/replication/halted`: every halted replica.
     pub fn halted_replicas(&self) -> Value {
         let mut halted = Vec::new();
         for (index, slot) in self.cores.iter().enumerate() {
@@ -483,7 +483,7 @@ fn with_core<T: serde::Serialize>(core: usize, value: &T, extra: Option<(&str, u
     Value::Object(object)
 }
 
-/// The durable side in the words of the load tool's report.
+/// The storage's counters, under the names that the load tool reports.
 fn storage_summary(totals: &BTreeMap<String, u64>) -> Value {
     let of = |key: &str| totals.get(key).copied().unwrap_or(0);
     let commits = of("storage_commits");

@@ -213,7 +213,7 @@ impl Usage {
     }
 }
 
-/// As commands spell it, which leaves no character that a label cannot hold, and no parenthesis.
+/// The tenant's name, percent-encoded as in commands. That is a valid label value, and cannot collide with `(others)`.
 fn label(tenant: Option<&TenantId>) -> String {
     let escaped = |it: &TenantId| {
         percent_encoding::utf8_percent_encode(it.as_str(), crate::ids::ESCAPED).to_string()

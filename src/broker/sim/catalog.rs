@@ -24,7 +24,7 @@ const WRONG: usize = 1 << 32;
 pub struct Assignment {
     pub generation: u64,
     pub leader: usize,
-    /// Leader included.
+    /// The replica set, including the leader.
     pub replicas: Vec<usize>,
 }
 
@@ -35,7 +35,6 @@ pub enum Acknowledge {
     Quorum,
 }
 
-/// One shard of the simulated catalog.
 #[derive(Debug, Clone)]
 pub struct Shard {
     pub id: ShardId,
@@ -86,7 +85,6 @@ impl SimCatalog {
         }
     }
 
-    /// The newest version's number.
     pub fn newest(&self) -> usize {
         self.versions.len() - 1
     }

@@ -58,7 +58,6 @@ pub struct Done {
     pub is_ok: bool,
 }
 
-/// Why the storage refused an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// A write or sync failed since the process started.
@@ -559,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_log_is_whole_again_only_once_its_new_beginning_is_on_disk() {
+    fn a_damaged_log_is_usable_only_once_its_rebuild_is_durable() {
         let mut choices = Choices::new(3, 2);
         let mut journal = Journal::default();
         append(&mut journal, 0, 2);

@@ -83,7 +83,7 @@ pub enum Event {
         node: usize,
         incarnation: u32,
     },
-    /// One more write to every log of every replicated shard, so that idle copies settle.
+    /// A final write to every log, so that idle followers truncate stale records and catch up.
     LastWords,
     /// Fault injection stops.
     Heal,

@@ -23,7 +23,6 @@ const CUT_US: u64 = 4_000_000;
 /// How often a step is polled before the script is abandoned.
 const MOST_LOOKS: u32 = 250;
 
-/// The state of the running script.
 #[derive(Debug, Clone)]
 pub struct FigureEight {
     shard: usize,

@@ -16,7 +16,6 @@ use crate::proto::replication::leader::HaltReason;
 const RUNS_PER_MILLE: u64 = 400;
 const LOOK_GAP_US: u64 = 700_000;
 
-/// The incidents of one run.
 #[derive(Debug)]
 pub(super) struct Incidents {
     choices: Choices,

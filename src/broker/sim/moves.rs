@@ -19,7 +19,6 @@ use super::world::World;
 /// How often the operator polls a step before abandoning the move.
 const MOST_LOOKS: u32 = 40;
 
-/// The state of a planned move.
 #[derive(Debug, Clone)]
 pub struct PlannedMove {
     step: Step,

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrowed_set_is_met_and_its_former_holders_as_well() {
+    fn a_promotion_during_a_move_compares_both_replica_sets() {
         let sets = [vec![0, 1], vec![0, 1, 2]];
         let choose = |seen: &[Seen]| choose(seen, &sets, false);
         assert_eq!(choose(&[(1, (2, 10))]), None, "0 and 2 may have met");

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-/// The scheduled events.
 #[derive(Debug)]
 pub struct Queue<E> {
     events: BTreeMap<(u64, u64), E>,

@@ -24,7 +24,6 @@ impl Choices {
         Self(rng)
     }
 
-    /// Any number.
     pub fn number(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -71,7 +70,6 @@ pub struct Random {
     pub reports: Choices,
     /// For invalid catalog files.
     pub mistakes: Choices,
-    /// For subscribers.
     pub subscribers: Choices,
 }
 

@@ -119,7 +119,7 @@ impl ReportGate for SimGate {
     }
 }
 
-/// The engine: the newest report of each shard.
+/// The model catalog (*engine*), which stores the newest report of each shard.
 #[derive(Debug, Default)]
 pub struct Reports {
     pub is_on: bool,

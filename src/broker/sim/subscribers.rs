@@ -35,7 +35,6 @@ struct Subscriber {
     next: Option<u64>,
 }
 
-/// All subscribers of a run.
 #[derive(Debug, Default)]
 pub struct Subscribers {
     all: Vec<Subscriber>,

@@ -1,7 +1,6 @@
 //! The trace of a run: a hash that two runs of one seed must share, and optionally a printed log of
 //! events.
 
-/// The trace of one run.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,

@@ -1,4 +1,4 @@
-//! What clients will hold against the certificate shown to them.
+//! Finds reasons for which clients may reject the client listener's certificate.
 //!
 //! The broker does not know what its clients trust or whether they verify, so these are warnings.
 

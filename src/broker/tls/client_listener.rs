@@ -133,7 +133,7 @@ impl ClientTls {
         self.shared.not_after_s()
     }
 
-    /// What will soon be wrong.
+    /// Problems that do not prevent the certificate's use, such as an approaching expiry.
     pub fn warnings(&self) -> &[TlsFault] {
         &self.warnings
     }

@@ -85,7 +85,7 @@ impl ServerCertVerifier for ExactNameVerifier {
         if names_include(&names, &server_name.to_str()) {
             Ok(verified)
         } else {
-            // A wildcard got it this far.
+            // Only a wildcard matched the node id, which does not identify a broker.
             Err(CertificateError::NotValidForNameContext {
                 expected: server_name.to_owned(),
                 presented: names,
@@ -306,7 +306,7 @@ impl PeerTls {
         issuer.map_or(&[], |issuer| &issuer.authorities)
     }
 
-    /// What will soon be wrong.
+    /// Problems that do not prevent the certificate's use, such as an approaching expiry.
     pub fn warnings(&self) -> &[TlsFault] {
         &self.warnings
     }

@@ -1,6 +1,6 @@
 //! Why a handshake between brokers was refused, as a reason to count and a text to log.
 
-/// Who refused whom.
+/// The side that refused the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusedBy {
     /// The peer refused this broker's certificate.

@@ -24,7 +24,7 @@ pub enum CertEvent {
     Replaced {
         /// When it expires, in seconds since the epoch.
         not_after_s: i64,
-        /// What will soon be wrong with it.
+        /// Problems that do not prevent its use, such as an approaching expiry.
         warnings: Vec<TlsFault>,
     },
     /// The files changed into something that cannot be used; the old certificate stays.

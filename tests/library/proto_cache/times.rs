@@ -130,7 +130,7 @@ fn a_put_that_refreshes_an_expired_entry_wins_over_its_delete() {
 
 /// A key written over and over must not grow the queues behind the index.
 #[test]
-fn memory_is_that_of_what_is_held() {
+fn overwriting_a_key_does_not_grow_the_index() {
     let mut index = CacheIndex::new(0);
     let hot: Arc<str> = Arc::from("hot");
     for turn in 0..20_000 {

@@ -204,7 +204,7 @@ fn pending_answers_are_bounded_by_not_reading() {
 }
 
 #[test]
-fn a_stream_without_a_way_back_is_silent() {
+fn a_unidirectional_stream_gets_no_answers() {
     let mut session = new_stream(StreamDirection::FromClient);
     session.on_frame(now(), Incoming::Auth(offer(None, 0)));
     session.on_verified(&server(), Ok(()));
@@ -223,7 +223,7 @@ fn a_stream_without_a_way_back_is_silent() {
 }
 
 #[test]
-fn a_deaf_client_still_publishes() {
+fn a_client_that_stopped_reading_still_publishes() {
     let mut session = open();
     session.on_client_deaf();
     let id = publish(&mut session, BINARY);

@@ -27,7 +27,7 @@ pub struct SendFaults {
     pub ecn: Option<i32>,
     /// Fail every send with this error number.
     pub all: Option<i32>,
-    /// Would block for this many sends.
+    /// This many sends fail with `WouldBlock`.
     pub would_block: usize,
     /// Sends of several datagrams that were attempted.
     pub batches_tried: usize,
@@ -50,7 +50,7 @@ pub struct NetState {
     pub delay: Duration,
     pub loss: f64,
     pub reorder: f64,
-    /// Datagrams above this vanish.
+    /// The path MTU: larger datagrams are dropped.
     pub path_bytes: usize,
     /// Datagrams to this address arrive at that socket instead, as after a wrong steering decision.
     pub misdeliver: HashMap<SocketAddr, SocketAddr>,

@@ -266,7 +266,7 @@ fn a_reset_reaches_the_reader_with_its_code() {
     )));
     let pump = &mut pair.world.pumps[SERVER];
     assert_eq!(pump.read(server, stream, 9), Read::Reset(42));
-    // Whatever is still sent is dropped, visibly.
+    // Bytes that are sent after the reset are dropped and counted.
     let _ = pair.world.pumps[CLIENT].send(client, stream, Bytes::from_static(b"late"));
     pair.world.turn(&mut |_| false);
     let counters = *pair.world.pumps[CLIENT].counters();

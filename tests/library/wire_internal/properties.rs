@@ -364,7 +364,7 @@ proptest! {
         while !rest.is_empty() {
             let (chunk, behind) = rest.split_at(rest.len().min(cuts[cut % cuts.len()]));
             reader.push(Bytes::copy_from_slice(chunk));
-            // Every other time the chunk waits for its successor.
+            // Read only after every second chunk, so that the reader sometimes holds two.
             if cut % 2 == 0 {
                 events.extend(std::iter::from_fn(|| reader.next_frame()));
             }

@@ -146,7 +146,7 @@ fn payloads_built_from_slices_are_the_section_that_travels() {
     }
 }
 
-/// How the reference names the refusal; its `incomplete` takes in whatever has no other name.
+/// The error's name in the vector files, where `incomplete` covers all errors without a name of their own.
 fn reference_class(error: DecodeError) -> &'static str {
     match error {
         DecodeError::Fatal(FatalReason::WrongMagic { .. }) => "invalid-magic",

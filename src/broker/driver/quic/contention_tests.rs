@@ -63,7 +63,7 @@ fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
         let (mut client, mut broker, conn, mut now) = connect();
         broker.client_endpoint = Some(EndpointId(0));
         broker.has_short_turns = is_contended;
-        // Stands for earlier packets: the default socket buffers of a host may be too small for so many.
+        // Fake a backlog, because the host's default socket buffers may be too small for a real one.
         broker.endpoints[0].backlog_bytes = 1 << 20;
         let stream = client.open_bi(conn).unwrap();
         client.send(conn, stream, vec![7; 8000].into()).unwrap();

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_strangers_nor_one_address_take_every_slot() {
+    fn neither_unvalidated_clients_nor_one_address_take_every_slot() {
         let ip = |text: &str| Some(text.parse::<IpAddr>().unwrap());
         for (greedy, same, other) in [
             ("192.0.2.1", "::ffff:192.0.2.1", "::ffff:192.0.2.2"),

@@ -29,7 +29,7 @@ impl SharedKeys {
         Self { secret }
     }
 
-    /// Keys persisted earlier.
+    /// Restores keys from the result of [`Self::to_bytes`].
     pub fn from_bytes(secret: [u8; Self::BYTES]) -> Self {
         Self { secret }
     }

@@ -21,12 +21,10 @@ const MIN_BATCH_PACKETS: usize = 10;
 /// What one UDP datagram can carry, which bounds a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;
 
-/// Send counters of one socket.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SendCounters {
     /// Send calls that succeeded.
     pub calls: u64,
-    /// Datagrams sent.
     pub datagrams: u64,
     /// UDP payload bytes sent.
     pub bytes: u64,
@@ -36,7 +34,7 @@ pub struct SendCounters {
     pub io_errors: u64,
     /// Sends that failed with EINVAL.
     pub invalid: u64,
-    /// EMSGSIZE; expected for probes of a larger packet size.
+    /// Sends that failed with EMSGSIZE, which is expected for path MTU probes.
     pub too_large: u64,
     /// No route or a down interface.
     pub unreachable: u64,

@@ -29,7 +29,6 @@ const SEND_RETRY: Duration = Duration::from_micros(500);
 pub struct PumpCounters {
     /// Receive calls that returned datagrams.
     pub receive_calls: u64,
-    /// Datagrams received.
     pub received_datagrams: u64,
     /// UDP payload bytes received.
     pub received_bytes: u64,
@@ -41,7 +40,7 @@ pub struct PumpCounters {
     pub strays_in: u64,
     /// Connections refused because the endpoint was at a limit.
     pub refused_at_limit: u64,
-    /// Newcomers asked to prove their address.
+    /// QUIC Retry packets sent to validate a client's address.
     pub handshake_retries: u64,
     /// First packets dropped because their address had too many unfinished handshakes.
     pub handshakes_deferred: u64,
@@ -51,11 +50,11 @@ pub struct PumpCounters {
     pub handshakes_failed: u64,
     /// Connections that ended after their handshake.
     pub closed: u64,
-    /// Connections closed here whose close never left.
+    /// Connections that this side closed without being able to send the close frame.
     pub closes_unsent: u64,
     /// Times [`Pump::spin`] found a datagram.
     pub spin_hits: u64,
-    /// Times it found none.
+    /// Times [`Pump::spin`] found no datagram.
     pub spin_misses: u64,
     /// Bytes queued on streams that this side had reset before.
     pub dropped_after_reset_bytes: u64,
@@ -63,17 +62,17 @@ pub struct PumpCounters {
 
 /// One socket to be driven.
 pub struct EndpointSpec {
-    /// What the caller uses it for; handed back by [`Pump::role`](super::Pump::role).
+    /// The caller's tag for the endpoint, which [`Pump::role`](super::Pump::role) returns.
     pub role: u8,
-    /// The UDP seam; [`UdpIo`](super::UdpIo) over a real socket.
+    /// The socket: [`UdpIo`](super::UdpIo), or a simulated one in tests.
     pub io: Box<dyn DatagramIo>,
     /// Present if connections are accepted.
     pub server: Option<ServerSetup>,
     /// Whether the port is shared by all cores, so that datagrams of other cores may arrive here.
     pub shared_port: bool,
-    /// Connections alive or closing; beyond it, newcomers are refused and counted.
+    /// The most connections, closing ones included. Further ones are refused and counted.
     pub max_connections: usize,
-    /// Accepted connections whose handshake is not complete; beyond it, newcomers are refused.
+    /// The most incoming handshakes in progress. Further ones are refused.
     pub max_handshakes: usize,
 }
 
@@ -85,12 +84,12 @@ pub(super) struct Endpoint {
     max_connections: usize,
     pub(super) handshakes: Handshakes,
     pub(super) open: usize,
-    /// Slot of each quinn-proto handle.
+    /// Maps quinn-proto's connection handle to the connection's index in `Pump::conns`.
     pub(super) by_handle: Vec<u32>,
     pub(super) retry_at: Option<Instant>,
     /// Connections with packets to send once the socket takes them.
     waiting: Vec<u32>,
-    /// A receive call came back full: there is more.
+    /// The last receive call filled every buffer, so the socket may hold more datagrams.
     pub(super) more_to_receive: bool,
     /// The last receive call brought large batches.
     pub(super) is_bulk: bool,
@@ -104,7 +103,7 @@ impl Endpoint {
     }
 }
 
-/// Everything QUIC of one core. Not `Send`: made and used inside the core's executor.
+/// The QUIC endpoints and connections of one core. It is not `Send`, so create it on the core's executor.
 ///
 /// A turn: [`poll_io`](Self::poll_io), then [`next_event`](Self::next_event) until `None` with commands
 /// in answer, then [`flush`](Self::flush), then look a little longer with [`spin`](Self::spin) and wait
@@ -123,9 +122,9 @@ pub struct Pump {
     pub(super) crowded_line: Throttle,
     /// Bytes queued on all streams of all connections.
     pub(super) queued_bytes: usize,
-    /// One send call for each connection and turn, whatever the configuration allows.
+    /// Limits each connection to one send call a turn. Set while several tenants are using the core.
     pub(crate) has_short_turns: bool,
-    /// The connections of all other endpoints are links between brokers, which tenants share.
+    /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
     pub(crate) client_endpoint: Option<EndpointId>,
     send_buffer: Vec<u8>,
     pub(super) response: Vec<u8>,
@@ -134,7 +133,6 @@ pub struct Pump {
 }
 
 impl Pump {
-    /// A pump without endpoints.
     pub fn new(config: PumpConfig) -> Result<Self, SetupError> {
         if config.cores > 256 || config.core >= config.cores.max(1) {
             return Err(SetupError::TooMany);
@@ -168,7 +166,7 @@ impl Pump {
             .ok_or(SetupError::TooMany)?;
         let core = self.config.core as u8;
         let keys = match spec.server {
-            // The cores of a listening port hand each other's datagrams over, so they are one endpoint.
+            // All cores of a listening port act as one QUIC endpoint, so they need the same keys.
             Some(_) => self.config.keys.derive(&[spec.role]),
             None => self.config.keys.derive(&[spec.role, core, id]),
         };
@@ -176,7 +174,7 @@ impl Pump {
         config
             .max_udp_payload_size(MAX_UDP_PAYLOAD_BYTES)
             .map_err(|_| SetupError::OutOfRange("UDP payload size"))?;
-        // A restarted broker has as many resets to send as it had connections, and soon.
+        // A restarted broker must quickly send a stateless reset for each connection that it had.
         config.min_reset_interval(Duration::from_millis(1));
         let server = spec.server.map(|it| it.build(&keys)).transpose()?;
         let allow_mtu_discovery = !spec.io.may_fragment();
@@ -224,7 +222,6 @@ impl Pump {
         }
     }
 
-    /// What this pump did so far.
     pub fn counters(&self) -> &PumpCounters {
         &self.counters
     }
@@ -299,7 +296,7 @@ impl Pump {
                     self.report_end(index, CloseReason::TimedOut);
                 }
             }
-            // Not left to the flush: one that waits for the socket is not flushed, and has timers all the same.
+            // Re-arm the timer here, because `flush` skips a connection that waits for a blocked socket.
             self.conns.arm(index);
         }
     }
@@ -345,7 +342,7 @@ impl Pump {
                     // A closed connection sends nothing but its close.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
-                    // A short batch is mostly the last, and finding that out should not take another turn.
+                    // A batch below the MTU is usually the last. One extra poll confirms that, and saves a turn.
                     calls_left += usize::from(
                         self.has_short_turns && transmit.size < usize::from(mtu) && is_first,
                     );

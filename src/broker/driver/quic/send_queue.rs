@@ -44,7 +44,6 @@ pub(super) fn contended_window(min_rtt: Duration) -> u64 {
 /// The result of moving a queue's bytes into quinn-proto.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// The queue is empty.
     Empty,
     /// The quantum is used up and more is queued.
     More,
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn large_ones_share_what_there_is_and_small_ones_cannot_keep_them_from_it() {
+    fn large_requests_share_the_window_and_small_ones_cannot_starve_them() {
         let mut queues = [
             queue_of(15 << 20),
             queue_of(6 << 20),

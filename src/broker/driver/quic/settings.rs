@@ -32,9 +32,7 @@ pub enum SetupError {
         "keep-alive of {keep_alive:?} must be shorter than half of the idle timeout of {idle:?}"
     )]
     KeepAliveTooLong {
-        /// The configured keep-alive interval.
         keep_alive: Duration,
-        /// The configured idle timeout.
         idle: Duration,
     },
     /// The number does not fit QUIC's 62 bits or the field's range.
@@ -126,9 +124,7 @@ pub enum ServerTls {
     Strict(Arc<rustls::ServerConfig>),
     /// Clients that offer protocols get the first configuration, clients that offer none the second.
     AlpnOptional {
-        /// The configuration with ALPN protocols.
         with_alpn: Arc<rustls::ServerConfig>,
-        /// The configuration without ALPN protocols.
         without_alpn: Arc<rustls::ServerConfig>,
     },
 }
@@ -174,7 +170,6 @@ pub fn client_config(
     Ok(config)
 }
 
-/// Settings of one pump.
 #[derive(Debug, Clone)]
 pub struct PumpConfig {
     /// This core, the first byte of its connection ids.

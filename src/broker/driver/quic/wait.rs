@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn two_ends_find_each_other_and_stay() {
+    fn two_ends_start_polling_and_keep_polling() {
         let mut ends = [adaptive(), adaptive()];
         let (first, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
         let (later, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_that_never_pays_costs_little() {
+    fn polling_that_finds_nothing_costs_little() {
         for think in [0, 200, 1_000].map(Duration::from_micros) {
             let mut ends = [adaptive(), End::Sleeper];
             let (took, wasted) = ping_pong(&mut ends, 100_000, think);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn without_traffic_worth_it_most_waits_sleep_at_once() {
+    fn with_sparse_traffic_most_waits_do_not_poll() {
         let mut history = SpinHistory::default();
         let mut looked = Duration::ZERO;
         for _ in 0..10_000 {

@@ -103,7 +103,7 @@ impl Cluster {
         broker.agreement = broker.survey.conclude(now, wall_us);
     }
 
-    /// Seconds by which the broker's stamp is ahead of the true time.
+    /// Seconds by which the broker's record timestamps are ahead of the true time.
     fn stamp_error_s(&mut self, at: usize) -> i64 {
         let now_s = self.now_s;
         let (mono, wall_us) = self.at(at).clocks(now_s);
@@ -112,7 +112,7 @@ impl Cluster {
             - now_s as i64
     }
 
-    /// The true age from which the broker deletes a record with a true stamp; `None` if it deletes nothing.
+    /// The real age at which the broker deletes a correctly timestamped record; `None` if it deletes nothing.
     fn deletes_at_s(&mut self, at: usize) -> Option<i64> {
         let now_s = self.now_s;
         let broker = self.at(at);

@@ -90,7 +90,7 @@ impl LogUse {
         self.cut.as_ref().map(|cut| cut.below)
     }
 
-    /// Whether a pass would be worth it.
+    /// Whether the log has enough dead records to start a compaction pass.
     pub fn wants_compaction(&self, limits: &CompactionLimits) -> bool {
         self.cut.is_none()
             && self.log_bytes > limits.floor_bytes

@@ -33,12 +33,10 @@ pub struct StagedAdd {
 }
 
 impl StagedAdd {
-    /// What to append.
     pub fn record(&self) -> &Bytes {
         &self.record
     }
 
-    /// The key it is for.
     pub fn key(&self) -> Arc<str> {
         Arc::clone(&self.key)
     }
@@ -92,7 +90,6 @@ impl CounterIndex {
         self.staged_adds
     }
 
-    /// Counters held.
     pub fn keys(&self) -> usize {
         self.sums.len()
     }
@@ -154,7 +151,7 @@ impl CounterIndex {
         self.next_offset
     }
 
-    /// Compaction is over; with `raised` the log starts at its cut.
+    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
     pub fn end_compaction(&mut self, raised: bool) {
         self.log_use.end(raised);
     }

@@ -37,7 +37,6 @@ pub enum Staged {
 pub enum Served {
     /// What a get found.
     Found(Lookup),
-    /// A counter's sum.
     Sum(Option<i64>),
     /// A delete of a missing key, which writes nothing.
     Absent,
@@ -58,7 +57,6 @@ pub enum Written {
 }
 
 impl Staged {
-    /// What to append.
     pub fn record(&self) -> &Bytes {
         match self {
             Self::Value(write) => write.record(),
@@ -66,7 +64,6 @@ impl Staged {
         }
     }
 
-    /// The key it is for.
     pub fn key(&self) -> Arc<str> {
         match self {
             Self::Value(write) => write.key(),
@@ -105,7 +102,6 @@ impl LogIndex {
         either!(self, index => index.staged())
     }
 
-    /// Keys held.
     pub fn keys(&self) -> usize {
         either!(self, index => index.keys())
     }
@@ -120,7 +116,7 @@ impl LogIndex {
         self.values().map_or(0, CacheIndex::resident_bytes)
     }
 
-    /// The values, for those logs that have them.
+    /// The key-value index; `None` for a counter log.
     pub fn values(&self) -> Option<&CacheIndex> {
         match self {
             Self::Values(index) => Some(index),
@@ -128,7 +124,7 @@ impl LogIndex {
         }
     }
 
-    /// The values, for those logs that have them.
+    /// The key-value index; `None` for a counter log.
     pub fn values_mut(&mut self) -> Option<&mut CacheIndex> {
         match self {
             Self::Values(index) => Some(index),
@@ -250,7 +246,7 @@ impl LogIndex {
         either!(self, index => index.begin_compaction())
     }
 
-    /// Compaction is over; with `raised` the log starts at its cut.
+    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
     pub fn end_compaction(&mut self, raised: bool) {
         either!(self, index => index.end_compaction(raised))
     }

@@ -41,7 +41,7 @@ impl Key {
 
     pub fn as_str(&self) -> &str {
         match self {
-            // INV: made from a str.
+            // The bytes were copied from a `str`, so they are valid UTF-8.
             Self::Inline(..) => std::str::from_utf8(self.as_bytes()).unwrap_or_default(),
             Self::Heap(key) => key,
         }
@@ -105,7 +105,6 @@ impl<V> Default for KeyMap<V> {
 }
 
 impl<V> KeyMap<V> {
-    /// Keys held.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn short_keys_are_held_in_their_slot_and_memory_is_what_is_told() {
+    fn short_keys_are_inline_and_their_memory_is_counted() {
         assert_eq!(std::mem::size_of::<Key>(), 24);
         for key in [
             "",

@@ -117,7 +117,6 @@ fn decode(record: &[u8]) -> Result<Parts<'_>, RecordFault> {
 }
 
 impl<'a> ValueRecord<'a> {
-    /// The record's bytes.
     pub fn encode(&self) -> Bytes {
         match *self {
             Self::Put {
@@ -129,7 +128,6 @@ impl<'a> ValueRecord<'a> {
         }
     }
 
-    /// Reads a stored record.
     pub fn decode(record: &'a [u8]) -> Result<Self, RecordFault> {
         let parts = decode(record)?;
         match parts.op {
@@ -174,7 +172,6 @@ pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
 }
 
 impl<'a> CounterRecord<'a> {
-    /// The record's bytes.
     pub fn encode(&self) -> Bytes {
         match *self {
             Self::Delta { key, delta } => encode(OP_DELTA, delta as u64, key, &[]),
@@ -182,7 +179,6 @@ impl<'a> CounterRecord<'a> {
         }
     }
 
-    /// Reads a stored record.
     pub fn decode(record: &'a [u8]) -> Result<Self, RecordFault> {
         let Parts {
             op,

@@ -17,7 +17,7 @@ pub enum CacheFailure {
     Overloaded,
     /// The disk is full; writes succeed again when there is space.
     DiskFull,
-    /// The keys of this core take as much memory as they may.
+    /// The memory limit for the keys of this core is reached.
     IndexFull,
     /// The record does not fit a commit group.
     TooLarge,

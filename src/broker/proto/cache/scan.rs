@@ -32,7 +32,7 @@ struct Prefix {
 pub(crate) struct Prefixes(Vec<Prefix>);
 
 impl Prefixes {
-    /// False if the prefix has to wait for another pass.
+    /// Adds a prefix. Returns false if it overlaps another, and so has to wait for the next pass.
     pub fn insert(&mut self, text: &Arc<str>) -> bool {
         let Err(at) = self.0.binary_search_by(|it| it.text.cmp(text)) else {
             return true;
@@ -60,12 +60,12 @@ impl Prefixes {
     }
 }
 
-/// One pass.
+/// One pass over the keys of a cache.
 #[derive(Debug)]
 pub(super) struct Scan {
     prefixes: Prefixes,
     end: u64,
-    /// Entries that had expired by then are left out.
+    /// When the pass began. Entries that had expired by then are left out.
     pub began_ms: u64,
     /// The parts of the key map below this index have been scanned.
     pub next_part: usize,

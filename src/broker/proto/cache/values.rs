@@ -160,7 +160,7 @@ impl CacheIndex {
         self.next_offset
     }
 
-    /// Compaction is over; with `raised` the log starts at its cut.
+    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
     pub fn end_compaction(&mut self, raised: bool) {
         self.log_use.end(raised);
     }
@@ -423,7 +423,7 @@ impl CacheIndex {
         applied
     }
 
-    /// The write was not written. The ones staged after it, if any, must be abandoned as well.
+    /// Undoes a staged write whose append failed. All writes staged after it must be abandoned as well.
     pub fn abandoned(&mut self, write: StagedWrite) {
         self.unstage(&write.key);
         // `stage_expired` may have skipped the entry's expiry while this write was in flight.

@@ -51,12 +51,10 @@ pub(super) enum Change {
 }
 
 impl StagedWrite {
-    /// What to append.
     pub fn record(&self) -> &Bytes {
         &self.record
     }
 
-    /// The key it is for.
     pub fn key(&self) -> Arc<str> {
         Arc::clone(&self.key)
     }

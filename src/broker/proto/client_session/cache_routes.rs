@@ -20,7 +20,7 @@ pub(crate) struct CacheRoutes {
 }
 
 impl CacheRoutes {
-    /// Only a client's entry broker is asked about the cluster.
+    /// Notes a topology request. A client sends those only to its entry broker, the one that it first connected to.
     pub fn on_topology(&mut self) {
         self.is_entry = true;
     }
@@ -39,7 +39,8 @@ impl CacheRoutes {
         if !self.is_entry {
             return Err(client_code::draining());
         }
-        // The repeated request comes here too, and a second refusal would reach the application. So would `draining`.
+        // Refuse only once, and not with `draining`: the client retries at this broker, and would pass either error on
+        // to its application.
         match self.corrected.insert(cache.clone()) {
             true => Err(client_code::of_route_refusal(RouteRefusal::NotServing(
                 Serving::Fenced,

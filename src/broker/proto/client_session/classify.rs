@@ -1,40 +1,42 @@
-//! From typed frames to what a stream machine has to know of them.
+//! Classifies decoded client frames for the state machine of their stream.
 //!
-//! A closed table over all requests of the client protocol.
+//! Every request type of the client protocol is listed here.
 
 use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
 
 /// Where the answer of a publish goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PublishReply {
-    /// Unacked: silence, whatever happens.
+    /// The client wants no answer, not even to a failure.
     Silent,
-    /// A binary ack.
-    Binary { request_id: u64 },
+    Binary {
+        request_id: u64,
+    },
     /// `publish_ok` or `publish_error`.
-    Json { request_id: u64 },
+    Json {
+        request_id: u64,
+    },
 }
 
 /// How a request's answer and refusal behave on its stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Requested {
-    /// One of many on a long-lived stream: a refusal leaves the stream open.
+    /// The request shares a long-lived stream with others, so a refusal leaves the stream open.
     Repeated,
-    /// The only one of its stream: a refusal ends it.
+    /// The request has a stream to itself, which a refusal ends.
     OneShot,
-    /// The only one of its stream, and bound to the shard's leader: a broker that does not lead
-    /// answers `not_leader`.
+    /// Like `OneShot`, but only the shard's leader serves it. Other brokers answer `not_leader`.
     OneShotAtLeader,
 }
 
 /// A frame as the stream machine sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Incoming {
-    /// With what the client says it can read.
+    /// An `auth` request, with the flags and features that the client supports.
     Auth(ClientOffer),
     Publish(PublishReply),
     Request(Requested),
-    /// The width keyed publishes of the stream were routed by; not answered.
+    /// Declares the shard count by which the client routes its keyed publishes. It gets no answer.
     Width,
     /// Well formed, of a type this broker does not serve.
     Unserved {
@@ -42,7 +44,7 @@ pub enum Incoming {
         extension: Option<String>,
         request_id: Option<u64>,
     },
-    /// A publish that cannot be done as sent; the frame boundary is intact.
+    /// A malformed publish. The frames after it can still be read.
     BadPublish {
         reply: PublishReply,
         why: String,
@@ -59,7 +61,7 @@ pub enum Incoming {
     Unframeable,
 }
 
-/// Sorts a decoded frame.
+/// Classifies a decoded frame.
 pub fn classify(frame: &ToBroker) -> Incoming {
     match frame {
         ToBroker::Publish(batch) => match (&batch.producer, &batch.ack) {
@@ -147,7 +149,7 @@ fn json_publish<E: std::fmt::Display>(acked_id: Result<Option<u64>, E>) -> Incom
     }
 }
 
-/// Sorts a whole frame that cannot be used.
+/// Classifies a complete frame that failed to decode.
 pub fn classify_error(error: &FrameError) -> Incoming {
     let why = error.to_string();
     match error {
@@ -174,7 +176,7 @@ pub fn classify_error(error: &FrameError) -> Incoming {
     }
 }
 
-/// Sorts a frame over the size limit that was read to its end and thrown away.
+/// Classifies a frame that was discarded for exceeding the size limit.
 pub fn classify_oversize(oversize: &Oversize) -> Incoming {
     match oversize.request_id() {
         Some(request_id) => Incoming::OversizePublish { request_id },

@@ -1,14 +1,14 @@
 //! When a client connection must close.
 //!
-//! Invariants: a connection on which something has authenticated is never closed for being quiet;
-//! a draining one closes only when nothing is owed or the time is up.
+//! Invariants: an authenticated connection is never closed for being idle. During a shutdown, a connection closes only
+//! when no answer is outstanding or the deadline has passed.
 
 use std::time::Duration;
 
 use crate::proto::MonoTime;
 
 named_enum! {
-    /// An application close.
+    /// Why the broker closes a client's connection.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum ConnectionClose {
         /// The broker is shutting down: code 0.
@@ -45,7 +45,7 @@ pub struct ConnectionSession {
 }
 
 impl ConnectionSession {
-    /// A connection just accepted; something on it must authenticate within `timeout`.
+    /// A new connection. One of its streams must authenticate within `timeout`.
     pub fn new(now: MonoTime, timeout: Duration) -> Self {
         Self {
             state: State::Anonymous {
@@ -59,7 +59,7 @@ impl ConnectionSession {
         self.state == State::Authenticated
     }
 
-    /// Whether nothing on it has authenticated yet.
+    /// Whether no stream of the connection has authenticated yet.
     pub fn is_stranger(&self) -> bool {
         matches!(self.state, State::Anonymous { .. })
     }
@@ -88,8 +88,8 @@ impl ConnectionSession {
         }
     }
 
-    /// Whether to close now. `owed` is the number of answers outstanding or not yet delivered on
-    /// all its streams. Says so once.
+    /// Returns the reason, once, when the connection must close. `owed` counts the undelivered answers of all its
+    /// streams.
     pub fn poll_close(&mut self, now: MonoTime, owed: usize) -> Option<ConnectionClose> {
         let close = match self.state {
             State::Anonymous { deadline } if now >= deadline => {

@@ -46,7 +46,8 @@ pub(crate) struct IsolationDetector {
 }
 
 impl IsolationDetector {
-    /// `brokers` includes this one. Half of them are not isolated: the other half is no majority either.
+    /// Reports isolation once etcd and more than half of `brokers`, which includes this one, have been unreachable for
+    /// `PATIENCE`. In an even split neither side is isolated, since neither has a majority.
     pub fn observe(
         &mut self,
         now: MonoTime,

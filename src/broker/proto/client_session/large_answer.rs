@@ -17,7 +17,7 @@ const STEP_BYTES: usize = 96 << 10;
 pub(crate) struct LargeAnswer {
     frame: String,
     header: [u8; HEADER_BYTES],
-    /// The rest of the answer with empty values, and what stands before each of those.
+    /// The uncopied part of the JSON with empty values. `field` is the text that precedes each value.
     rest: Bytes,
     field: &'static [u8],
     values: VecDeque<Bytes>,

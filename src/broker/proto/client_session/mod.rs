@@ -1,4 +1,4 @@
-//! A client connection and its streams, as decisions.
+//! The state machines of a client connection and its streams.
 //!
 //! [`ConnectionSession`] knows when a connection must close: nothing authenticated in time, or
 //! the broker is stopping and all answers are out. [`StreamSession`] knows what a stream owes:

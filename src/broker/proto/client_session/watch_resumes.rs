@@ -10,8 +10,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::watch::WatchFilter;
 
-/// That client opens this many streams on a connection before its first request. Others read `resnapshot`, and one
-/// that reconnects for each attempt would be told for ever that it lags.
+/// Identifies the published cluster client, which opens this many streams before its first request. Other clients must
+/// not get the lag error: one that reconnects for each attempt would get it for ever.
 const CLUSTER_CLIENT_STREAMS: u64 = 40;
 const MAX_REMEMBERED: usize = 1024;
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use crate::wire::routing::Routing;
 
-/// Streams one client stream may declare widths of.
+/// The most streams of the catalog whose width one QUIC stream may declare.
 pub const MAX_DECLARED_WIDTHS: usize = 4096;
 
 /// How many shards a stream has, and how keys choose one.
@@ -21,7 +21,7 @@ pub struct Width {
 /// What one client stream has declared.
 #[derive(Debug, Default)]
 pub struct DeclaredWidths {
-    /// By namespace, then by stream: a publish looks up without making a key of both.
+    /// Nested by namespace and stream name, so that a lookup need not allocate a combined key.
     by_namespace: HashMap<String, HashMap<String, Width>>,
     count: usize,
 }
@@ -58,7 +58,7 @@ impl DeclaredWidths {
         let streams = self.by_namespace.get(namespace);
         let declared = streams.and_then(|streams| streams.get(stream));
         declared.is_none_or(|declared| {
-            // With one shard every rule chooses it.
+            // With one shard, the routing rule makes no difference.
             declared.shards == width.shards
                 && (width.shards <= 1 || declared.routing == width.routing)
         })
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_is_bounded() {
+    fn the_number_of_declared_widths_is_bounded() {
         let mut widths = DeclaredWidths::default();
         let one = width(1, Routing::Modulo);
         for n in 0..MAX_DECLARED_WIDTHS {

@@ -254,7 +254,7 @@ mod tests {
     /// position from generation 1 has passed dead letters of generation 0, which must therefore be
     /// kept.
     #[test]
-    fn a_letter_below_the_position_is_kept_whatever_the_copy_calls_its_records() {
+    fn a_dead_letter_below_the_position_is_kept_whatever_its_generation() {
         let ends = KnownEnds::of([(Generation(1), 0), (Generation(2), 9)]);
         let cursor = position_value(4, Generation(1));
         let letters = [

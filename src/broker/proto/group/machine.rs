@@ -88,7 +88,7 @@ pub struct Group {
     pub(super) active: Option<ActivePoll>,
     pub(super) deleting: Option<Deleting>,
     pub(super) actions: VecDeque<GroupAction>,
-    /// Somebody has polled it since it was restored or deleted.
+    /// A member has polled the group since it was restored or deleted.
     pub(super) has_members: bool,
     last_asked: MonoTime,
 }
@@ -156,7 +156,6 @@ impl Group {
         group
     }
 
-    /// The next thing to do.
     pub fn poll_action(&mut self) -> Option<GroupAction> {
         self.actions.pop_front()
     }
@@ -206,7 +205,6 @@ impl Group {
         self.run_polls(now);
     }
 
-    /// Time has passed.
     pub fn on_time(&mut self, now: MonoTime) {
         self.lapse(now);
         self.retry_cursor(now);
@@ -362,7 +360,7 @@ impl Group {
         }
     }
 
-    /// Whether the group has yet to come to this record.
+    /// Whether the group has neither delivered nor finished this record yet.
     pub(super) fn is_new(&self, offset: u64) -> bool {
         offset >= self.next && !self.ahead.contains(offset)
     }
@@ -389,7 +387,7 @@ impl Group {
         self.base = base;
         let skipped_before = self.skipped;
         while let Some((&offset, delivery)) = self.open.range(..base).next() {
-            // A poll had taken it, and no member has seen it.
+            // A record that never reached a member counts as skipped.
             self.skipped += u64::from(delivery.told() == 0);
             self.drop_delivery(offset);
         }

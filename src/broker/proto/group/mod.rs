@@ -41,7 +41,6 @@ use crate::proto::cache::CacheFailure;
 pub use entry::{DeadEntry, EntryFault};
 pub use machine::Group;
 
-/// The bounds of one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupLimits {
     /// How long a claim lasts if the poll does not specify it.
@@ -99,7 +98,6 @@ pub struct Member {
     pub session: u64,
 }
 
-/// A poll.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Poll {
     pub max_records: usize,
@@ -112,7 +110,6 @@ pub struct Poll {
     pub reclaim: bool,
 }
 
-/// The target of a seek.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeekTo {
     Earliest,

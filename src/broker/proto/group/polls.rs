@@ -321,7 +321,6 @@ impl Group {
         }
     }
 
-    /// The read failed.
     pub fn on_read_failed(&mut self, now: MonoTime) {
         let Some(active) = self.active.take() else {
             return;

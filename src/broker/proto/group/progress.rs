@@ -25,7 +25,7 @@ pub(super) const CELL_BYTES: usize = 12;
 const NO_OFFSET: u64 = u64::MAX;
 /// The first number of the byte string. One that starts otherwise is ignored, which only costs deliveries.
 const LAYOUT: u64 = 1;
-/// Counts in one value. They are those of the lowest offsets, which hold the position back.
+/// The most failure counts stored. Those of the lowest offsets are kept, since they hold the position back.
 const MAX_COUNTS: usize = 256;
 /// A change waits this fraction of `write_retry` for others to share its write.
 const SAVES_PER_RETRY: u32 = 4;
@@ -44,7 +44,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// What a cursor's value says of records that the stream still has at those offsets.
+    /// Decodes a stored position's progress, leaving out offsets whose records a failover has replaced.
     pub fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
         let (value, mut progress) = (value.unwrap_or_default(), Self::default());
         let Ok((position, generation)) = of_position_value(value) else {

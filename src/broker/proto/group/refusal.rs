@@ -10,7 +10,7 @@ const ROOM_WAIT_MS: u64 = 500;
 const BUSY_WAIT_MS: u64 = 50;
 
 impl GroupRefusal {
-    /// The refusal in the client's words; the class says what happened.
+    /// The error that the client gets, with its retry class.
     pub fn to_client(self) -> Refusal {
         match self {
             Self::PastTail => invalid("there is no such record yet"),

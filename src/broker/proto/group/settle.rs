@@ -123,7 +123,7 @@ impl Group {
         }
     }
 
-    /// An ack of a record that is not unsettled.
+    /// Handles an ack of a record that is already finished, or was never delivered.
     fn on_repeated_ack(&mut self, ticket: u64, offset: u64) {
         if self.is_new(offset) {
             return self.answer(ticket, Err(GroupRefusal::NotHandedOut));

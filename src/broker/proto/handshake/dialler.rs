@@ -1,4 +1,4 @@
-//! The dialling side of the greeting.
+//! The dialling side of the Hello handshake (*greeting*) between brokers.
 //!
 //! Starts when the transport has connected and the first stream is open; ends in `Up` or in a
 //! [`HandshakeFailure`] that says how soon dialling again can help.
@@ -84,8 +84,8 @@ impl HandshakeFailure {
         }
     }
 
-    /// Whether another broker seems to live at the address dialled, so that the catalog should be read
-    /// again at once: it greeted, or it showed a certificate, under another name, or it is no broker.
+    /// Whether the catalog's address for the peer seems outdated, so that the catalog should be reloaded: the other end
+    /// has another name or an unacceptable certificate, or is not a broker.
     pub fn doubts_address(&self) -> bool {
         matches!(
             self,
@@ -109,12 +109,9 @@ impl HandshakeFailure {
     }
 }
 
-/// What an input led to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiallerStep {
-    /// Still waiting.
     Wait,
-    /// The link is up.
     Up,
     /// Close the connection (if it is still there); the link never was up.
     Failed(HandshakeFailure),
@@ -140,7 +137,6 @@ impl DiallerHandshake {
         self.deadline
     }
 
-    /// HelloOk arrived.
     pub fn on_hello_ok(&mut self, correlation: CorrelationId, node_id: &str) -> DiallerStep {
         if correlation != HELLO_CORRELATION || self.deadline.take().is_none() {
             return DiallerStep::Wait;
@@ -187,12 +183,10 @@ impl DiallerHandshake {
         self.fail(HandshakeFailure::ProtocolViolation)
     }
 
-    /// The connection ended.
     pub fn on_closed(&mut self, cause: CloseCause) -> DiallerStep {
         self.fail(HandshakeFailure::Closed(cause))
     }
 
-    /// Time passed.
     pub fn on_time(&mut self, now: MonoTime) -> DiallerStep {
         match self.deadline {
             Some(deadline) if now >= deadline => self.fail(HandshakeFailure::TimedOut),

@@ -1,4 +1,5 @@
-//! The accepting side of the greeting, and the rules for frames around it.
+//! The accepting side of the Hello handshake (*greeting*) between brokers, and the rules for frames before and after
+//! it.
 //!
 //! One machine per connection; it is asked about every frame of every stream. It does not decode
 //! and does not answer requests.
@@ -49,11 +50,11 @@ pub enum Incoming<'a> {
         correlation: CorrelationId,
         node_id: &'a str,
     },
-    /// Kind 5 whose body does not decode.
+    /// A Hello whose body does not decode.
     UndecodableHello { correlation: CorrelationId },
     /// Any other request kind this build knows, decodable or not.
     Request,
-    /// A kind this build does not know, 27 among them.
+    /// A message kind that this build does not know.
     UnknownKind { correlation: CorrelationId },
     /// A kind that is only ever an answer.
     Answer,
@@ -81,13 +82,13 @@ pub enum ListenerAction {
         correlation: CorrelationId,
         node_id: NodeId,
     },
-    /// Answer in the shape of kind 3 and go on.
+    /// Answer with a `ForwardPublishError`, and keep the connection.
     Refuse {
         correlation: CorrelationId,
         code: PeerCode,
         detail: &'static str,
     },
-    /// Answer in the shape of kind 3, flush, then close.
+    /// Answer with a `ForwardPublishError`, flush, then close.
     RefuseAndClose {
         correlation: CorrelationId,
         code: PeerCode,
@@ -165,7 +166,6 @@ impl ListenerHandshake {
         (now >= self.deadline()?).then(|| self.close(CloseReason::GreetingTimeout))
     }
 
-    /// Decides about one frame.
     pub fn on_frame(&mut self, place: StreamPlace, frame: Incoming<'_>) -> ListenerAction {
         match (&self.state, place) {
             (State::Closed, _) => ListenerAction::Ignore,

@@ -237,7 +237,7 @@ pub fn route_local(view: Option<ShardView<'_>>, load: Load, is_allowed: bool) ->
 pub struct ReplicaSetView<'a> {
     pub generation: Generation,
     pub leader: Option<&'a NodeId>,
-    /// Leader included.
+    /// The replica set, including the leader.
     pub replicas: &'a [NodeId],
 }
 

@@ -20,7 +20,7 @@ const VERDICTS: [CredentialVerdict; 4] = [
     CredentialVerdict::NotAllowed,
 ];
 
-/// The whole input space against the written order of checks, in its own words.
+/// Compares every combination of inputs with an independent statement of the order of checks.
 #[test]
 fn forward_admission_follows_the_order_of_checks() {
     let (me, other) = (node("me"), node("other"));

@@ -76,7 +76,7 @@ pub struct PeerLink<T, R> {
     pub(super) waiting_bytes: u64,
     pub(super) in_flight: Slots<InFlight<T>>,
     pub(super) streams: Streams,
-    /// The peer of this connection does not know the authorized kinds.
+    /// The peer does not support the forwards that carry a credential.
     pub(super) legacy_only: bool,
     pub(super) actions: VecDeque<LinkAction<T, R>>,
     pub(super) counters: LinkCounters,
@@ -106,7 +106,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         &self.peer
     }
 
-    /// The link's state.
     pub fn phase(&self) -> LinkPhase {
         match self.state {
             State::Idle => LinkPhase::Idle,
@@ -152,7 +151,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.in_flight.late_answers()
     }
 
-    /// What the link has seen.
     pub fn counters(&self) -> LinkCounters {
         self.counters
     }
@@ -184,7 +182,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.actions.pop_front()
     }
 
-    /// Whether [`Self::poll_action`] has something.
     #[deprecated(since = "0.2.0", note = "use `poll_action`")]
     pub fn has_actions(&self) -> bool {
         !self.actions.is_empty()
@@ -197,8 +194,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The catalog names another address for the peer: what failed at the old one says nothing about
-    /// it, so the next request dials at once. A connection that is up stays.
+    /// The catalog has a new address for the peer, so the backoff ends. An established connection stays.
     pub fn on_address_changed(&mut self) {
         self.end_backoff();
     }
@@ -347,7 +343,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// Time passed.
     pub fn on_time(&mut self, now: MonoTime) {
         self.expire(now);
         match &mut self.state {

@@ -24,7 +24,6 @@ pub(crate) use heartbeat::{Heartbeat, PINGS_TO_SILENCE};
 pub use link::PeerLink;
 pub use streams::{StreamSlot, Streams, ALL_STREAMS, MAX_STREAMS, REPLICATION_SLOT};
 
-/// The bounds of one link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkLimits {
     /// Requests accepted and not yet answered, those waiting for the connection included.
@@ -71,12 +70,11 @@ pub struct ConnectionEpoch(pub u32);
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// The layout wanted; a link that knows its peer to be old uses the legacy one.
+    /// The preferred message format. A link whose peer has refused it uses the legacy one.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
-    /// Keeps the order of requests that depend on each other: the stream the previous one of
-    /// them went to, as long as that one is unanswered.
+    /// The stream that the request must use, to stay in order behind an earlier unanswered one.
     pub pin: Option<StreamSlot>,
 }
 
@@ -90,8 +88,7 @@ pub enum Answer<R> {
     CacheOk(R),
     ReplicateOk(R),
     NotLeader(NotLeader),
-    /// `NotLeader` that names no broker a catalog could hold: nothing was applied, and there is
-    /// nowhere to go.
+    /// A `NotLeader` with an invalid node id. Nothing was applied, and the redirect cannot be followed.
     NotLeaderUnnamed,
     PublishError(PeerError),
     CacheError(PeerError),
@@ -134,7 +131,6 @@ pub enum LinkAction<T, R> {
         sent_as: ForwardKind,
         result: SendResult<R>,
     },
-    /// Close the connection.
     Close {
         epoch: ConnectionEpoch,
         reason: LinkClose,
@@ -166,7 +162,7 @@ pub enum LinkReport {
     /// A dial or a greeting failed; [`HandshakeFailure::doubts_address`] says whether the catalog
     /// should be read again.
     NeverUp(HandshakeFailure),
-    /// A link that was up is gone; so many requests became unknown.
+    /// An established link was lost, which left the outcome of `unknown_requests` requests unknown.
     Lost {
         cause: CloseCause,
         unknown_requests: usize,

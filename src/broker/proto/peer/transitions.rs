@@ -1,6 +1,6 @@
-//! The steps a [`PeerLink`] takes; `link` decides which.
+//! The state transitions of a [`PeerLink`], which its inputs in `link.rs` trigger.
 //!
-//! Each leaves the link in a state in which LINK-1 to LINK-4 hold.
+//! Every request gets exactly one result, and none is sent unless the link is up.
 
 use super::link::{InFlight, PeerLink, State};
 use super::{Answer, ConnectionEpoch, LinkAction, LinkClose, LinkReport, Request};
@@ -227,7 +227,7 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.backoff.on_link_closed(now, up_since);
                 State::Idle
             }
-            // Dialling again at once would meet the same dispute.
+            // Back off, because a new connection would fail in the same way.
             LinkClose::GreetingFailed | LinkClose::LayoutDispute | LinkClose::ProtocolViolation => {
                 State::Backoff {
                     until: self.backoff.on_link_lost(now, up_since),

@@ -13,15 +13,16 @@ use crate::proto::MonoTime;
 
 /// How long the report of a peer counts.
 const REPORT_LIFETIME: Duration = Duration::from_secs(4);
-/// Reports that it takes until all other cores of the cluster have heard of a change on one.
+/// How many rounds of reports, one a second, carry a change on one core to all cores of the cluster.
 const ROUNDS_TO_SPREAD: u32 = 2;
-/// Until then a core with a new connection gets an equal part of a rate, but at least one in this many.
+/// Until other cores know of a tenant's first connection to a core, that core gets an equal share of the tenant's rate,
+/// but at least the rate divided by this.
 const MOST_PARTS: u64 = 16;
-/// A tenant may be ahead of a rate by the bytes of this many seconds, as it is when its load has spread.
+/// A tenant may exceed its rate by this many seconds' worth of bytes, as happens when its load spreads to more cores.
 const TOLERANCE_S: u64 = 2;
-/// What it has used beyond that is taken from it over about this many seconds.
+/// Bytes beyond the tolerance are deducted from the tenant's rate over about this many seconds.
 const REPAYMENT_S: u64 = 4;
-/// Tenants that are named in metrics.
+/// The most tenants that get a metric label of their own.
 const MAX_LABELS: usize = 256;
 
 /// What a tenant's clients have done since the broker started.
@@ -45,11 +46,11 @@ impl std::ops::AddAssign for Totals {
     }
 }
 
-/// A core's entry for one round.
+/// A tenant's use of one core, which the core reports once a second.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CoreUse {
     pub used: Use,
-    /// Since its last entry.
+    /// The growth of the totals since the core's previous report.
     pub added: Totals,
 }
 
@@ -66,7 +67,7 @@ pub(crate) struct Allowance {
 #[derive(Debug, Default)]
 struct Account {
     quotas: Quotas,
-    /// With the number of consecutive rounds in which the core had a connection.
+    /// The use of each core, and for how many consecutive rounds the tenant has had a connection to it.
     cores: BTreeMap<u16, (Use, u32)>,
     peers: BTreeMap<NodeId, (Use, MonoTime)>,
     totals: Totals,
@@ -114,7 +115,7 @@ impl Ledger {
         let bytes_per_s = Direction::BOTH.map(|direction| {
             let total = account.rate(direction)?;
             Some(match rounds > ROUNDS_TO_SPREAD {
-                // The others have not heard of the latest demand, and may be claiming the same bytes.
+                // Use the previous round's demand, by which the other cores compute their shares too.
                 true => account.share_of_core(total, direction, before),
                 false => total / cluster_cores.clamp(1, MOST_PARTS),
             })
@@ -171,7 +172,7 @@ impl Ledger {
         Vec::from_iter(accounts.map(|(tenant, it)| (tenant.clone(), it.here(), it.totals)))
     }
 
-    /// The same with its quotas, for metrics: the tenants without a label are added up under `None`.
+    /// Each tenant's use and quotas, for metrics. Tenants without a label of their own are added up under `None`.
     pub fn labelled(&self) -> Vec<(Option<TenantId>, Use, Totals, Quotas)> {
         let (mut rows, mut others, mut totals) = (Vec::new(), Vec::new(), self.removed);
         for (tenant, it) in &self.accounts {

@@ -11,7 +11,7 @@ const BURST: Duration = Duration::from_millis(250);
 /// One waiter is released for each such amount of credit, since what it will use is not known yet.
 const RELEASE_BYTES: f64 = 65_536.0;
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
-/// The rate may have been raised meanwhile.
+/// Waiters are checked at least this often, because the rate may have been raised.
 const LONGEST_WAIT: Duration = Duration::from_millis(100);
 
 /// Holds one tenant's traffic on one core to a rate. A frame of any size passes while there is credit.
@@ -45,7 +45,8 @@ impl<W> Limiter<W> {
         self.bytes_per_s = bytes_per_s.max(1) as f64;
     }
 
-    /// New credit goes to those that wait before it goes to others.
+    /// Whether a frame may pass now. While there are waiters, only [`Self::release`] refills the bucket, so they go
+    /// first.
     pub fn has_credit(&mut self, now: MonoTime) -> bool {
         if self.waiting.is_empty() {
             self.refill(now);
@@ -53,7 +54,7 @@ impl<W> Limiter<W> {
         self.credit > 0.0
     }
 
-    /// In bytes; 0 after an overdraft.
+    /// The bytes in the bucket; 0 after an overdraft.
     pub fn credit(&mut self, now: MonoTime) -> u64 {
         self.has_credit(now);
         self.credit as u64
@@ -84,7 +85,7 @@ impl<W> Limiter<W> {
         self.is_awaited().then(|| now + wait)
     }
 
-    /// Those that may go on now, in the order in which they came.
+    /// Removes and returns the waiters that the credit covers, oldest first.
     pub fn release(&mut self, now: MonoTime) -> impl Iterator<Item = W> + '_ {
         self.refill(now);
         let count = (self.credit / RELEASE_BYTES).ceil() as usize;

@@ -16,7 +16,7 @@ pub(crate) use report::{decode_report, encode_report};
 
 use crate::catalog::Quotas;
 
-/// As seen from the broker. Indexes the pairs of values in this module.
+/// The direction of traffic, as seen from the broker. It indexes the two-element arrays of this module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     In,
@@ -38,14 +38,14 @@ impl Direction {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
     pub bytes_per_s: u64,
-    /// It would have used more.
+    /// The rate limit held some of the tenant's traffic back.
     pub is_throttled: bool,
 }
 
 /// What a tenant uses of a core or of a broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Use {
-    /// Of the shards that are led there, so that no replica counts twice.
+    /// The bytes of the shards that it leads. Followers' replicas are not counted.
     pub stored_bytes: u64,
     pub connections: u64,
     pub demand: [Demand; 2],

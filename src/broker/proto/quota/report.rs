@@ -22,7 +22,7 @@ pub(crate) fn encode_report(rows: &[(TenantId, Use)], out: &mut Vec<u8>) {
     }
 }
 
-/// `None` if it is cut short. What follows the rows is left to later releases.
+/// `None` if the report is truncated. Trailing bytes are ignored, so that later releases can add fields.
 pub(crate) fn decode_report(mut bytes: &[u8]) -> Option<Vec<(TenantId, Use)>> {
     let count = match bytes.is_empty() {
         true => 0,

@@ -41,7 +41,6 @@ pub struct History {
 }
 
 impl History {
-    /// No entries.
     pub const fn new() -> Self {
         Self {
             entries: Vec::new(),
@@ -63,7 +62,6 @@ impl History {
         &self.entries
     }
 
-    /// Whether the history has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

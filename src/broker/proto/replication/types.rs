@@ -20,7 +20,6 @@ pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 /// stream and a cache may share all their names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplicaLogKey {
-    /// The shard.
     pub shard: Arc<ShardId>,
     /// Which of its logs; always one its kind has.
     pub log: ReplicaLog,
@@ -151,15 +150,12 @@ impl LogState {
 /// A leader's request to a follower about one log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicateRequest {
-    /// Which log.
     pub key: ReplicaLogKey,
     /// The generation the sender leads at.
     pub generation: Generation,
-    /// The operation.
     pub body: ReplicateBody,
 }
 
-/// The kinds of request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicateBody {
     /// Store these records, the first at `first_offset`. An empty batch is a probe.
@@ -284,7 +280,6 @@ pub enum ReplicateAnswer {
         /// One past the last such record: the next offset to send.
         durable_offset: u64,
     },
-    /// The request was refused.
     Refused {
         /// The reason, which decides what the leader does next.
         code: PeerCode,

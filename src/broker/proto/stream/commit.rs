@@ -35,7 +35,7 @@ fn put(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 impl<'a> CommitRecord<'a> {
-    /// The parts are those of one client frame, so each is shorter than 4 GiB.
+    /// Encodes a commit. Its event, keys and values come from one client frame, so their lengths fit a `u32`.
     pub fn encode(event: &[u8], changes: &[StateChange]) -> Vec<u8> {
         let mut out = vec![COMMIT_VERSION];
         put(&mut out, event);

@@ -39,13 +39,11 @@ pub enum ProbeError {
     /// The address or server name is invalid.
     #[error("cannot dial: {0}")]
     Connect(#[from] quinn_proto::ConnectError),
-    /// The connection ended.
     #[error("the connection ended: {0}")]
     Closed(CloseReason),
     /// No answer in time.
     #[error("no answer within {PATIENCE:?}")]
     Silent,
-    /// The stream could not be used.
     #[error(transparent)]
     Stream(#[from] StreamError),
     /// Certificate or TLS configuration.

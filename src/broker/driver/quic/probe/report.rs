@@ -27,7 +27,6 @@ pub struct Span {
 }
 
 impl Span {
-    /// Starts measuring.
     pub fn start() -> Self {
         Self {
             started: Instant::now(),
@@ -83,7 +82,6 @@ pub struct Latencies {
 }
 
 impl Latencies {
-    /// Adds one sample.
     pub fn record(&mut self, latency: Duration) {
         let ns = latency.as_nanos() as u64;
         if self.samples_ns.len() < LATENCY_SAMPLES {

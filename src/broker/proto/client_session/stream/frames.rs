@@ -1,4 +1,4 @@
-//! What is done about each frame of a client, by the state of its stream.
+//! Handles each frame of a client according to the state of its stream.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,6 @@ use crate::wire::client::{Answer, ErrorCode, Features, Refusal, WireCode};
 use super::Reply;
 
 impl StreamSession {
-    /// Decides about one frame.
     pub fn on_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
         match self.state {
             State::Ended | State::Verifying => Verdict::Dropped,
@@ -28,7 +27,7 @@ impl StreamSession {
     fn on_first_frame(&mut self, frame: Incoming) -> Verdict {
         let (what, refusal) = match frame {
             Incoming::Auth(offer) => {
-                // Read before anything is refused, so that the refusal can carry its code.
+                // Store the client's features first: they decide whether a refusal may carry an error code.
                 self.offer = offer;
                 if !self.draining {
                     self.state = State::Verifying;
@@ -159,7 +158,7 @@ impl StreamSession {
         verdict
     }
 
-    /// Refuses the frame and whatever comes behind it.
+    /// Refuses the frame and ends the stream.
     fn refuse_rest(&mut self, why: impl Into<Cow<'static, str>>) -> Verdict {
         let refusal = client_code::invalid(why);
         let verdict = refused(RefusedFrame::Request, &refusal);

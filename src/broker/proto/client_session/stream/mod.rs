@@ -40,15 +40,14 @@ use crate::wire::client::{
 };
 use window::Window;
 
-/// The bounds of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamLimits {
-    /// Publishes taken and not settled.
+    /// The most publishes in flight.
     pub publishes: usize,
-    /// Other requests taken and not answered.
+    /// The most other requests in flight.
     pub requests: usize,
-    /// How long a publish may stay unsettled before it is answered `unacknowledged`. Below the
-    /// client's own 30 s, and above the time a forward takes to become unknown by itself.
+    /// A publish without an outcome is answered `unacknowledged` after this long. It is shorter than the client's own
+    /// timeout of 30 s, and longer than that of a forward.
     pub answer_timeout: Duration,
 }
 
@@ -70,7 +69,7 @@ pub enum StreamDirection {
     FromClient,
 }
 
-/// Names a publish that was taken and must be settled.
+/// Identifies an accepted publish until its outcome is passed to [`StreamSession::settle`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OwedId(CorrelationId);
 
@@ -83,11 +82,11 @@ pub enum Verdict {
     Publish(OwedId),
     /// Serve it, then call [`StreamSession::answer`] or one of the refusals.
     Serve,
-    /// Take note of the width it declares; nothing is answered.
+    /// Record the shard count that the frame declares. The frame gets no answer.
     Declare,
     /// The session refused the frame and has queued any reply; the driver only counts the refusal.
     Refused(RefusedFrame, ErrorCode),
-    /// Nothing more to do with it: it came behind the end of its stream, or is no frame.
+    /// Ignore the frame: its stream has ended or is not ready for it, or the framing is broken.
     Dropped,
 }
 
@@ -98,7 +97,6 @@ pub enum RefusedFrame {
     Publish,
     /// A publish whose client asked for no answer, or cannot be given one.
     SilentPublish,
-    /// Anything else.
     Request,
 }
 
@@ -124,7 +122,7 @@ pub enum StreamAction {
     Write(Reply),
     /// From now on frames up to the authenticated limit are read.
     RaiseFrameLimit,
-    /// Finish this side.
+    /// Finish the sending side of the QUIC stream.
     Finish,
     /// Tell the client to stop sending; read nothing more.
     StopReading,
@@ -187,7 +185,7 @@ impl StreamSession {
         }
     }
 
-    /// What the client said it can read.
+    /// The flags and features that the client announced in `auth`.
     pub fn offer(&self) -> &ClientOffer {
         &self.offer
     }
@@ -197,7 +195,7 @@ impl StreamSession {
         self.state == State::Open
     }
 
-    /// Whether nothing more will come of the stream.
+    /// Whether the stream has ended.
     pub fn is_ended(&self) -> bool {
         self.state == State::Ended
     }
@@ -238,12 +236,12 @@ impl StreamSession {
         next
     }
 
-    /// The broker is stopping: what is owed is still answered, nothing new is taken.
+    /// The broker is stopping: requests in flight are still answered, and new ones are refused.
     pub fn begin_drain(&mut self) {
         self.draining = true;
     }
 
-    /// The token was checked. `server` is what this broker offers; `Err` is what to tell.
+    /// Takes the result of the token check. `server` has the features that this broker announces.
     pub fn on_verified(&mut self, server: &ServerOffer, verdict: Result<(), Refusal>) {
         if self.state != State::Verifying {
             return;
@@ -380,7 +378,7 @@ impl StreamSession {
         }
     }
 
-    /// Nothing more is taken from the stream: it is told why and ended.
+    /// Sends `refusal` and ends the stream.
     pub fn give_up(&mut self, refusal: Refusal) {
         if self.state != State::Ended {
             self.refuse_and_end(refusal);
@@ -396,7 +394,7 @@ impl StreamSession {
         }
     }
 
-    /// The client reads no more answers. What it sends still counts.
+    /// The client has stopped reading answers. Its further requests are still served.
     pub fn on_client_deaf(&mut self) {
         self.client_deaf = true;
     }
@@ -546,7 +544,7 @@ impl StreamSession {
     }
 }
 
-/// The class of the refusal that says "another broker".
+/// `redirect` relies on `NotLeader` having the retry class `Redirect`.
 const _: () = assert!(matches!(
     ErrorCode::NotLeader.usual_class(),
     RetryClass::Redirect

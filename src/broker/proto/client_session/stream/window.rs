@@ -11,7 +11,7 @@ const IDLE_PLACES: usize = 16;
 pub(super) struct Window {
     /// The place of the oldest unanswered publish.
     first: u64,
-    /// From there on: the answers that wait for earlier ones.
+    /// One entry for each publish from `first` on, with its answer if that waits for earlier ones.
     held: VecDeque<Option<Box<Reply>>>,
 }
 

@@ -17,7 +17,7 @@ impl StreamSession {
         self.withdrawn.is_some()
     }
 
-    /// A request that has had no effect is left to the error that ends the stream.
+    /// Drops a request that has had no effect. The error that ends the stream serves as its answer.
     pub(crate) fn abandon_request(&mut self) {
         self.end_serving();
         self.finish_if_done();

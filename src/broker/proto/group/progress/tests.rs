@@ -127,7 +127,7 @@ fn acks_past_an_unfinished_record_are_stored_within_a_second() {
     rig.pass(500);
     rig.restart();
     rig.ack([199]);
-    // What a restored group has not come to yet must be in its next write too.
+    // The next write must keep the restored acks of records that the group has not reached again.
     assert_eq!(rig.poll(2), [(0, 1, 0), (7, 1, 0)]);
     rig.ack([7]);
     rig.group.save();
@@ -217,7 +217,7 @@ fn sample() -> Progress {
     }
 }
 
-/// The bytes are a promise to later releases, and their shape to earlier ones.
+/// The value is a stored format: later releases must read it, and earlier ones must accept its cells.
 #[test]
 fn the_value_is_as_documented() {
     let value = sample().encode(5, Generation(1));
@@ -238,7 +238,7 @@ fn the_value_is_as_documented() {
 }
 
 #[test]
-fn nothing_passes_to_the_records_that_took_the_offsets() {
+fn records_that_replace_lost_ones_inherit_no_progress() {
     let value = sample().encode(5, Generation(1));
     let kept = |start| {
         let ends = KnownEnds::of([(Generation(2), start)]);

@@ -19,7 +19,6 @@ pub struct FollowerRequest {
     pub connection: u64,
     /// The generation the sender leads at.
     pub generation: Generation,
-    /// The operation.
     pub body: ReplicateBody,
 }
 
@@ -28,9 +27,7 @@ pub struct FollowerRequest {
 pub enum FollowerAction {
     /// Send the one answer to a request.
     Answer {
-        /// The request.
         request: u64,
-        /// Its answer.
         answer: ReplicateAnswer,
     },
     /// Start disk work and report its result with `on_disk_done`, at once if storage refuses it. The
@@ -38,7 +35,6 @@ pub enum FollowerAction {
     Disk {
         /// The id of the work; ids ascend.
         ticket: u64,
-        /// The work.
         work: DiskWork,
     },
     /// Read stored records and pass them to `on_read`. Only durable records are requested.
@@ -63,15 +59,11 @@ pub enum FollowerAction {
 pub enum DiskWork {
     /// Persist the accepted generation. If it does not exceed the stored one, this only waits for
     /// earlier work.
-    Accept {
-        /// The generation.
-        generation: Generation,
-    },
+    Accept { generation: Generation },
     /// Enter `generation` into the history at the log's tail.
     Begin {
-        /// The generation.
         generation: Generation,
-        /// Who leads at it.
+        /// The leader of that generation.
         leader: NodeId,
     },
     /// Append `payloads`, except the first `skip`, at `first_offset`. Fails unless that is the log's
@@ -81,7 +73,6 @@ pub enum DiskWork {
         generation: Generation,
         /// The offset of the first appended record.
         first_offset: u64,
-        /// The batch.
         payloads: Payloads,
         /// How many leading records of the batch the log already holds.
         skip: usize,
@@ -143,10 +134,7 @@ pub enum StoredReadError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FollowerNote {
     /// A generation was accepted.
-    Accepted {
-        /// The generation.
-        generation: Generation,
-    },
+    Accepted { generation: Generation },
     /// A dead leader's suffix was dropped.
     Truncated {
         /// The generation whose leader disagreed.
@@ -166,13 +154,10 @@ pub enum FollowerNote {
         why: Undroppable,
     },
     /// An empty log was started at the leader's base.
-    Bootstrapped {
-        /// Its base.
-        base: u64,
-    },
+    Bootstrapped { base: u64 },
     /// The replica was discarded.
     Rebuilt {
-        /// Where the new one starts.
+        /// The base of the new, empty log.
         base: u64,
         /// How many records were removed.
         records: u64,

@@ -51,7 +51,6 @@ pub use checks::answer_of_outsider;
 pub enum LogHealth {
     /// The log is being opened or closed.
     Opening,
-    /// The log is usable.
     Open,
     /// A sync of the log has failed since the process started.
     Poisoned,
@@ -64,7 +63,6 @@ pub enum LogHealth {
 /// A snapshot of a follower's log, for `/status`, metrics and tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowerState {
-    /// Whether the log can be used.
     pub health: LogHealth,
     /// First offset held.
     pub base: u64,

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn highest_start_is_one_below_the_run_or_the_mark() {
+    fn a_batch_starts_at_the_match_offset_or_before_the_last_leaders_records() {
         let cases = [
             (at(0, 0, Some(0), None), 0),
             (at(7, 7, Some(7), None), 7),

@@ -93,7 +93,7 @@ mod tests {
     /// Compares every state of up to five replicas, at positions 0 to 4, with the definition of the
     /// commit offset.
     #[test]
-    fn i24_a_majority_holds_what_is_below_the_commit_offset() {
+    fn a_majority_holds_what_is_below_the_commit_offset() {
         for members in 1..=5usize {
             let followers = members - 1;
             for code in 0..6u64.pow(followers as u32) {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn i23_the_commit_offset_never_moves_back_and_stays_below_the_leaders_tail() {
+    fn the_commit_offset_never_moves_back_and_stays_below_the_leaders_tail() {
         let mut mark = QuorumMark::new(3, None);
         assert_eq!(mark.get(), None);
         assert_eq!(candidate(&mut mark, 10, &[]), None, "one of three");

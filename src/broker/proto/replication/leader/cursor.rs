@@ -273,7 +273,6 @@ impl Cursor {
         self.rebuild_reason()
     }
 
-    /// The cursor's state.
     pub fn phase(&self) -> CursorPhase {
         if let Some(halt) = self.halt {
             return CursorPhase::Halted(halt.reason);

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn i25_a_report_names_only_who_holds_the_commit_offset_and_the_floor() {
+    fn a_report_names_only_who_holds_the_commit_offset_and_the_floor() {
         let at = |answered| FollowerPosition {
             answered,
             halted: None,

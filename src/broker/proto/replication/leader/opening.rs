@@ -94,7 +94,6 @@ impl LogStart {
 }
 
 named_enum! {
-    /// The phase of a shard's opening.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum OpeningPhase {
         /// The generation is being made durable in this broker's own logs.
@@ -112,7 +111,6 @@ named_enum! {
     pub const fn name;
 }
 
-/// The opening of one shard.
 #[derive(Debug, Clone)]
 pub struct Opening {
     phase: OpeningPhase,
@@ -269,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn i14_opens_only_with_its_own_record_and_a_fenced_majority() {
+    fn opens_only_with_its_own_record_and_a_fenced_majority() {
         let mut opening = Opening::new(2, 3);
         for _ in 0..2 {
             opening.on_recorded(true);

@@ -18,7 +18,7 @@ impl Shard {
         }
     }
 
-    /// One housekeeping, a millisecond after the last, and a trim. Copies are appended unless `refusal` says why not.
+    /// Advances time by 1 ms, copies state as needed, and trims. With `refusal`, the copy records are refused.
     fn tick(&mut self, due: u64, replicated: u64, refusal: Option<Obstacle>) {
         self.ticks += 1;
         self.carry.on_tick(self.view(due, replicated).now, 0);
@@ -51,7 +51,7 @@ impl Shard {
         self.base = self.base.max(due.min(self.carry.hold()));
     }
 
-    /// After a long pause, everything that the log holds is due.
+    /// Lets so much time pass that every record is due for retention.
     fn expire(&mut self) {
         self.ticks += 1000;
         self.tick(self.tail(), u64::MAX, None);
@@ -88,7 +88,8 @@ fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
                     let id = choices.index(2);
                     let of = batch(id as u64, sent[id].len() as u64, choices.between(1, 4));
                     let mut answer = shard.produce(&of);
-                    // The batch is cut, and what is left of it is copied before its resend.
+                    // A failover keeps only a part of the batch. The producer's state is copied before the batch is
+                    // resent.
                     if choices.chance(300) {
                         shard.fail_over(1);
                         shard.expire();

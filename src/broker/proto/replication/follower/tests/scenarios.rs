@@ -19,8 +19,8 @@ fn holding(tail: u64) -> Replica {
     f
 }
 
-/// `leader` leads `generation` from another process and has the first `prefix` records of generation 1;
-/// the follower compares them and takes what comes behind.
+/// Makes `leader` lead `generation` on a new connection, with the first `prefix` records of generation 1. The follower
+/// compares those and appends the leader's further records.
 fn take_over(f: &mut Replica, generation: u64, leader: &str, prefix: u64, own: &[String]) {
     f.set_view(view(generation, leader));
     f.reconnect();
@@ -88,7 +88,7 @@ fn a_superseded_leader_cannot_rebuild() {
     let answer = f.answer(request).expect("an answer");
     assert_eq!(refusal(answer), refused(PeerCode::FencedEpoch));
     assert_eq!(f.synced, before, "byte-identical");
-    // One that has not heard of 5 obeys: it cannot know.
+    // A follower that does not know of generation 5 yet accepts the rebuild.
     let mut unaware = holding(5);
     unaware.set_view(view(4, "d"));
     assert_eq!(unaware.rebuild(4, 2), ok(2));
@@ -126,11 +126,11 @@ fn a_replica_of_a_compacted_log_trims_as_far_as_its_leader() {
 
 #[test]
 fn a_replica_trims_no_records_that_it_has_not_matched() {
-    // A stream leaves it to its retention.
+    // A stream's follower does not trim at once; its own retention does that.
     let mut f = holding(50);
     assert_eq!(f.trim(1, 30), ok(50));
     assert_eq!(f.applied.base, 0);
-    // Beyond its end.
+    // The leader's base is beyond the follower's tail.
     let mut f = holding_a_state();
     assert_eq!(refusal(f.trim(1, 51)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
@@ -151,7 +151,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 20);
 }
 
-/// Between what was stored and what is on the disk a crash may come: the head may be all there is of it.
+/// A crash may lose unsynced records, and then the oldest records would be the only copy of their values.
 #[test]
 fn a_replica_does_not_trim_while_later_records_are_unsynced() {
     let mut f = holding_a_state();
@@ -176,10 +176,10 @@ fn a_rebuilt_replica_goes_on_trimming() {
     assert_eq!(f.records(1, 10, &refs(&names("a", 10..40))), ok(40));
     assert_eq!(f.trim(1, 30), ok(40));
     assert_eq!(f.synced.base, 30);
-    // No further than this leader has agreed.
+    // The follower trims only as far as its log matches this leader's.
     assert_eq!(refusal(f.trim(1, 41)), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.base, 30);
-    // What it had agreed with stays; the rest may go as before.
+    // After the trim, a matched record still cannot be overwritten, and new records are still appended.
     let other = f.records(1, 39, &["other"]);
     assert_eq!(refusal(other), refused(PeerCode::LogConflict));
     assert_eq!(f.records(1, 40, &["b40"]), ok(41));
@@ -198,7 +198,7 @@ fn a_main_log_is_trimmed_to_where_a_new_leader_can_compare_it() {
 
 /// Until the rebuilt log is durable, storage reports the old log's base.
 #[test]
-fn where_the_old_replica_began_is_nothing_about_the_new_one() {
+fn the_old_base_is_ignored_during_a_rebuild() {
     let mut f = trimmed_to(20, 25);
     f.machine = f.machine.clone().of_log(ReplicaLog::Counters);
     f.syncs_at_once = false;
@@ -246,7 +246,7 @@ fn a_damaged_log_is_left_alone_until_its_leader_rebuilds_it() {
         assert_eq!(refusal(f.ask(1, body)), refused(PeerCode::LogConflict));
     }
     assert_eq!(f.synced.tail(), 5, "left for whoever looks at it");
-    // An older leader, or one this broker's catalog does not name, may not.
+    // Neither an older leader nor one that the catalog does not name may rebuild the log.
     f.set_view(view(2, "b"));
     let body = || ReplicateBody::Rebuild { base_offset: 0 };
     let older = f.send_from("a", 1, body());
@@ -265,7 +265,7 @@ fn a_damaged_log_is_left_alone_until_its_leader_rebuilds_it() {
 }
 
 #[test]
-fn a_damaged_log_whose_new_beginning_fails_is_still_damaged() {
+fn a_damaged_log_stays_damaged_if_its_rebuild_fails() {
     let mut f = holding(5);
     f.machine.on_broken(Generation(1));
     f.syncs_at_once = false;
@@ -282,7 +282,7 @@ fn a_damaged_log_whose_new_beginning_fails_is_still_damaged() {
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
 }
 
-/// Retention took this copy further than the next leader's log reaches.
+/// Retention has trimmed this replica beyond the next leader's tail.
 fn trimmed_to(base: u64, tail: u64) -> Replica {
     let held: Vec<(String, u64)> = (base..tail).map(|o| (format!("a{o}"), 1)).collect();
     let held: Vec<(&str, u64)> = held.iter().map(|(text, g)| (text.as_str(), *g)).collect();
@@ -292,8 +292,8 @@ fn trimmed_to(base: u64, tail: u64) -> Replica {
 }
 
 #[test]
-fn a_replica_that_begins_behind_its_leaders_end_never_vouches_for_what_it_lacks() {
-    // The leader of 2 had 40 records when it began and writes 40 to 60 itself.
+fn a_replica_trimmed_past_its_leaders_tail_acknowledges_no_record_it_lacks() {
+    // The leader of generation 2 inherited 40 records, and writes offsets 40 to 60 itself.
     for tail in [50, 55] {
         for (first, until) in [(39, 39), (39, 40), (40, 45), (40, 50), (45, 50)] {
             let mut f = trimmed_to(50, tail);
@@ -317,7 +317,7 @@ fn a_replica_that_begins_behind_its_leaders_end_never_vouches_for_what_it_lacks(
         );
         assert_eq!(f.synced.tail(), 55, "and nothing of it goes");
     }
-    // One record that is equal shows that this leader has what the copy begins with.
+    // One equal record proves that the leader's log matches the start of the replica.
     let mut f = trimmed_to(50, 55);
     let mut sent = names("a", 50..53);
     sent.extend(names("b", 53..56));
@@ -496,7 +496,7 @@ fn a_replica_without_its_history_is_rebuilt_and_never_truncated() {
 }
 
 #[test]
-fn one_process_that_leads_on_is_not_compared_again() {
+fn a_new_generation_of_the_same_leader_process_keeps_the_match_offset() {
     let mut f = holding(10);
     f.set_view(view(2, "a"));
     assert_eq!(f.records(2, 10, &["a10"]), ok(11), "no comparison");
@@ -530,7 +530,7 @@ fn a_view_that_moves_on_while_a_batch_is_compared_stops_it() {
     f.syncs_at_once = false;
     let body = |n: u64| ReplicateBody::records(n, payloads(&["x"]));
     f.send_from("a", 1, body(5));
-    // Waits for the record before it to be durable, to compare with it.
+    // The batch waits until the earlier record is durable and can be compared.
     let waits = f.send_from("a", 1, ReplicateBody::records(5, payloads(&["x", "y"])));
     f.set_view(view(2, "b"));
     f.sync_all();

@@ -83,7 +83,7 @@ fn alphabet() -> Vec<Event> {
 #[derive(Clone)]
 struct Run {
     follower: Replica,
-    /// What each answered request was sent at.
+    /// The generation at which each request was sent.
     sent: Vec<(u64, u64)>,
     checked: usize,
 }
@@ -102,8 +102,7 @@ impl Run {
 
     fn send(&mut self, generation: u64, body: ReplicateBody) -> u64 {
         let leader = LEADERS[generation as usize - 1];
-        // Whoever ships at a generation was assigned before; the follower's view may be the newest or
-        // may have stayed behind, never have gone back.
+        // The follower's view of the catalog may lag behind the sender's generation, but never goes back.
         let known = self.follower.machine.view.as_ref().map(|v| v.generation.0);
         if known < Some(generation) {
             self.follower.set_view(view(generation, leader));
@@ -140,7 +139,7 @@ impl Run {
         self.check(world);
     }
 
-    /// I16 of every answer that is new.
+    /// Checks that each new answer acknowledges only synced records that equal the leader's (I16).
     fn check(&mut self, world: &World) {
         let fresh = self.follower.answers.iter().zip(&self.follower.at_answers);
         for ((request, answer), held) in fresh.skip(self.checked) {
@@ -200,7 +199,7 @@ impl Run {
         let expected = &log[held.base as usize..];
         assert_eq!(held.bytes()[..expected.len()], *expected);
         for (request, _) in &self.sent {
-            // A crash takes the answers that were owed with it; nothing else does.
+            // Only a crash may leave a request unanswered.
             let answers = self.follower.answers.iter().filter(|(r, _)| r == request);
             assert!(answers.count() <= 1);
         }

@@ -158,7 +158,7 @@ pub struct Replica {
     pub machine: FollowerLog,
     pub applied: Stored,
     pub synced: Stored,
-    /// Work started and not durable: its ticket and what the disk holds after it.
+    /// Pending disk work: its ticket, and the disk's content once it is durable.
     queue: VecDeque<(u64, Stored)>,
     pub answers: Vec<(u64, ReplicateAnswer)>,
     /// What the disk held when each answer left.
@@ -166,7 +166,7 @@ pub struct Replica {
     pub notes: Vec<FollowerNote>,
     generations: HashMap<u64, u64>,
     next_request: u64,
-    /// How the next append ends instead, at once.
+    /// An error with which the next append fails at once.
     pub refuse_append: Option<DiskError>,
     /// Most records one read returns.
     pub read_at_most: usize,
@@ -174,7 +174,7 @@ pub struct Replica {
     pub syncs_at_once: bool,
     view: Option<ReplicaView>,
     connection: u64,
-    /// Answered positively at this generation; nothing older may be stored any more.
+    /// The highest generation acknowledged. No record of an older leader may be stored after that.
     answered_at: u64,
 }
 
@@ -207,7 +207,7 @@ impl Replica {
         self.pump();
     }
 
-    /// Requests come on another connection from here on: the leader's process is another, or may be.
+    /// Sends further requests on a new connection, as a restarted leader would.
     pub fn reconnect(&mut self) {
         self.connection += 1;
     }
@@ -237,7 +237,7 @@ impl Replica {
         request
     }
 
-    /// Sends from whoever leads by the view, and expects the answer at once.
+    /// Sends a request from the current leader, and expects an immediate answer.
     pub fn ask(&mut self, generation: u64, body: ReplicateBody) -> ReplicateAnswer {
         let leader = self.view.as_ref().map(|view| view.leader.clone());
         let leader = leader.as_ref().map_or("nobody", NodeId::as_str).to_owned();
@@ -304,7 +304,7 @@ impl Replica {
         self.pump();
     }
 
-    /// What was started does not happen; its tickets.
+    /// Discards the pending disk work and returns its tickets.
     pub fn forget_work(&mut self) -> Vec<u64> {
         self.applied = self.synced.clone();
         self.queue.drain(..).map(|(ticket, _)| ticket).collect()

@@ -1,4 +1,4 @@
-//! Every row of the tables: records by state and position, bootstrap and rebuild by state, order of checks.
+//! A follower's answers to batches, bootstraps and rebuilds in each state of its log, and the order of its checks.
 
 use super::super::*;
 use super::support::*;
@@ -10,12 +10,12 @@ fn ten_to_fifteen() -> Stored {
     Stored::of(10, &records, &[(2, 10, "old")])
 }
 
-/// As [`ten_to_fifteen`], of which the leader of 2 is still the leader.
+/// The log of [`ten_to_fifteen`], still under the leader of generation 2.
 fn matched() -> Replica {
     Replica::new(ten_to_fifteen(), view(2, "lead"))
 }
 
-/// A new leader at 3; records below 13 came under 1, the rest under 2.
+/// Generation 3 has a new leader. Records below offset 13 are of generation 1, the rest of generation 2.
 fn behind() -> Replica {
     let records = [("r10", 1), ("r11", 1), ("r12", 1), ("r13", 2), ("r14", 2)];
     let stored = Stored::of(10, &records, &[(1, 10, "a"), (2, 13, "b")]);
@@ -42,7 +42,7 @@ fn records_into_no_log_and_an_empty_one() {
     assert_eq!(refusal(empty(0).records(2, 1, &["x"])), gap(0));
     assert_eq!(empty(7).records(2, 7, &["x"]), ok(8));
     assert_eq!(refusal(empty(7).records(2, 8, &["x"])), gap(7));
-    // What lies below was never here, and nothing shows that this leader has not got it.
+    // The follower never held the records below its base, and the leader may still have them.
     for (first, records) in [
         (3, &["x", "y"][..]),
         (3, &[]),
@@ -53,17 +53,17 @@ fn records_into_no_log_and_an_empty_one() {
         assert_eq!(refusal(f.records(2, first, records)), gap(7), "{first}");
         assert_eq!(f.synced.bytes(), [] as [bytes::Bytes; 0]);
     }
-    // It has not when it says that its log begins here.
+    // A bootstrap at the same base shows that the leader has no earlier records either.
     let mut f = empty(7);
     assert_eq!(f.bootstrap(2, 7), ok(7));
     assert_eq!(f.records(2, 5, &["x", "y", "z"]), ok(8));
     assert_eq!(f.synced.bytes(), ["z"]);
-    // Of its own generation everything was compared before it was trimmed.
+    // Trimmed records of the leader's own generation are known to have matched.
     let mut trimmed = Stored::of(7, &[], &[(2, 3, "lead")]);
     trimmed.accepted = 2;
     let mut f = Replica::new(trimmed.clone(), view(2, "lead"));
     assert_eq!(f.records(2, 5, &["x", "y"]), ok(7));
-    // Of an older one there is nothing left to compare.
+    // Trimmed records of an older generation can no longer be compared.
     let bootstrapped = |f: &mut Replica| {
         assert_eq!(f.synced.accepted, 3);
         assert_eq!((f.synced.base, f.synced.tail()), (2, 2));
@@ -85,14 +85,15 @@ fn records_into_no_log_and_an_empty_one() {
 }
 
 #[test]
-fn what_a_former_leader_agreed_with_is_not_agreed_with_the_present_one() {
+fn a_match_with_a_former_leader_does_not_count_for_the_current_one() {
     let mut f = matched();
     assert_eq!(f.machine.matched_with_leader(), None, "nobody spoke yet");
     assert_eq!(f.records(2, 15, &["r15"]), ok(16));
     assert_eq!(f.machine.matched_with_leader(), Some(16));
     f.set_view(view(3, "next"));
     assert_eq!(f.machine.matched_with_leader(), None);
-    // Compared with it, and nothing of its own: a dead leader's longer suffix may yet win.
+    // The log matches the new leader's but has no record of its generation, so a former leader's suffix may still
+    // replace it.
     f.reconnect();
     let held = ["r10", "r11", "r12", "r13", "r14", "r15"];
     assert_eq!(f.records(3, 10, &held), ok(16));
@@ -254,7 +255,7 @@ fn bootstrap_by_state() {
 fn rebuild_by_state() {
     for mut f in [matched(), behind(), without_history(), empty(0), empty(7)] {
         f.set_view(view(3, "lead"));
-        // Behind everything held: a hole otherwise, so all of it goes.
+        // A rebuild beyond the tail discards all records, since keeping any would leave a gap.
         assert_eq!(f.rebuild(3, 40), ok(40));
         let placed = Stored {
             base: 40,
@@ -377,7 +378,7 @@ fn a_newer_generation_is_on_disk_before_any_answer_at_it() {
 }
 
 #[test]
-fn probes_make_nothing_count_that_nobody_compared() {
+fn a_probe_acknowledges_no_uncompared_record() {
     assert_eq!(matched().records(2, 15, &[]), ok(15));
     assert_eq!(matched().records(2, 12, &[]), ok(15));
     assert_eq!(refusal(matched().records(2, 16, &[])), gap(15));
@@ -435,7 +436,7 @@ fn a_resend_of_what_is_not_durable_waits_for_it() {
 }
 
 #[test]
-fn a_full_queue_is_an_answer() {
+fn a_full_queue_refuses_with_overload() {
     let mut f = matched();
     f.syncs_at_once = false;
     let first = f.send_from("lead", 2, ReplicateBody::records(15, payloads(&["x"])));

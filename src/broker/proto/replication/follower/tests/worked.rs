@@ -12,7 +12,7 @@ fn with_dead_suffix() -> Stored {
 }
 
 #[test]
-fn example_1_ordinary_repair() {
+fn ordinary_repair() {
     let mut f = Replica::new(with_dead_suffix(), view(3, "new"));
     assert_eq!(f.records(3, 9, &["a9", "c10"]), ok(11));
     assert_eq!(f.synced.history_pairs(), [(1, 0), (3, 10)]);
@@ -21,7 +21,7 @@ fn example_1_ordinary_repair() {
 }
 
 #[test]
-fn example_2_found_late() {
+fn found_late() {
     let mut f = Replica::new(with_dead_suffix(), view(3, "new"));
     assert_eq!(refusal(f.records(3, 19, &["c19"])), gap(9));
     assert_eq!(f.synced.accepted, 3, "accepted before the gap was answered");
@@ -30,7 +30,7 @@ fn example_2_found_late() {
 }
 
 #[test]
-fn example_3_too_deep() {
+fn too_deep() {
     let mut f = Replica::new(with_dead_suffix(), view(3, "new"));
     let before = f.synced.records.clone();
     let answer = f.records(3, 9, &["other", "c10"]);
@@ -39,7 +39,7 @@ fn example_3_too_deep() {
 }
 
 #[test]
-fn example_4_leader_against_itself() {
+fn leader_against_itself() {
     let mut f = Replica::new(Stored::default(), view(3, "new"));
     let names: Vec<String> = (0..20).map(|n| format!("c{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -51,7 +51,7 @@ fn example_4_leader_against_itself() {
 }
 
 #[test]
-fn example_5_two_batches() {
+fn two_batches() {
     let mut stored = with_dead_suffix();
     for n in 13..30 {
         stored.records.push((format!("b{n}").into(), 2));
@@ -75,11 +75,11 @@ fn example_5_two_batches() {
 }
 
 #[test]
-fn example_6_below_commit() {
+fn below_commit() {
     let mut stored = with_dead_suffix();
     stored.commit = 12;
     let mut f = Replica::new(stored, view(3, "new"));
-    // Comparison may start at 11, but a careful leader starts lower.
+    // The follower would accept a batch from offset 11, but this leader starts lower.
     let answer = f.records(3, 9, &["a9", "c10"]);
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.tail(), 13);
@@ -91,12 +91,12 @@ fn example_6_below_commit() {
             ..
         }
     )));
-    // And a rebuild by that leader is refused as well: it would keep what it disagrees with.
+    // The follower also refuses a rebuild by that leader, which has contradicted a committed record.
     assert_eq!(refusal(f.rebuild(3, 0)), refused(PeerCode::LogConflict));
 }
 
 #[test]
-fn example_7_follower_longer_than_leader() {
+fn follower_longer_than_leader() {
     let mut f = Replica::new(with_dead_suffix(), view(3, "new"));
     assert_eq!(f.records(3, 9, &["a9", "b10"]), ok(11), "not 13");
     assert_eq!(f.synced.tail(), 13, "kept silently");
@@ -106,7 +106,7 @@ fn example_7_follower_longer_than_leader() {
 }
 
 #[test]
-fn example_8_history_lost() {
+fn history_lost() {
     let mut stored = with_dead_suffix();
     stored.history.clear();
     let mut f = Replica::new(stored, view(3, "new"));
@@ -122,7 +122,7 @@ fn example_8_history_lost() {
 }
 
 #[test]
-fn example_9_idle_leaderships() {
+fn idle_leaderships() {
     let mut records: Vec<(String, u64)> = (0..10).map(|n| (format!("a{n}"), 1)).collect();
     records.extend((10..15).map(|n| (format!("b{n}"), 2)));
     let records: Vec<(&str, u64)> = records.iter().map(|(t, g)| (t.as_str(), *g)).collect();
@@ -134,7 +134,7 @@ fn example_9_idle_leaderships() {
 }
 
 #[test]
-fn example_10_zero_before_any_record() {
+fn zero_before_any_record() {
     let mut f = Replica::new(Stored::default(), view(1, "new"));
     assert_eq!(f.records(1, 0, &["a"]), ok(1));
     let mut f = Replica::new(Stored::default(), view(1, "new"));

@@ -51,7 +51,7 @@ fn ok_below_the_batch_is_asked_again_after_a_wait() {
 }
 
 #[test]
-fn gap_inside_the_log_is_the_next_place_and_no_position() {
+fn a_gap_inside_the_log_sets_the_next_offset_and_acknowledges_nothing() {
     let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
@@ -150,7 +150,7 @@ fn conflict_halts_as_diverged_or_as_needing_a_bootstrap() {
 }
 
 #[test]
-fn i28_fenced_ends_everything_at_this_generation() {
+fn fenced_ends_everything_at_this_generation() {
     let mut lead = Lead::caught_up(10);
     lead.append(20);
     let (to_b, to_c) = (lead.send(B, 20), lead.send(C, 20));
@@ -203,7 +203,7 @@ fn stale_route_waits_10_ms_doubling_to_a_second() {
 }
 
 #[test]
-fn passing_faults_wait_with_jitter_up_to_five_seconds() {
+fn transient_faults_back_off_with_jitter_up_to_five_seconds() {
     let faults = [
         (refused(PeerCode::Unavailable), PauseCause::Unavailable),
         (refused(PeerCode::Overload), PauseCause::Overload),
@@ -293,8 +293,8 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
     assert_eq!(halted.len(), 1);
     assert_eq!(halted[0].reason, HaltReason::Unsupported);
     assert_eq!((halted[0].follower.as_str(), halted[0].log), ("b", log));
-    // The stream goes on. Positions are asked about, and not sent: they may not get ahead of the dead
-    // letters they passed.
+    // The main log is still shipped. Group positions are only probed, because they must not overtake their dead
+    // letters.
     let (next, asked) = lead.ask(B).unwrap();
     assert_eq!(next, ReplicaLog::GroupCursors);
     assert!(matches!(asked.ask, Ask::Probe { .. }));

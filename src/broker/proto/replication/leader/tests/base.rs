@@ -28,7 +28,7 @@ fn caught_up_cache(tail: u64) -> Lead {
     lead
 }
 
-/// Ships what there is of a log and answers it, up to `end`.
+/// Ships a log's records up to `end`, and acknowledges them.
 fn ship(lead: &mut Lead, follower: FollowerIdx, end: u64) {
     let (log, asked) = lead.ask(follower).expect("records to ship");
     assert!(matches!(asked.ask, Ask::Fetch { .. }), "{asked:?}");
@@ -78,7 +78,7 @@ fn a_follower_is_trimmed_once_it_holds_the_compacted_records() {
 }
 
 #[test]
-fn batches_go_on_beside_it() {
+fn batches_are_shipped_while_a_trim_is_in_flight() {
     let mut lead = caught_up_cache(30);
     lead.leader.on_log(VALUES, 20, 30);
     let (_, id, _) = told(&mut lead, B);
@@ -111,7 +111,7 @@ fn an_unconfirmed_trim_is_sent_again() {
 }
 
 #[test]
-fn one_that_does_not_know_the_message_is_let_be() {
+fn a_follower_that_does_not_support_trims_is_not_halted() {
     for code in [PeerCode::UnsupportedKind, PeerCode::Malformed] {
         let mut lead = caught_up_cache(30);
         lead.leader.on_log(SUMS, 20, 30);
@@ -141,7 +141,7 @@ fn a_new_leader_sends_its_log_start_offset() {
 }
 
 #[test]
-fn what_a_stream_keeps_is_no_matter_of_its_followers() {
+fn a_streams_base_is_not_announced_like_a_compaction() {
     let mut lead = Lead::caught_up(30);
     lead.leader.on_log(MAIN, 20, 30);
     assert_eq!(lead.ask(B), None);
@@ -198,7 +198,7 @@ fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_t
 /// chosen by that log, may lack them.
 #[test]
 fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
-    // Inherited by a leader that was away when the two others compacted at 20: up to 22, where others have 25.
+    // The leader missed a compaction at offset 20. Its log ends at 22, and those of the other two replicas at 25.
     let inherited = |log, base| LogStart {
         log,
         ..main_log(base, 22, 22)
@@ -335,7 +335,7 @@ fn a_follower_that_refuses_empty_batches_is_bootstrapped_after_a_trim() {
 }
 
 #[test]
-fn a_new_leader_tells_nobody_before_it_holds_all_there_is() {
+fn a_new_leader_announces_its_base_only_to_caught_up_followers() {
     // Compaction's copies lie somewhere below the tail that the leader started with.
     let mut lead = cache(20, 30);
     lead.answer_probe_of(B, VALUES, ok(25));
@@ -389,7 +389,7 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
 }
 
 #[test]
-fn one_that_begins_there_already_says_so_and_nothing_else_of_it_is_believed() {
+fn the_answer_to_a_trim_does_not_move_the_followers_position() {
     let mut lead = caught_up_cache(30);
     lead.leader.on_log(SUMS, 20, 40);
     ship(&mut lead, B, 40);

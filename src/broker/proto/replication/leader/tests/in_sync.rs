@@ -12,7 +12,7 @@ const LETTERS: ReplicaLog = ReplicaLog::GroupDeadLetters;
 struct Rig {
     lead: Lead,
     facts: Vec<FollowerFacts>,
-    /// Of each follower, the main log and a companion.
+    /// The status of each follower's main log and companion log.
     replicas: Vec<[ReplicaStatus; 2]>,
     synced: [u64; 2],
     proposals: Vec<(u64, Proposed)>,
@@ -390,7 +390,7 @@ fn a_companion_commits_with_the_in_sync_replica() {
 }
 
 #[test]
-fn a_named_follower_that_comes_back_shorter_is_unnamed_first() {
+fn an_in_sync_follower_that_lost_records_is_first_removed_from_the_set() {
     let mut rig = Rig::with(&[100], true, |_| ()).open();
     rig.replicas[0][0].tail = 50;
     rig.lead.leader.on_peer_up(B);
@@ -403,7 +403,7 @@ fn a_named_follower_that_comes_back_shorter_is_unnamed_first() {
 }
 
 #[test]
-fn a_named_follower_is_not_rebuilt() {
+fn an_in_sync_follower_is_not_rebuilt() {
     let mut rig = Rig::three();
     rig.append(MAIN, 110);
     let id = rig.lead.send(B, 110);

@@ -176,7 +176,7 @@ impl Lead {
         Some(asked)
     }
 
-    /// Asks, and for records reads up to `end` and sends them.
+    /// Takes the leader's next request. If it is a fetch, completes it with the records up to `end`.
     pub fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
         let asked = self.ask_main(follower).expect("something to send");
         let Ask::Fetch { from, .. } = asked.ask else {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn i14_records_its_generation_before_it_probes_and_probes_before_it_opens() {
+fn records_its_generation_before_it_probes_and_probes_before_it_opens() {
     let mut start = main_log(0, 5, 5);
     start.state.accepted = Generation(1);
     let mut leader = ShardLeader::begin(spec(2, true), MajorityAlone, &[start]).unwrap();

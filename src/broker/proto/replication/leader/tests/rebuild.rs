@@ -119,7 +119,7 @@ fn a_follower_that_goes_away_while_it_is_rebuilt_gives_its_slot_to_another() {
 }
 
 #[test]
-fn slots_come_back_with_the_generation() {
+fn rebuild_slots_are_freed_when_the_generation_ends() {
     let mut lead = diverged(0, 1);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
@@ -147,7 +147,7 @@ fn a_replica_that_diverges_again_waits_before_the_next() {
 }
 
 #[test]
-fn an_empty_log_is_caught_up_the_moment_it_is_placed() {
+fn the_rebuild_of_an_empty_log_completes_at_once() {
     let mut lead = Lead::with(spec(2, false), &[main_log(0, 0, 0)]);
     lead.answer_probe(C, ok(0));
     lead.answer_probe(B, refused(PeerCode::LogConflict));
@@ -158,7 +158,7 @@ fn an_empty_log_is_caught_up_the_moment_it_is_placed() {
 }
 
 #[test]
-fn i30_a_quorum_shard_offers_no_base_above_what_is_committed() {
+fn a_quorum_shard_offers_no_base_above_what_is_committed() {
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 50, 100)]);
     lead.leader.on_log(MAIN, 50, 100);
     lead.answer_probe(B, gap(0));
@@ -179,7 +179,7 @@ fn i30_a_quorum_shard_offers_no_base_above_what_is_committed() {
     let asked = lead.ask_main(B).unwrap();
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(50) });
 
-    // A rebuild as well.
+    // The same rule holds for a rebuild.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 50, 100)]);
     lead.leader.on_log(MAIN, 50, 100);
     lead.answer_probe(B, refused(PeerCode::LogConflict));
@@ -206,8 +206,9 @@ fn after_a_failover_a_trimmed_log_is_offered_before_the_first_commit_offset() {
 }
 
 #[test]
-fn a_replica_that_begins_behind_what_was_inherited_is_told_where_the_log_begins() {
-    // 40 records inherited, 20 written: what lies below 50 in that copy was never compared with this log.
+fn a_replica_that_starts_past_the_inherited_records_is_bootstrapped() {
+    // The leader inherited 40 records and wrote 20. The follower starts at 50, and its trimmed records were never
+    // compared.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(50));
@@ -225,7 +226,7 @@ fn a_replica_that_begins_behind_what_was_inherited_is_told_where_the_log_begins(
     assert_eq!(lead.send(B, 60), AskId(3));
     assert_eq!(lead.leader.mark(), None);
 
-    // An empty one is placed there.
+    // An empty replica accepts the bootstrap at the leader's base.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(50));
@@ -233,7 +234,7 @@ fn a_replica_that_begins_behind_what_was_inherited_is_told_where_the_log_begins(
     lead.answer(B, asked.id, ok(0));
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 
-    // One that has answered at this generation, or begins with what was inherited, is shipped on.
+    // No bootstrap is needed if the follower has answered at this generation, or starts within the inherited records.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(40));
@@ -324,7 +325,7 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// A read takes its time, and a cursor that comes meanwhile may pass a dead letter that came meanwhile.
+/// A group position that is written during a read may depend on a dead letter that the follower lacks.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

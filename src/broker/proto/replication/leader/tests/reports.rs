@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::*;
 
-/// What the catalog was told, and whom the report names that it has stored.
+/// The submitted reports, and the followers that the stored one lists.
 #[derive(Default)]
 struct Told {
     named: Vec<Vec<usize>>,
@@ -75,7 +75,7 @@ impl Reported {
         leader.next_ask(follower, *now, slots)
     }
 
-    /// The follower's next message is answered so.
+    /// Answers the leader's next request to the follower.
     fn answer(&mut self, follower: FollowerIdx, end: u64, answer: Answered) {
         let (log, asked) = self.ask(follower).expect("something for the follower");
         if let Ask::Fetch { .. } = asked.ask {
@@ -94,7 +94,7 @@ impl Reported {
 }
 
 #[test]
-fn i27_a_follower_that_halts_during_a_report_does_not_count() {
+fn a_follower_that_halts_during_a_report_does_not_count() {
     let mut shard = Reported::with(&[main_log(0, 0, 10)]);
     shard.answer(B, 10, ok(10));
     assert_eq!(shard.gate.newest(), [0], "leader and b are two of three");
@@ -112,7 +112,7 @@ fn i27_a_follower_that_halts_during_a_report_does_not_count() {
 }
 
 #[test]
-fn i29_a_replica_to_be_rebuilt_is_left_out_of_a_report_before() {
+fn a_replica_to_be_rebuilt_is_left_out_of_a_report_before() {
     let letters = LogStart {
         log: ReplicaLog::GroupDeadLetters,
         state: LogState {
@@ -154,7 +154,7 @@ fn i29_a_replica_to_be_rebuilt_is_left_out_of_a_report_before() {
         leader, slots, now, ..
     } = &mut shard;
     leader.on_answer(B, log, asked.id, ok(0), *now, slots);
-    // It counts for the main log, and is not to lead while its dead letters are being filled.
+    // The follower counts towards the commit offset, but must not be promoted while its dead letters are being rebuilt.
     shard.leader.on_log(MAIN, 0, 11);
     shard.answer(B, 11, ok(11));
     assert_eq!(shard.gate.newest(), Vec::<usize>::new());

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_inherited_record_is_not_counted_until_one_of_our_own_is_on_a_majority() {
-    // c leads 3 with x, which generation 1 wrote at 10.
+    // The leader of generation 3 has inherited a record that generation 1 wrote at offset 10.
     let mut lead = Lead::main(0, 11, 11);
     lead.answer_probe(B, ok(11));
     assert!(lead.leader.is_open());
@@ -137,7 +137,7 @@ fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
 #[test]
 fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
     let mut lead = Lead::caught_up(10);
-    // Its own flush failed: the synced tail stays, whatever a follower claims.
+    // The leader's flush failed, so its synced tail stays where it was, whatever a follower answers.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
     assert_eq!(lead.leader.mark(), Some(10));
@@ -198,7 +198,7 @@ fn a_generation_bump_under_the_same_leader_carries_its_records() {
 #[test]
 fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_again() {
     let mut lead = Lead::caught_up(10);
-    // Five records were taken and did not fit: storage tells of no new tail.
+    // An append of five records failed on a full disk, so the storage reports no new tail.
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
     assert_eq!(lead.leader.mark(), Some(10));
     // The next write has the same offsets.
@@ -217,7 +217,7 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     assert_eq!(lead.leader.mark(), Some(12));
 }
 
-/// A catalog that stores reports and promotes only from the one it stores at the write.
+/// A catalog that stores reports, and refuses a promotion that is based on a replaced one.
 #[derive(Default)]
 struct StoredReports {
     revision: u64,
@@ -225,7 +225,7 @@ struct StoredReports {
     named: Vec<usize>,
 }
 
-/// The leader's way to it; the report in hand is stored when the test says so.
+/// The leader's gate to that catalog. The test decides when a pending report is stored.
 #[derive(Default)]
 struct ToCatalog {
     catalog: std::rc::Rc<std::cell::RefCell<StoredReports>>,
@@ -287,12 +287,12 @@ fn a_promotion_on_a_replaced_report_is_refused_and_planned_again() {
         leader.on_answer(follower, MAIN, asked.id, ok(end), now, &slots);
     };
     answer(&mut leader, B, 10);
-    // R1 names b; a planner reads it.
+    // The first report lists follower b, and a planner reads it.
     leader.on_report(handle.store(), true);
     let r1 = handle.catalog.borrow().revision;
     assert_eq!(handle.catalog.borrow().named, [0]);
     assert_eq!(leader.mark(), Some(10));
-    // c overtakes b: R2 names c alone, is stored, and 19 is acknowledged.
+    // Follower c overtakes b. The second report lists only c and is stored, so offset 19 is acknowledged.
     leader.on_log(MAIN, 0, 20);
     answer(&mut leader, C, 10);
     answer(&mut leader, C, 20);
@@ -306,7 +306,7 @@ fn a_promotion_on_a_replaced_report_is_refused_and_planned_again() {
 
 #[test]
 fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
-    // Asleep between the append and its commit; another leads at 4 meanwhile.
+    // The leader is paused between an append and its commit, while another broker starts generation 4.
     let mut lead = Lead::caught_up(10);
     let mut waits = QuorumWaits::default();
     lead.pass(Duration::from_secs(60));
@@ -318,7 +318,7 @@ fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     assert_eq!(lead.leader.opening(), OpeningPhase::Fenced);
     assert!(!lead.leader.is_open(), "nothing more is taken");
     assert_eq!(lead.count(|event| *event == ShardEvent::Superseded), 1);
-    // Whatever the other one says, it counts at a generation that is over.
+    // The other follower's answer commits nothing, because this generation is fenced.
     assert_eq!(lead.ask(C), None);
     assert_eq!(lead.leader.mark(), Some(10));
     assert_eq!(waits.pop_released(10), None, "it is never acknowledged");
@@ -334,11 +334,11 @@ fn retention_keeps_what_no_majority_holds() {
     // Both followers go down; the leader writes on.
     lead.append(500);
     assert_eq!(lead.leader.may_forget_below(MAIN), 10);
-    // They return: what they lack is read, not placed over a hole.
+    // The followers return and are sent the missing records, with no bootstrap that would skip any.
     let id = lead.send(B, 500);
     lead.answer(B, id, ok(500));
     assert_eq!(lead.leader.may_forget_below(MAIN), 500);
-    // Retention takes what a majority holds; c, below the new base, may be placed there.
+    // Retention trims committed records. Follower c ends below the new base, and may be bootstrapped there.
     lead.leader.on_log(MAIN, 400, 500);
     let asked = lead.ask_main(C).expect("c is told where the log begins");
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(400) });
@@ -354,7 +354,7 @@ fn retention_keeps_what_no_majority_holds() {
 
 #[test]
 fn a_new_generation_begins_without_a_report() {
-    // Generation 3 had everything reported; its leader leads on at 4, with the same followers.
+    // All records of generation 3 were reported. The same leader starts generation 4 with the same followers.
     let mut next = spec(2, true);
     next.generation = Generation(4);
     let gate = ToCatalog::default();
@@ -371,7 +371,7 @@ fn a_new_generation_begins_without_a_report() {
     leader.on_answer(B, MAIN, asked.id, ok(10), MonoTime::ZERO, &slots);
     assert_eq!(submitted.get(), 1, "its own report, of answers at 4");
     assert_eq!(leader.mark(), None, "which is not stored yet");
-    // A report of the generation before is not this one's.
+    // A report of the previous generation does not count for this one.
     leader.on_report(ReportId(9), true);
     assert_eq!(leader.mark(), None);
     leader.on_report(ReportId(1), true);

@@ -73,7 +73,7 @@ fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
     let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     lead.answer(B, ids[0], ok(20));
     lead.answer(B, ids[1], gap(20));
-    // The answer of the third belongs to the window that is gone.
+    // The third batch was abandoned with the window, so its answer is ignored.
     lead.answer(B, ids[2], ok(40));
     assert_eq!(lead.cursor(B).position(), Some(20));
     assert_eq!(fetch_from(lead.ask_main(B)), 20);
@@ -169,7 +169,7 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
         bytes: 4,
     };
     assert!(lead.leader.on_fetched(B, log, asked.id, fetched, lead.now));
-    // A probe says nothing about a position, so it may go; records have to wait.
+    // A probe carries no group position, so it may be sent. Records wait for the dead letters.
     let (log, cursors) = lead.ask(B).unwrap();
     assert_eq!((log, cursors.ask), (ReplicaLog::GroupCursors, probe(0)));
     lead.answer_log(B, log, cursors.id, ok(0));
@@ -178,7 +178,7 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
     let (log, asked) = lead.ask(B).unwrap();
     assert_eq!(log, ReplicaLog::GroupCursors);
     assert_eq!(fetch_from(Some(asked)), 0);
-    // The other follower is on its own.
+    // Shipping to the other follower is independent of this.
     assert_eq!(lead.ask(C).unwrap().0, MAIN);
 }
 
@@ -217,7 +217,7 @@ impl ReportGate for SlowGate {
 }
 
 #[test]
-fn i25_a_commit_offset_is_published_only_once_its_report_is_stored() {
+fn a_commit_offset_is_published_only_once_its_report_is_stored() {
     let logs = [main_log(0, 0, 10)];
     let mut leader = ShardLeader::begin(spec(2, true), SlowGate::default(), &logs).unwrap();
     let slots = Slots { free: Cell::new(1) };
@@ -247,7 +247,7 @@ fn i25_a_commit_offset_is_published_only_once_its_report_is_stored() {
 }
 
 #[test]
-fn i29_a_follower_that_a_report_names_is_not_rebuilt() {
+fn a_follower_that_a_report_names_is_not_rebuilt() {
     let logs = [main_log(0, 0, 10)];
     let mut leader = ShardLeader::begin(spec(4, true), SlowGate::default(), &logs).unwrap();
     let slots = Slots { free: Cell::new(2) };

@@ -93,7 +93,7 @@ fn a_longer_log_with_other_bytes_does_not_open_at_its_own_generation() {
     );
 }
 
-/// Retention may have emptied it since it answered, and of two replicas no majority agrees to a rebuild.
+/// Retention may have emptied the follower since its last status. With two replicas, only an empty one can be rebuilt.
 #[test]
 fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     let mut lead = unverified(20, 20);
