@@ -1,4 +1,4 @@
-//! The names of things, as types that cannot be wrong.
+//! Validated names and numeric ids.
 //!
 //! Text that arrives from a peer, a client or a file becomes one of these exactly once; code
 //! behind that point never checks it again.
@@ -13,16 +13,28 @@ use crate::limits::MAX_NAME_BYTES;
 /// Why a piece of text is not the name it should be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
+    /// The text is empty.
     #[error("{what} is empty; give it a name")]
-    Empty { what: &'static str },
+    Empty {
+        /// The kind of name, such as `tenant id`.
+        what: &'static str,
+    },
+    /// The text is longer than [`MAX_NAME_BYTES`].
     #[error("{what} has {len} bytes; at most {max} are allowed")]
     TooLong {
+        /// The kind of name, such as `tenant id`.
         what: &'static str,
+        /// The length of the text, in bytes.
         len: usize,
+        /// The limit, in bytes.
         max: usize,
     },
+    /// A node id is not a DNS name.
     #[error("node id {value:?} is not a DNS name: use letters, digits, '-' and '.', labels of 1 to 63 characters that neither start nor end with '-'")]
-    NotDns { value: String },
+    NotDns {
+        /// The first 80 characters of the text.
+        value: String,
+    },
 }
 
 macro_rules! text_id {
@@ -43,6 +55,7 @@ macro_rules! text_id {
                 Ok(Self(Arc::from(text)))
             }
 
+            /// The name as it was given.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -80,6 +93,7 @@ text_id!(/// A stream's or a cache's name inside a namespace.
 pub struct NodeId(Arc<str>);
 
 impl NodeId {
+    /// Accepts a DNS name of up to 253 bytes.
     pub fn new(text: &str) -> Result<Self, NameError> {
         if text.is_empty() {
             return Err(NameError::Empty { what: "node id" });
@@ -100,6 +114,7 @@ impl NodeId {
         Ok(Self(Arc::from(text)))
     }
 
+    /// The name as it was given.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -138,17 +153,24 @@ impl std::borrow::Borrow<str> for NodeId {
 /// A stream and a cache may share a name, so every map keyed by a shard carries this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ShardKind {
+    /// Records in the order in which they were published.
     Stream,
+    /// Values and counters by key.
     Cache,
 }
 
 /// One shard of one stream or cache.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ShardId {
+    /// Whether `name` is that of a stream or a cache.
     pub kind: ShardKind,
+    /// The tenant that owns the stream or cache.
     pub tenant: TenantId,
+    /// Its namespace within the tenant.
     pub namespace: Namespace,
+    /// Its name within the namespace.
     pub name: StreamName,
+    /// The index of the shard, counted from 0.
     pub shard: u32,
 }
 

@@ -33,7 +33,7 @@ pub const MAX_PRODUCERS_PER_CORE: usize = 65_536;
 
 /// Bytes of what earlier leaders wrote to a shard that are searched for a producer's first batch.
 pub const FIRST_BATCH_SEARCH_BYTES: u64 = 256 << 20;
-/// What they wrote within this time is searched however much it is.
+/// Records that earlier leaders wrote within this time are searched even beyond `FIRST_BATCH_SEARCH_BYTES`.
 pub(crate) const FIRST_BATCH_SEARCH_TIME: std::time::Duration = std::time::Duration::from_secs(120);
 /// How long after its last batch a producer is remembered whatever retention trims.
 pub(crate) const PRODUCER_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
@@ -93,6 +93,7 @@ pub(crate) const USUAL_ANSWER_BYTES: usize = 16 << 10;
 /// A limit that tenants share. A request is refused when its tenant holds its share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum Limit {
     Groups,
     StoredGroups,
@@ -144,7 +145,7 @@ const _: () = assert!(
 );
 const _: () = assert!(SHIP_BATCH_RECORDS <= MAX_PAYLOADS);
 const _: () = assert!(CACHE_VALUE_BYTES_PER_CORE > MAX_RECORD_BYTES as usize);
-// What a leader has on its way to one log fits what its follower keeps waiting.
+// The batches that a leader has in flight for one log fit in the follower's queue.
 const _: () = assert!(SHIP_WINDOW_BATCHES < FOLLOWER_WAITING_REQUESTS);
 const _: () = assert!(
     SHIP_WINDOW_BYTES as usize + SHIP_BATCH_BYTES as usize + MAX_RECORD_BYTES as usize

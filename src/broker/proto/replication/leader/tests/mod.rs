@@ -176,7 +176,7 @@ impl Lead {
         Some(asked)
     }
 
-    /// Takes the leader's next request. If it is a fetch, completes it with the records up to `end`.
+    /// Takes the leader's next request, which must be a fetch, and completes it with the records up to `end`.
     pub fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
         let asked = self.ask_main(follower).expect("something to send");
         let Ask::Fetch { from, .. } = asked.ask else {
