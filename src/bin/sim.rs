@@ -12,14 +12,11 @@ use std::time::Instant;
 
 use clap::builder::PossibleValue;
 use clap::Parser;
-use felix_uring::sim::check::readings::ReadingCounts;
-use felix_uring::sim::env::Fault;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
     keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
-    scenario_aliases, scenario_names, ReplicationCounts, SeedReport,
+    scenario_aliases, scenario_names, SeedReport,
 };
-use storage_uring::sim::HistoryCounts;
 
 /// Simulates clusters on virtual time, one for each seed, and checks their invariants.
 #[derive(Debug, Clone, Parser)]

@@ -19,7 +19,7 @@ impl From<AuthError> for Denial {
 
 impl Denial {
     /// All but [`Self::Token`] are told only to the holder of a genuine token.
-    pub fn client_text(self) -> &'static str {
+    pub(crate) fn client_text(self) -> &'static str {
         match self {
             Self::Token(error) => error.client_text(),
             Self::KeyRemoved => "the key that signed the token was removed; get a new token",
@@ -29,7 +29,7 @@ impl Denial {
     }
 
     /// A short name for the log.
-    pub fn reason(self) -> &'static str {
+    pub(crate) fn reason(self) -> &'static str {
         match self {
             Self::Token(error) => error.reason(),
             Self::KeyRemoved => "key_removed",

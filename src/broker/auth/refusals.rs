@@ -32,7 +32,7 @@ fn shortened(name: &str) -> &str {
 }
 
 impl RefusalLog {
-    pub fn log(&mut self, now: Instant, event: &str, who: Refused<'_>, denial: Denial) {
+    pub(crate) fn log(&mut self, now: Instant, event: &str, who: Refused<'_>, denial: Denial) {
         let tenant = shortened(who.tenant);
         if let Some(not_logged) = self.admit(now, tenant, denial) {
             let (subject, reason) = (who.subject.map(shortened), denial.reason());

@@ -16,7 +16,7 @@ use super::peer::Answer;
 use crate::ids::{CorrelationId, NodeId, Offset};
 use crate::wire::internal::{
     self, AnswerFault, BodyError, CacheOpKind, DecodeError, EncodeError, Extension, ExtensionKind,
-    Frame, Inbound, Kind, Message, Refusal, ReplicateRefusal, Text,
+    Frame, Inbound, Kind, Message, Text,
 };
 
 /// The payload of a peer's successful answer, for any kind of request.

@@ -41,7 +41,7 @@ impl Default for ReplayBudget {
 
 impl ReplayBudget {
     /// Counts a turn of the event loop. `received` is the bytes that clients and peers have sent since the start.
-    pub fn on_turn(&mut self, now: MonoTime, took: Duration, received: u64) {
+    pub(crate) fn on_turn(&mut self, now: MonoTime, took: Duration, received: u64) {
         self.busy += took;
         if now < self.refill_at() {
             return;
@@ -59,19 +59,19 @@ impl ReplayBudget {
         self.credit = self.credit.min(0) + self.rate as i64;
     }
 
-    pub fn has_credit(&self) -> bool {
+    pub(crate) fn has_credit(&self) -> bool {
         self.credit > 0
     }
 
-    pub fn cost(records: u64, payload_bytes: usize) -> u64 {
+    pub(crate) fn cost(records: u64, payload_bytes: usize) -> u64 {
         records * RECORD_COST + payload_bytes as u64
     }
 
-    pub fn spend(&mut self, cost: u64) {
+    pub(crate) fn spend(&mut self, cost: u64) {
         self.credit -= cost as i64;
     }
 
-    pub fn refill_at(&self) -> MonoTime {
+    pub(crate) fn refill_at(&self) -> MonoTime {
         self.period_start + PERIOD
     }
 }

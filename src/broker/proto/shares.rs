@@ -24,7 +24,7 @@ pub(crate) struct Tenant(pub usize);
 
 impl Tenant {
     /// Stands for the broker itself, and for clients that have not authenticated.
-    pub const NONE: Self = Self(0);
+    pub(crate) const NONE: Self = Self(0);
 }
 
 /// The size of a limit, and whether the catalog has several tenants that share it.
@@ -36,7 +36,7 @@ pub(crate) struct Cap {
 
 impl Cap {
     /// Whether a tenant that holds `own` of `total` may take more.
-    pub fn admits(self, own: usize, total: usize) -> bool {
+    pub(crate) fn admits(self, own: usize, total: usize) -> bool {
         let free = self.max.saturating_sub(total);
         free > 0 && (!self.is_shared || own < free.saturating_mul(HELD_TO_FREE))
     }
@@ -57,22 +57,22 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    pub fn total(&self) -> usize {
+    pub(crate) fn total(&self) -> usize {
         self.total
     }
 
-    pub fn held_by(&self, Tenant(index): Tenant) -> usize {
+    pub(crate) fn held_by(&self, Tenant(index): Tenant) -> usize {
         self.by_tenant.get(index).copied().unwrap_or(0)
     }
 
     /// Whether the tenant may take something more. What it then takes may exceed its share.
-    pub fn has_room(&self, tenant: Tenant, cap: Cap) -> bool {
+    pub(crate) fn has_room(&self, tenant: Tenant, cap: Cap) -> bool {
         self.fits(tenant, 1, cap)
     }
 
     /// [`Self::has_room`] for a limit that one item can overshoot. What other tenants hold beyond their shares is not
     /// counted, so that they cannot shut this one out.
-    pub fn has_room_despite_overshoot(&self, tenant: Tenant, cap: Cap) -> bool {
+    pub(crate) fn has_room_despite_overshoot(&self, tenant: Tenant, cap: Cap) -> bool {
         let own = self.held_by(tenant);
         let share = |free: usize| free - free.div_ceil(HELD_TO_FREE + 1);
         self.has_room(tenant, cap) || {
@@ -91,22 +91,22 @@ impl Pool {
     }
 
     /// Whether all of `amount` is within the tenant's share.
-    pub fn fits(&self, tenant: Tenant, amount: usize, cap: Cap) -> bool {
+    pub(crate) fn fits(&self, tenant: Tenant, amount: usize, cap: Cap) -> bool {
         let rest = amount.saturating_sub(1);
         cap.admits(self.held_by(tenant) + rest, self.total + rest)
     }
 
-    pub fn take(&mut self, tenant: Tenant, amount: usize) {
+    pub(crate) fn take(&mut self, tenant: Tenant, amount: usize) {
         self.replace(tenant, 0, amount);
     }
 
-    pub fn release(&mut self, tenant: Tenant, amount: usize) {
+    pub(crate) fn release(&mut self, tenant: Tenant, amount: usize) {
         self.replace(tenant, amount, 0);
     }
 
     /// Something that the tenant holds has changed its size.
     #[inline]
-    pub fn replace(&mut self, tenant: Tenant, old: usize, new: usize) {
+    pub(crate) fn replace(&mut self, tenant: Tenant, old: usize, new: usize) {
         if old != new {
             let held = entry(&mut self.by_tenant, tenant);
             *held = *held - old + new;
@@ -115,7 +115,7 @@ impl Pool {
     }
 
     /// The tenant that holds most.
-    pub fn largest(&self) -> Tenant {
+    pub(crate) fn largest(&self) -> Tenant {
         let all = (0..self.by_tenant.len()).map(Tenant);
         all.max_by_key(|it| self.held_by(*it)).unwrap_or_default()
     }
@@ -141,35 +141,35 @@ impl<T> Default for Queues<T> {
 }
 
 impl<T> Queues<T> {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// The tenants that have something queued.
-    pub fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = Tenant> + '_ {
         self.waiting.iter().copied()
     }
 
-    pub fn holds(&self, Tenant(index): Tenant) -> bool {
+    pub(crate) fn holds(&self, Tenant(index): Tenant) -> bool {
         self.len > 0 && self.by_tenant.get(index).is_some_and(|it| !it.is_empty())
     }
 
-    pub fn push(&mut self, tenant: Tenant, item: T) {
+    pub(crate) fn push(&mut self, tenant: Tenant, item: T) {
         self.count_one_more(tenant).push_back(item);
     }
 
-    pub fn retain(&mut self, keep: impl Fn(&T) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&T) -> bool) {
         self.by_tenant.iter_mut().for_each(|it| it.retain(&keep));
         self.waiting.retain(|it| !self.by_tenant[it.0].is_empty());
         self.len = self.by_tenant.iter().map(VecDeque::len).sum();
     }
 
     /// Puts back an item that is not done.
-    pub fn push_front(&mut self, tenant: Tenant, item: T) {
+    pub(crate) fn push_front(&mut self, tenant: Tenant, item: T) {
         self.count_one_more(tenant).push_front(item);
     }
 
@@ -183,7 +183,7 @@ impl<T> Queues<T> {
     }
 
     /// The oldest item of the next tenant that `may_go`.
-    pub fn pop(&mut self, mut may_go: impl FnMut(Tenant) -> bool) -> Option<T> {
+    pub(crate) fn pop(&mut self, mut may_go: impl FnMut(Tenant) -> bool) -> Option<T> {
         for _ in 0..self.waiting.len() {
             let tenant = self.waiting.pop_front()?;
             let queue = &mut self.by_tenant[tenant.0];
@@ -236,21 +236,21 @@ pub(crate) struct Slices {
 }
 
 impl Slices {
-    pub fn on_turn(&mut self, now: Instant) {
+    pub(crate) fn on_turn(&mut self, now: Instant) {
         self.turn += 1;
         self.contended_until.take_if(|until| *until <= now);
     }
 
     /// Whether several tenants have used the core lately.
-    pub fn is_contended(&self) -> bool {
+    pub(crate) fn is_contended(&self) -> bool {
         self.contended_until.is_some()
     }
 
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    pub fn note_active(&mut self, tenant: Tenant, now: Instant) {
+    pub(crate) fn note_active(&mut self, tenant: Tenant, now: Instant) {
         if tenant == Tenant::NONE {
             return;
         }
@@ -263,7 +263,7 @@ impl Slices {
     }
 
     /// Whether the tenant has time left in this turn. If so, it is charged from `now` until the next call.
-    pub fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
+    pub(crate) fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
         self.stop(now);
         self.note_active(tenant, now);
         let slice = match self.is_contended() {
@@ -281,7 +281,7 @@ impl Slices {
         has_time
     }
 
-    pub fn stop(&mut self, now: Instant) {
+    pub(crate) fn stop(&mut self, now: Instant) {
         if let Some((tenant, activity, since)) = self.running.take() {
             let spent = &mut self.accounts[tenant.0].spent[activity as usize];
             if now > since {

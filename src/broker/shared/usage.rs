@@ -42,7 +42,7 @@ struct Row {
 }
 
 impl Sample {
-    pub fn begin(now: MonoTime) -> Self {
+    pub(crate) fn begin(now: MonoTime) -> Self {
         Self {
             began: now,
             ..Self::default()
@@ -50,19 +50,25 @@ impl Sample {
     }
 
     #[cold]
-    pub fn add(&mut self, shard: &ShardId, connection: u64, direction: Direction, bytes: u64) {
+    pub(crate) fn add(
+        &mut self,
+        shard: &ShardId,
+        connection: u64,
+        direction: Direction,
+        bytes: u64,
+    ) {
         let row = self.row(shard);
         row.bytes[direction as usize] += bytes;
         row.connections.insert(connection);
     }
 
-    pub fn add_stored(&mut self, shard: &ShardId, bytes: u64) {
+    pub(crate) fn add_stored(&mut self, shard: &ShardId, bytes: u64) {
         if bytes > 0 {
             self.row(shard).stored_bytes += bytes;
         }
     }
 
-    pub fn end(&mut self, now: MonoTime) {
+    pub(crate) fn end(&mut self, now: MonoTime) {
         self.seconds = now.since(self.began).as_secs_f64();
     }
 

@@ -47,7 +47,7 @@ struct Process {
 
 impl Ageing {
     /// The default: no age limits, and every broker starts with the right time.
-    pub fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         Self {
             choices: Choices::new(seed, 40),
             age_us: 0,

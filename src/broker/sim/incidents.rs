@@ -30,7 +30,7 @@ pub(super) struct Incidents {
 }
 
 impl Incidents {
-    pub fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         let mut choices = Choices::new(seed, 40);
         Self {
             is_on: choices.chance(RUNS_PER_MILLE),

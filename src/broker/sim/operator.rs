@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::core::CoreInput;
-use super::disk::{LogImage, LogKey};
+use super::disk::LogKey;
 use super::env::{Event, Fault};
 use super::figure_eight::MEMBERS;
 use super::world::World;

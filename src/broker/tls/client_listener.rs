@@ -9,9 +9,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rustls::crypto::CryptoProvider;
-use rustls::server::NoServerSessionStorage;
-use rustls::version::TLS13;
 use rustls::ServerConfig;
 
 use super::check::{judge_pair, read_pair, Demands};

@@ -1,6 +1,5 @@
 //! What is wrong with a certificate, key or authority file.
 
-use std::fmt;
 use std::path::PathBuf;
 
 /// The faults told apart.

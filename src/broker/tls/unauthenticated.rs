@@ -1,8 +1,6 @@
 //! The mode without peer files: links are encrypted, and anybody who reaches the port is a
 //! peer. Kept apart so that nothing here is used by accident.
 
-use std::sync::Arc;
-
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature, CryptoProvider};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -45,7 +45,7 @@ pub(crate) struct Time {
 }
 
 impl Time {
-    pub fn starting_at(wall_us: u64) -> Self {
+    pub(crate) fn starting_at(wall_us: u64) -> Self {
         let origin = origin_of(wall_us, MonoTime::ZERO);
         Self {
             origin,
@@ -54,13 +54,13 @@ impl Time {
         }
     }
 
-    pub fn steady_us(&self, now: MonoTime) -> u64 {
+    pub(crate) fn steady_us(&self, now: MonoTime) -> u64 {
         now.as_micros().saturating_add_signed(self.origin)
     }
 
     /// The timestamp for a new record. If the clocks disagree it is the later one, which only retains the record
     /// longer.
-    pub fn stamp_us(&self, now: MonoTime, wall_us: u64) -> u64 {
+    pub(crate) fn stamp_us(&self, now: MonoTime, wall_us: u64) -> u64 {
         match self.is_wall_outvoted {
             true => self.steady_us(now),
             false => self.steady_us(now).max(wall_us),
@@ -69,7 +69,7 @@ impl Time {
 
     /// How far the earliest clock of the last `window_us` lags the steady one, in microseconds rounded up to whole
     /// seconds. A lag below one second is measurement error and counts as 0.
-    pub fn lag_us(&self, window_us: u64, now: MonoTime) -> u64 {
+    pub(crate) fn lag_us(&self, window_us: u64, now: MonoTime) -> u64 {
         let is_recent = |at: MonoTime| at.as_micros().saturating_add(window_us) > now.as_micros();
         let recent = self.behind.iter().filter(|(at, _)| is_recent(*at));
         let lag = self.origin - recent.fold(self.earliest, |min, (_, it)| min.min(*it));
@@ -111,7 +111,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub fn new(time: Time) -> Self {
+    pub(super) fn new(time: Time) -> Self {
         Self {
             wall: time.origin,
             time,
@@ -121,7 +121,13 @@ impl Clock {
         }
     }
 
-    pub fn on_report(&mut self, peer: &NodeId, report: &Report, asked: MonoTime, now: MonoTime) {
+    pub(super) fn on_report(
+        &mut self,
+        peer: &NodeId,
+        report: &Report,
+        asked: MonoTime,
+        now: MonoTime,
+    ) {
         if now.since(asked) > LONGEST_ROUND_TRIP {
             return;
         }
@@ -142,7 +148,7 @@ impl Clock {
     }
 
     /// Takes a reading of the wall clock and recounts the votes. Lagging clocks are forgotten after `memory_us`.
-    pub fn update(&mut self, now: MonoTime, wall_us: u64, memory_us: u64) {
+    pub(super) fn update(&mut self, now: MonoTime, wall_us: u64, memory_us: u64) {
         self.wall = origin_of(wall_us, now);
         self.witnesses.retain(|_, it| now.since(it.at) <= FRESH);
         let walls = self.votes(self.wall, |it| it.wall);
@@ -216,7 +222,7 @@ impl Clock {
 
     /// The wall clocks that disagree with the steady clock, and by how many seconds each is ahead. `None` stands
     /// for this broker.
-    pub fn offsets(&self) -> impl Iterator<Item = (Option<&NodeId>, i64)> {
+    pub(super) fn offsets(&self) -> impl Iterator<Item = (Option<&NodeId>, i64)> {
         let others = self
             .witnesses
             .iter()

@@ -8,14 +8,14 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub fn or(self, defaults: Self) -> Self {
+    pub(crate) fn or(self, defaults: Self) -> Self {
         Self {
             bytes: self.bytes.or(defaults.bytes),
             age_us: self.age_us.or(defaults.age_us),
         }
     }
 
-    pub fn deletes(self) -> bool {
+    pub(crate) fn deletes(self) -> bool {
         self.bytes.max(self.age_us) > Some(0)
     }
 
@@ -44,7 +44,7 @@ pub(crate) struct LimitTable {
 }
 
 impl LimitTable {
-    pub fn new(defaults: Limits, mut streams: Vec<(u64, Limits)>) -> Self {
+    pub(crate) fn new(defaults: Limits, mut streams: Vec<(u64, Limits)>) -> Self {
         streams.sort_unstable_by_key(|(key, _)| *key);
         let rows = || streams.iter().copied().chain([(0, defaults)]);
         let words = rows().flat_map(|(key, it)| [key, word_of(it.bytes), word_of(it.age_us)]);
@@ -56,11 +56,11 @@ impl LimitTable {
         }
     }
 
-    pub fn has_limits(&self) -> bool {
+    pub(crate) fn has_limits(&self) -> bool {
         self.has_limits
     }
 
-    pub fn longest_age_us(&self) -> u64 {
+    pub(crate) fn longest_age_us(&self) -> u64 {
         let ages = self.streams.iter().map(|(_, it)| it.age_us);
         ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
     }

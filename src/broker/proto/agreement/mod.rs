@@ -42,7 +42,13 @@ pub(crate) struct Policy {
 impl Agreement {
     /// The retention limits to pass to storage, which measures age by the steady clock. `own` are the stream's
     /// limits in this broker's catalog, and `defaults` those of its configuration.
-    pub fn limits(&self, stream: u64, own: Limits, defaults: Limits, now: MonoTime) -> Limits {
+    pub(crate) fn limits(
+        &self,
+        stream: u64,
+        own: Limits,
+        defaults: Limits,
+        now: MonoTime,
+    ) -> Limits {
         let mut limits = self.policy.limits(stream, own, defaults);
         let Some(age_us) = limits.age_us.filter(|age| *age > 0) else {
             return limits;
@@ -55,13 +61,13 @@ impl Agreement {
     }
 
     /// Whether enough is known of the peers' limits and clocks for retention to delete records.
-    pub fn may_delete(&self) -> bool {
+    pub(crate) fn may_delete(&self) -> bool {
         let is_checked = self.time.is_confirmed || self.time.has_witness;
         self.policy.is_informed && (is_checked || self.policy.peers.is_empty())
     }
 
     /// What this broker answers a survey with.
-    pub fn report(&self, now: MonoTime, wall_us: u64) -> Report {
+    pub(crate) fn report(&self, now: MonoTime, wall_us: u64) -> Report {
         Report {
             wall_us,
             steady_us: self.time.steady_us(now),
@@ -72,7 +78,7 @@ impl Agreement {
     }
 
     /// Whether [`Self::limits`] changes with time alone.
-    pub fn is_transient(&self, now: MonoTime) -> bool {
+    pub(crate) fn is_transient(&self, now: MonoTime) -> bool {
         let is_new = now.as_micros() < self.policy.grace_us || !self.policy.peers.is_empty();
         let is_unsure = is_new && !self.time.is_confirmed;
         self.policy.own.has_limits() && (is_unsure || self.time.lag_us(u64::MAX, now) > 0)
@@ -82,7 +88,7 @@ impl Agreement {
 impl Policy {
     /// The most generous limits that any broker has in force for a stream; unlimited until a majority has been
     /// heard.
-    pub fn limits(&self, stream: u64, own: Limits, defaults: Limits) -> Limits {
+    pub(crate) fn limits(&self, stream: u64, own: Limits, defaults: Limits) -> Limits {
         let of_peers = self.peers.iter().map(|peer| peer.limits(stream, own));
         match self.is_informed {
             true => of_peers.fold(own.or(defaults), Limits::most_generous),
@@ -91,7 +97,7 @@ impl Policy {
     }
 
     /// Whether none of these followers is of an older release, and enough for a majority are known not to be.
-    pub fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
+    pub(crate) fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
         let (mut replicas, mut current) = (1, 1);
         for node in followers {
             if self.is_older(node) {
@@ -103,12 +109,12 @@ impl Policy {
         2 * current > replicas
     }
 
-    pub fn has_older(&self) -> bool {
+    pub(crate) fn has_older(&self) -> bool {
         !self.older_peers.is_empty()
     }
 
     /// Whether that broker is of a release that does not tell its followers how far to trim.
-    pub fn is_older(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_older(&self, node: &NodeId) -> bool {
         self.older_peers.contains(node)
     }
 }

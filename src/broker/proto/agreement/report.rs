@@ -22,7 +22,7 @@ pub(crate) struct Report {
 impl Report {
     /// Encodes the report. The limits are left out if their digest is `known`, that of the
     /// requester's cached table.
-    pub fn encode(&self, known: u64) -> Bytes {
+    pub(crate) fn encode(&self, known: u64) -> Bytes {
         let mut out = Vec::new();
         out.put_u64(self.wall_us);
         out.put_u64(self.steady_us);
@@ -40,14 +40,14 @@ impl Report {
     }
 
     /// The bytes after the report in a survey answer; `None` if the report is truncated.
-    pub fn rest(bytes: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn rest(bytes: &[u8]) -> Option<&[u8]> {
         let mut limits = bytes.get(CLOCK_BYTES..)?;
         let count = limits.try_get_u32().ok()? as usize;
         limits.get(count.checked_mul(ROW_BYTES)?..)
     }
 
     /// `None` if the report is truncated.
-    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (wall_us, steady_us) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
         let is_confirmed = bytes.try_get_u8().ok()? == 1;
         let count = bytes.try_get_u32().ok()? as usize;

@@ -45,7 +45,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// `grace` is how long retention waits for peers that are silent.
-    pub fn new(time: Time, grace: Duration) -> Self {
+    pub(crate) fn new(time: Time, grace: Duration) -> Self {
         Self {
             clock: Clock::new(time),
             peers: BTreeMap::new(),
@@ -57,7 +57,7 @@ impl Survey {
     }
 
     /// Updates this broker's limits and the set of peers to survey.
-    pub fn on_catalog(&mut self, own: LimitTable, peers: Vec<NodeId>, now: MonoTime) {
+    pub(crate) fn on_catalog(&mut self, own: LimitTable, peers: Vec<NodeId>, now: MonoTime) {
         self.memory_us = own.longest_age_us().max(LEAST_MEMORY_US);
         if *self.own != own {
             self.own = Arc::new(own);
@@ -75,7 +75,7 @@ impl Survey {
 
     /// The peers that are due a request. Each request must end in one call of [`Self::on_report`],
     /// [`Self::on_refused`] or [`Self::on_lost`].
-    pub fn take_due(&mut self, now: MonoTime) -> Vec<NodeId> {
+    pub(crate) fn take_due(&mut self, now: MonoTime) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (node, peer) in &mut self.peers {
             let is_due = peer.asked_at.is_none_or(|at| now.since(at) >= PERIOD);
@@ -88,7 +88,7 @@ impl Survey {
     }
 
     /// Records that the request is being sent. Returns the digest of the peer's cached limits, or 0.
-    pub fn on_sent(&mut self, node: &NodeId, now: MonoTime) -> u64 {
+    pub(crate) fn on_sent(&mut self, node: &NodeId, now: MonoTime) -> u64 {
         let Some(peer) = self.peers.get_mut(node) else {
             return 0;
         };
@@ -96,7 +96,7 @@ impl Survey {
         peer.limits.as_ref().map_or(0, |it| it.digest)
     }
 
-    pub fn on_report(&mut self, node: &NodeId, report: Report, now: MonoTime) {
+    pub(crate) fn on_report(&mut self, node: &NodeId, report: Report, now: MonoTime) {
         let Some(peer) = self.peers.get_mut(node) else {
             return;
         };
@@ -107,27 +107,27 @@ impl Survey {
         peer.limits = report.limits.or(peer.limits.take());
     }
 
-    pub fn on_refused(&mut self, node: &NodeId) {
+    pub(crate) fn on_refused(&mut self, node: &NodeId) {
         if let Some(peer) = self.peers.get_mut(node) {
             (peer.is_in_flight, peer.is_older, peer.limits) = (false, true, None);
         }
     }
 
-    pub fn on_lost(&mut self, node: &NodeId) {
+    pub(crate) fn on_lost(&mut self, node: &NodeId) {
         if let Some(peer) = self.peers.get_mut(node) {
             peer.is_in_flight = false;
         }
     }
 
     /// A connection has ended. The peer may come back upgraded, so it is surveyed again.
-    pub fn on_disconnected(&mut self, node: &NodeId, now: MonoTime) {
+    pub(crate) fn on_disconnected(&mut self, node: &NodeId, now: MonoTime) {
         if let Some(peer) = self.peers.get_mut(node).filter(|it| it.is_older) {
             (peer.is_older, peer.heard_at) = (false, now);
         }
     }
 
     /// The current agreement. An unchanged policy keeps its `Arc`, so callers can compare pointers.
-    pub fn conclude(&mut self, now: MonoTime, wall_us: u64) -> Agreement {
+    pub(crate) fn conclude(&mut self, now: MonoTime, wall_us: u64) -> Agreement {
         self.clock.update(now, wall_us, self.memory_us);
         let mut policy = Policy {
             own: Arc::clone(&self.own),
@@ -164,7 +164,7 @@ impl Survey {
         }
     }
 
-    pub fn concerns(&self) -> Vec<Concern> {
+    pub(crate) fn concerns(&self) -> Vec<Concern> {
         let clocks = self.clock.offsets();
         let clocks = clocks.map(|(node, seconds)| Concern::Clock(node.cloned(), seconds));
         let defaults = self.peers.iter().filter_map(|(node, peer)| {

@@ -25,21 +25,21 @@ const PARTS: usize = 256;
 
 /// An owned key, stored inline if it is short.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub(super) enum Key {
     /// The key's length, and its bytes padded with zeros.
     Inline(u8, [u8; INLINE_KEY_BYTES]),
     Heap(Box<str>),
 }
 
 impl Key {
-    pub fn as_bytes(&self) -> &[u8] {
+    pub(super) fn as_bytes(&self) -> &[u8] {
         match self {
             Self::Inline(len, bytes) => &bytes[..usize::from(*len)],
             Self::Heap(key) => key.as_bytes(),
         }
     }
 
-    pub fn as_str(&self) -> &str {
+    pub(super) fn as_str(&self) -> &str {
         match self {
             // The bytes were copied from a `str`, so they are valid UTF-8.
             Self::Inline(..) => std::str::from_utf8(self.as_bytes()).unwrap_or_default(),
@@ -48,7 +48,7 @@ impl Key {
     }
 
     /// The key's memory on the heap, including allocator overhead.
-    pub fn heap_bytes(&self) -> usize {
+    pub(super) fn heap_bytes(&self) -> usize {
         match self {
             Self::Inline(..) => 0,
             Self::Heap(key) => key.len() + HEAP_KEY_BYTES,
@@ -82,7 +82,7 @@ impl Borrow<[u8]> for Key {
 
 /// A hash map from string keys to `V`, divided into parts when it is large.
 #[derive(Debug)]
-pub struct KeyMap<V> {
+pub(crate) struct KeyMap<V> {
     /// None before the first key, then one, then [`PARTS`].
     parts: Vec<HashMap<Key, V>>,
     len: usize,
@@ -105,33 +105,33 @@ impl<V> Default for KeyMap<V> {
 }
 
 impl<V> KeyMap<V> {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Memory it takes, free slots included.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         // Each slot has one control byte, and the capacity is 7/8 of the slots.
         let slot = std::mem::size_of::<(Key, V)>() + 1;
         self.room * slot * 8 / 7 + self.heap_bytes
     }
 
-    pub fn get(&self, key: &str) -> Option<&V> {
+    pub(crate) fn get(&self, key: &str) -> Option<&V> {
         let part = self.parts.get(self.place(key.as_bytes()))?;
         part.get(key.as_bytes())
     }
 
-    pub fn get_mut(&mut self, key: &str) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, key: &str) -> Option<&mut V> {
         let at = self.place(key.as_bytes());
         self.parts.get_mut(at)?.get_mut(key.as_bytes())
     }
 
-    pub fn contains_key(&self, key: &str) -> bool {
+    pub(crate) fn contains_key(&self, key: &str) -> bool {
         self.get(key).is_some()
     }
 
     /// Inserts a value and returns the key's previous one.
-    pub fn insert(&mut self, key: &str, value: V) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: &str, value: V) -> Option<V> {
         match self.parts.len() {
             0 => self.parts.push(HashMap::new()),
             1 if self.len >= UNDIVIDED_KEYS => self.divide(),
@@ -153,7 +153,7 @@ impl<V> KeyMap<V> {
         old
     }
 
-    pub fn remove(&mut self, key: &str) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: &str) -> Option<V> {
         let at = self.place(key.as_bytes());
         let part = self.parts.get_mut(at)?;
         let room = part.capacity();
@@ -165,24 +165,24 @@ impl<V> KeyMap<V> {
         Some(value)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &V)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &V)> {
         let held = self.parts.iter().flatten();
         held.map(|(key, value)| (key.as_str(), value))
     }
 
     /// Whether the map has been divided. From then on every key stays in its part.
-    pub fn is_divided(&self) -> bool {
+    pub(crate) fn is_divided(&self) -> bool {
         self.parts.len() > 1
     }
 
     /// The entries of one part; `None` past the last.
-    pub fn part(&self, at: usize) -> Option<impl Iterator<Item = (&[u8], &V)>> {
+    pub(crate) fn part(&self, at: usize) -> Option<impl Iterator<Item = (&[u8], &V)>> {
         let part = self.parts.get(at)?.iter();
         Some(part.map(|(key, value)| (key.as_bytes(), value)))
     }
 
     /// The part that a key belongs to.
-    pub fn place(&self, key: &[u8]) -> usize {
+    pub(crate) fn place(&self, key: &[u8]) -> usize {
         match self.parts.len() {
             0 | 1 => 0,
             _ => part_of(key, self.secret),

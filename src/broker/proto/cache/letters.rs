@@ -14,7 +14,7 @@ pub(super) struct Letters {
 }
 
 impl Letters {
-    pub fn insert(&mut self, key: &str) {
+    pub(super) fn insert(&mut self, key: &str) {
         match of_dead_key(key) {
             Ok((offset, group)) => self
                 .by_group
@@ -25,7 +25,7 @@ impl Letters {
         };
     }
 
-    pub fn remove(&mut self, key: &str) {
+    pub(super) fn remove(&mut self, key: &str) {
         let Ok((offset, group)) = of_dead_key(key) else {
             self.unreadable.remove(key);
             return;
@@ -36,7 +36,7 @@ impl Letters {
         }
     }
 
-    pub fn keys_of<'a>(&'a self, group: &'a str) -> impl Iterator<Item = Arc<str>> + 'a {
+    pub(super) fn keys_of<'a>(&'a self, group: &'a str) -> impl Iterator<Item = Arc<str>> + 'a {
         let offsets = self.by_group.get(group).into_iter().flatten();
         let keys = offsets.map(move |offset| dead_key(group, *offset));
         keys.chain(self.unreadable.iter().cloned())

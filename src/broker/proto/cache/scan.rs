@@ -33,7 +33,7 @@ pub(crate) struct Prefixes(Vec<Prefix>);
 
 impl Prefixes {
     /// Adds a prefix. Returns false if it overlaps another, and so has to wait for the next pass.
-    pub fn insert(&mut self, text: &Arc<str>) -> bool {
+    pub(crate) fn insert(&mut self, text: &Arc<str>) -> bool {
         let Err(at) = self.0.binary_search_by(|it| it.text.cmp(text)) else {
             return true;
         };
@@ -72,7 +72,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub fn new(prefixes: Prefixes, end: u64, began_ms: u64) -> Self {
+    pub(super) fn new(prefixes: Prefixes, end: u64, began_ms: u64) -> Self {
         Self {
             prefixes,
             end,
@@ -82,7 +82,7 @@ impl Scan {
     }
 
     /// Collects a live entry, unless it was written after the pass began.
-    pub fn offer(&mut self, key: &[u8], held @ (_, offset): Held) {
+    pub(super) fn offer(&mut self, key: &[u8], held @ (_, offset): Held) {
         if let Some(prefix) = self.prefixes.find(key).filter(|_| offset < self.end) {
             if prefix.found.len() <= MAX_SNAPSHOT_KEYS {
                 prefix.found.push(Reverse(held));
@@ -91,7 +91,7 @@ impl Scan {
     }
 
     /// One step of sorting, after every key has been offered. Returns a prefix's snapshot when it is complete.
-    pub fn sort(&mut self) -> Option<Scanned> {
+    pub(super) fn sort(&mut self) -> Option<Scanned> {
         let Prefix { found, sorted, .. } = self.prefixes.0.last_mut()?;
         let is_too_large = found.len() > MAX_SNAPSHOT_KEYS;
         if !is_too_large {
@@ -110,7 +110,7 @@ impl Scan {
         Some((text, opened.ok_or(CacheFailure::SnapshotTooLarge)))
     }
 
-    pub fn is_over(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         self.prefixes.0.is_empty()
     }
 }

@@ -24,7 +24,7 @@ pub enum WatchStart {
 }
 
 /// A live value: its version, and the offset of the record that holds it.
-pub type Held = (u64, u64);
+pub(crate) type Held = (u64, u64);
 
 /// The starting point of a new watch.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,12 +21,12 @@ pub(crate) struct CacheRoutes {
 
 impl CacheRoutes {
     /// Notes a topology request. A client sends those only to its entry broker, the one that it first connected to.
-    pub fn on_topology(&mut self) {
+    pub(crate) fn on_topology(&mut self) {
         self.is_entry = true;
     }
 
     /// The client was told a cache's owners. `has_left`: this broker is stopping and is none of them.
-    pub fn on_owners(&mut self, cache: &ShardId, has_left: bool) {
+    pub(crate) fn on_owners(&mut self, cache: &ShardId, has_left: bool) {
         self.is_entry = true;
         match has_left {
             true => self.corrected.insert(cache.clone()),
@@ -35,7 +35,7 @@ impl CacheRoutes {
     }
 
     /// A stopping broker got a request that it would have to forward.
-    pub fn on_misrouted(&mut self, cache: &ShardId) -> Result<(), Refusal> {
+    pub(crate) fn on_misrouted(&mut self, cache: &ShardId) -> Result<(), Refusal> {
         if !self.is_entry {
             return Err(client_code::draining());
         }

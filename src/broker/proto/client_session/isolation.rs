@@ -20,7 +20,7 @@ pub(crate) struct Isolation {
 
 impl Isolation {
     /// Whether a shard's leader and a majority of its replicas are on this side of the partition.
-    pub fn can_serve<'a>(
+    pub(crate) fn can_serve<'a>(
         &self,
         leader: &NodeId,
         replicas: impl ExactSizeIterator<Item = &'a NodeId>,
@@ -30,12 +30,12 @@ impl Isolation {
         self.reaches(leader) && reached.count() * 2 > all
     }
 
-    pub fn reaches(&self, node: &NodeId) -> bool {
+    pub(crate) fn reaches(&self, node: &NodeId) -> bool {
         !self.unreachable.contains(node)
     }
 
     /// Whether every shard that could be served under `before` still can.
-    pub fn is_within(&self, before: &Self) -> bool {
+    pub(crate) fn is_within(&self, before: &Self) -> bool {
         self.unreachable.is_subset(&before.unreachable)
     }
 }
@@ -48,7 +48,7 @@ pub(crate) struct IsolationDetector {
 impl IsolationDetector {
     /// Reports isolation once etcd and more than half of `brokers`, which includes this one, have been unreachable for
     /// `PATIENCE`. In an even split neither side is isolated, since neither has a majority.
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         now: MonoTime,
         has_catalog: bool,

@@ -44,7 +44,7 @@ fn values_of(answer: &mut Answer) -> (&'static [u8], Vec<&mut Blob>) {
 
 impl LargeAnswer {
     /// Takes the data out of an answer that has more than one step of it.
-    pub fn take_from(answer: &mut Answer) -> Option<Result<Self, EncodeError>> {
+    pub(crate) fn take_from(answer: &mut Answer) -> Option<Result<Self, EncodeError>> {
         if matches!(answer, Answer::CacheValue(it) if it.value.as_ref().is_none_or(|it| it.0.len() <= STEP_BYTES))
         {
             return None;
@@ -90,7 +90,7 @@ impl LargeAnswer {
     }
 
     /// Returns the frame after the last step.
-    pub fn step(&mut self) -> Option<Bytes> {
+    pub(crate) fn step(&mut self) -> Option<Bytes> {
         let until = self.frame.len() + STEP_BYTES;
         while let Some(mut value) = self.values.pop_front() {
             if !self.is_in_value {

@@ -24,7 +24,7 @@ pub(crate) struct WatchResumes {
 impl WatchResumes {
     /// For a watch from below the log start offset, requested on the connection's stream number `stream`.
     /// Offset 0 always gets the current values: a watcher that starts there has nothing to forget.
-    pub fn must_lag(
+    pub(crate) fn must_lag(
         &mut self,
         stream: u64,
         (shard, generation): (&ShardId, Generation),

@@ -18,7 +18,7 @@ pub(super) enum AfterWrite {
 }
 
 impl AfterWrite {
-    pub fn reply(self) -> GroupReply {
+    pub(super) fn reply(self) -> GroupReply {
         match self {
             Self::Settled => GroupReply::Settled,
             Self::Sought { offset } => GroupReply::Position {

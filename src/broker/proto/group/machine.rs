@@ -39,7 +39,7 @@ pub(super) enum DeliveryState {
 
 impl Delivery {
     /// How many deliveries reached a member, which excludes one whose poll is still being read.
-    pub fn told(&self) -> u32 {
+    pub(super) fn told(&self) -> u32 {
         let is_taken = matches!(self.state, DeliveryState::Taken);
         self.attempts.saturating_sub(is_taken.into())
     }

@@ -45,7 +45,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Decodes a stored position's progress, leaving out offsets whose records a failover has replaced.
-    pub fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
+    pub(crate) fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
         let (value, mut progress) = (value.unwrap_or_default(), Self::default());
         let Ok((position, generation)) = of_position_value(value) else {
             return progress;

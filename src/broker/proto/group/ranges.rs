@@ -8,7 +8,7 @@ use std::ops::Range;
 pub(crate) struct Ranges(BTreeMap<u64, u64>);
 
 impl Ranges {
-    pub fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
+    pub(crate) fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
         if start >= end {
             return;
         }
@@ -23,17 +23,17 @@ impl Ranges {
     }
 
     /// The end of the range that holds the offset.
-    pub fn end_of(&self, offset: u64) -> Option<u64> {
+    pub(crate) fn end_of(&self, offset: u64) -> Option<u64> {
         let (_, &end) = self.0.range(..=offset).next_back()?;
         (offset < end).then_some(end)
     }
 
-    pub fn contains(&self, offset: u64) -> bool {
+    pub(crate) fn contains(&self, offset: u64) -> bool {
         self.end_of(offset).is_some()
     }
 
     /// Returns how many offsets were removed.
-    pub fn remove_below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn remove_below(&mut self, bound: u64) -> u64 {
         let mut removed = 0;
         while let Some(first) = self.0.first_entry().filter(|it| *it.key() < bound) {
             let (start, end) = first.remove_entry();
@@ -44,7 +44,7 @@ impl Ranges {
     }
 
     /// In ascending order.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = Range<u64>> + '_ {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = Range<u64>> + '_ {
         self.0.iter().map(|(start, end)| *start..*end)
     }
 }

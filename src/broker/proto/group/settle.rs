@@ -43,7 +43,7 @@ impl EntryWrite {
     }
 
     /// The ticket of the request that waits for this write.
-    pub fn waiter(self) -> Option<u64> {
+    pub(super) fn waiter(self) -> Option<u64> {
         match self {
             Self::Bury { waiter } => waiter,
             Self::Finish { waiter } | Self::Redrive { waiter } | Self::Discard { waiter } => {
@@ -86,7 +86,7 @@ pub(super) struct CursorWriter {
 }
 
 impl CursorWriter {
-    pub fn new(committed: Option<u64>, committed_progress: Progress) -> Self {
+    pub(super) fn new(committed: Option<u64>, committed_progress: Progress) -> Self {
         Self {
             committed,
             committed_progress,

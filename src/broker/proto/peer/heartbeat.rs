@@ -13,7 +13,7 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// `answers` counts the connection's acknowledgements; `None` without a connection.
     /// Returns whether the peer has become silent or has ceased to be.
-    pub fn on_ping(&mut self, answers: Option<u64>) -> bool {
+    pub(crate) fn on_ping(&mut self, answers: Option<u64>) -> bool {
         let was_silent = self.is_silent();
         let has_answered = answers.is_some() && answers != self.answers;
         self.missed = if has_answered {
@@ -25,12 +25,12 @@ impl Heartbeat {
         was_silent != self.is_silent()
     }
 
-    pub fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.missed >= PINGS_TO_SILENCE
     }
 
     /// True once every [`PINGS_TO_SILENCE`] missed pings while the peer is silent.
-    pub fn is_redial_due(&self) -> bool {
+    pub(crate) fn is_redial_due(&self) -> bool {
         self.is_silent() && self.missed.is_multiple_of(PINGS_TO_SILENCE)
     }
 }

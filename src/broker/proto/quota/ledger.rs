@@ -91,12 +91,12 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// The count of the tenant's connections to this broker, which its cores keep themselves.
-    pub fn connections(&mut self, tenant: &TenantId) -> Arc<AtomicU64> {
+    pub(crate) fn connections(&mut self, tenant: &TenantId) -> Arc<AtomicU64> {
         Arc::clone(&self.account(tenant).connections)
     }
 
     /// Takes a core's entry. `cluster_cores` is an estimate of the cores of all brokers.
-    pub fn enter(
+    pub(crate) fn enter(
         &mut self,
         (tenant, quotas): (&TenantId, Quotas),
         (core, cluster_cores): (u16, u64),
@@ -132,7 +132,7 @@ impl Ledger {
     }
 
     /// The rows of a report to a peer.
-    pub fn report(&self) -> Vec<(TenantId, Use)> {
+    pub(crate) fn report(&self) -> Vec<(TenantId, Use)> {
         let accounts = self.accounts.iter();
         let limited = accounts.filter(|(_, it)| !it.quotas.is_unlimited());
         let rows = limited.map(|(tenant, it)| (tenant.clone(), it.here()));
@@ -140,7 +140,7 @@ impl Ledger {
     }
 
     /// Takes the report of a peer. The caller leaves out the tenants that it does not know.
-    pub fn on_report(&mut self, node: &NodeId, rows: Vec<(TenantId, Use)>, now: MonoTime) {
+    pub(crate) fn on_report(&mut self, node: &NodeId, rows: Vec<(TenantId, Use)>, now: MonoTime) {
         for account in self.accounts.values_mut() {
             account.peers.remove(node);
         }
@@ -151,7 +151,7 @@ impl Ledger {
     }
 
     /// Call it about once a second, from one core.
-    pub fn end_round(&mut self, now: MonoTime, exists: impl Fn(&TenantId) -> bool) {
+    pub(crate) fn end_round(&mut self, now: MonoTime, exists: impl Fn(&TenantId) -> bool) {
         let span = now.since(self.round_at.replace(now).unwrap_or(now));
         self.accounts.retain(|tenant, account| {
             account.end_round(now, span);
@@ -167,13 +167,13 @@ impl Ledger {
     }
 
     /// Each tenant with what it uses of this broker.
-    pub fn tenants(&self) -> Vec<(TenantId, Use, Totals)> {
+    pub(crate) fn tenants(&self) -> Vec<(TenantId, Use, Totals)> {
         let accounts = self.accounts.iter();
         Vec::from_iter(accounts.map(|(tenant, it)| (tenant.clone(), it.here(), it.totals)))
     }
 
     /// Each tenant's use and quotas, for metrics. Tenants without a label of their own are added up under `None`.
-    pub fn labelled(&self) -> Vec<(Option<TenantId>, Use, Totals, Quotas)> {
+    pub(crate) fn labelled(&self) -> Vec<(Option<TenantId>, Use, Totals, Quotas)> {
         let (mut rows, mut others, mut totals) = (Vec::new(), Vec::new(), self.removed);
         for (tenant, it) in &self.accounts {
             if it.is_labelled {

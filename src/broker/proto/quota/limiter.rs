@@ -28,7 +28,7 @@ pub(crate) struct Limiter<W> {
 }
 
 impl<W> Limiter<W> {
-    pub fn new(bytes_per_s: u64, now: MonoTime) -> Self {
+    pub(crate) fn new(bytes_per_s: u64, now: MonoTime) -> Self {
         let bytes_per_s = bytes_per_s.max(1) as f64;
         Self {
             bytes_per_s,
@@ -40,14 +40,14 @@ impl<W> Limiter<W> {
         }
     }
 
-    pub fn set_rate(&mut self, bytes_per_s: u64, now: MonoTime) {
+    pub(crate) fn set_rate(&mut self, bytes_per_s: u64, now: MonoTime) {
         self.refill(now);
         self.bytes_per_s = bytes_per_s.max(1) as f64;
     }
 
     /// Whether a frame may pass now. While there are waiters, only [`Self::release`] refills the bucket, so they go
     /// first.
-    pub fn has_credit(&mut self, now: MonoTime) -> bool {
+    pub(crate) fn has_credit(&mut self, now: MonoTime) -> bool {
         if self.waiting.is_empty() {
             self.refill(now);
         }
@@ -55,50 +55,50 @@ impl<W> Limiter<W> {
     }
 
     /// The bytes in the bucket; 0 after an overdraft.
-    pub fn credit(&mut self, now: MonoTime) -> u64 {
+    pub(crate) fn credit(&mut self, now: MonoTime) -> u64 {
         self.has_credit(now);
         self.credit as u64
     }
 
-    pub fn charge(&mut self, bytes: u64, now: MonoTime) {
+    pub(crate) fn charge(&mut self, bytes: u64, now: MonoTime) {
         self.has_credit(now);
         self.credit -= bytes as f64;
         self.unreported += bytes as f64;
     }
 
-    pub fn wait(&mut self, waiter: W) {
+    pub(crate) fn wait(&mut self, waiter: W) {
         self.waiting.push_back(waiter);
     }
 
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub fn retain(&mut self, still_waits: impl FnMut(&W) -> bool) {
+    pub(crate) fn retain(&mut self, still_waits: impl FnMut(&W) -> bool) {
         self.waiting.retain(still_waits);
     }
 
     /// When to call [`Self::release`]. `None` if nobody waits.
-    pub fn next_release(&self, now: MonoTime) -> Option<MonoTime> {
+    pub(crate) fn next_release(&self, now: MonoTime) -> Option<MonoTime> {
         let wait_s = (-self.credit / self.bytes_per_s).clamp(0.0, LONGEST_WAIT.as_secs_f64());
         let wait = Duration::from_secs_f64(wait_s).max(SHORTEST_WAIT);
         self.is_awaited().then(|| now + wait)
     }
 
     /// Removes and returns the waiters that the credit covers, oldest first.
-    pub fn release(&mut self, now: MonoTime) -> impl Iterator<Item = W> + '_ {
+    pub(crate) fn release(&mut self, now: MonoTime) -> impl Iterator<Item = W> + '_ {
         self.refill(now);
         let count = (self.credit / RELEASE_BYTES).ceil() as usize;
         self.waiting.drain(..count.min(self.waiting.len()))
     }
 
-    pub fn into_waiting(self) -> VecDeque<W> {
+    pub(crate) fn into_waiting(self) -> VecDeque<W> {
         self.waiting
     }
 
     /// The traffic since the last call. An overdraft counts as it is paid off, which keeps large frames from
     /// unsettling the division of a quota.
-    pub fn take_demand(&mut self, now: MonoTime) -> Demand {
+    pub(crate) fn take_demand(&mut self, now: MonoTime) -> Demand {
         self.refill(now);
         let overdraft = (-self.credit).max(0.0);
         let paid = std::mem::replace(&mut self.unreported, overdraft) - overdraft;

@@ -24,7 +24,7 @@ pub(crate) enum Direction {
 }
 
 impl Direction {
-    pub const BOTH: [Self; 2] = [Self::In, Self::Out];
+    pub(crate) const BOTH: [Self; 2] = [Self::In, Self::Out];
 
     fn quota(self, quotas: &Quotas) -> Option<u64> {
         match self {

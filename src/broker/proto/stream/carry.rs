@@ -65,7 +65,7 @@ pub(crate) enum Obstacle {
 
 impl Obstacle {
     /// Cause and remedy.
-    pub fn text(self) -> &'static str {
+    pub(crate) fn text(self) -> &'static str {
         match self {
             Self::OldFollower => "a follower is not known to store copies of state and producers: upgrade or start every broker of the shard",
             Self::Replication => "the followers have not confirmed the newest commits or copies: bring them back, or replace them",
@@ -114,34 +114,34 @@ pub(crate) struct Carry {
 
 impl Carry {
     /// Retention must not trim records at or above this offset.
-    pub fn hold(&self) -> u64 {
+    pub(crate) fn hold(&self) -> u64 {
         self.hold
     }
 
-    pub fn obstacle(&self) -> Option<Obstacle> {
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
         self.obstacle
     }
 
-    pub fn is_copying(&self) -> bool {
+    pub(crate) fn is_copying(&self) -> bool {
         matches!(self.phase, Phase::Copying { .. })
     }
 
     /// A commit or a producer's batch was appended at `at`. True if that lowers the hold.
-    pub fn on_needed(&mut self, at: u64) -> bool {
+    pub(crate) fn on_needed(&mut self, at: u64) -> bool {
         let is_lower = at < self.hold;
         self.hold = self.hold.min(at);
         is_lower
     }
 
     /// Lets one round begin. Clients have appended `written` bytes since the last call.
-    pub fn on_tick(&mut self, now: MonoTime, written: u64) {
+    pub(crate) fn on_tick(&mut self, now: MonoTime, written: u64) {
         let passed = now.since(std::mem::replace(&mut self.ticked_at, now));
         let free = passed.as_millis() as u64 * FREE_BYTES_PER_S / 1000;
         self.debt = self.debt.saturating_sub(written + free);
         self.may_begin = true;
     }
 
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         index: &mut StreamIndex,
         log: &CarryView,
@@ -277,7 +277,7 @@ impl Carry {
     }
 
     /// Completes a [`CarryStep::Read`]. `is_full` says that the core has no memory for further keys.
-    pub fn on_records(
+    pub(crate) fn on_records(
         &mut self,
         index: &mut StreamIndex,
         base: u64,
@@ -296,7 +296,12 @@ impl Carry {
         }
     }
 
-    pub fn on_appended(&mut self, index: &mut StreamIndex, log: &CarryView, copies: &[Vec<u8>]) {
+    pub(crate) fn on_appended(
+        &mut self,
+        index: &mut StreamIndex,
+        log: &CarryView,
+        copies: &[Vec<u8>],
+    ) {
         for (offset, copy) in (log.tail..).zip(copies) {
             index.on_copy(offset, copy);
             self.debt += copy.len() as u64;
@@ -306,7 +311,12 @@ impl Carry {
 
     /// An append was refused, so the round ends with what it has copied. `why` is `None` for a transient
     /// refusal.
-    pub fn on_refused(&mut self, index: &StreamIndex, log: &CarryView, why: Option<Obstacle>) {
+    pub(crate) fn on_refused(
+        &mut self,
+        index: &StreamIndex,
+        log: &CarryView,
+        why: Option<Obstacle>,
+    ) {
         (self.obstacle, self.rested) = (why.or(self.obstacle), None);
         self.end_round(index, log);
     }

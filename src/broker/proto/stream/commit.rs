@@ -36,7 +36,7 @@ fn put(out: &mut Vec<u8>, bytes: &[u8]) {
 
 impl<'a> CommitRecord<'a> {
     /// Encodes a commit. Its event, keys and values come from one client frame, so their lengths fit a `u32`.
-    pub fn encode(event: &[u8], changes: &[StateChange]) -> Vec<u8> {
+    pub(crate) fn encode(event: &[u8], changes: &[StateChange]) -> Vec<u8> {
         let mut out = vec![COMMIT_VERSION];
         put(&mut out, event);
         for change in changes {
@@ -64,7 +64,7 @@ impl<'a> CommitRecord<'a> {
 
     /// Parses a commit. A record with another layout is treated as one event without changes; followers
     /// refuse such records (see [`Self::is_valid`]).
-    pub fn read(record: &'a [u8]) -> Self {
+    pub(crate) fn read(record: &'a [u8]) -> Self {
         Self::split(record).unwrap_or(Self {
             event: record,
             changes: &[],
@@ -78,7 +78,7 @@ impl<'a> CommitRecord<'a> {
     }
 
     /// Whether the record has this layout to its last byte.
-    pub fn is_valid(record: &'a [u8]) -> bool {
+    pub(crate) fn is_valid(record: &'a [u8]) -> bool {
         Self::split(record).is_some_and(|mut it| {
             while it.next().is_some() {}
             it.changes.is_empty()
@@ -86,7 +86,7 @@ impl<'a> CommitRecord<'a> {
     }
 
     /// The value that the commit leaves under `key`; `None` if it deletes the key or does not change it.
-    pub fn value_of(self, key: &str) -> Option<&'a [u8]> {
+    pub(crate) fn value_of(self, key: &str) -> Option<&'a [u8]> {
         self.filter(|(changed, _)| *changed == key).last()?.1
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct CopyRecord<K> {
 
 impl CopyRecord<&str> {
     /// `values` belong to the keys, in their order.
-    pub fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
+    pub(super) fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
         let mut out = CommitRecord::encode(&[], &[]);
         for ((key, _), value) in self.keys.iter().zip(values) {
             CommitRecord::encode_put(&mut out, key, value);
@@ -52,7 +52,7 @@ impl CopyRecord<&str> {
 
 impl<'a, K: From<&'a str>> CopyRecord<K> {
     /// `None` unless the record has this layout to its last byte.
-    pub fn decode(record: &'a [u8]) -> Option<Self> {
+    pub(super) fn decode(record: &'a [u8]) -> Option<Self> {
         let mut commit = CommitRecord::read(record);
         let puts = commit.by_ref().map(|(key, value)| value.map(|_| key));
         let keys: Vec<&str> = puts.collect::<Option<_>>()?;

@@ -70,7 +70,7 @@ pub struct Sequenced {
 
 /// The outcome of a producer's batch: its first offset (`None` if its records are not consecutive), or why
 /// it was refused.
-pub type Produced = Result<Option<u64>, RefusedReason>;
+pub(crate) type Produced = Result<Option<u64>, RefusedReason>;
 
 /// What to append for some [`Sequenced`] batches.
 pub(crate) struct Plan {
@@ -127,7 +127,7 @@ impl Sequenced {
 }
 
 impl Plan {
-    pub fn payloads<'a>(&self, of: &'a Sequenced) -> Vec<&'a [u8]> {
+    pub(crate) fn payloads<'a>(&self, of: &'a Sequenced) -> Vec<&'a [u8]> {
         let mut payloads = Vec::with_capacity(self.records);
         for (verdict, batch) in self.verdicts.iter().zip(&of.batches) {
             if let Verdict::Append { skip, .. } = verdict {
@@ -138,7 +138,7 @@ impl Plan {
     }
 
     /// The outcome of each batch if the records are appended at offset `at`.
-    pub fn outcomes(&self, of: &Sequenced, mut at: u64) -> Vec<Produced> {
+    pub(crate) fn outcomes(&self, of: &Sequenced, mut at: u64) -> Vec<Produced> {
         let outcome = |(verdict, batch): (&Verdict, &Payloads)| match *verdict {
             Verdict::Append { skip, begun_at } => {
                 let first = at - skip as u64;
@@ -151,7 +151,7 @@ impl Plan {
         self.verdicts.iter().zip(&of.batches).map(outcome).collect()
     }
 
-    pub fn duplicates(&self) -> usize {
+    pub(crate) fn duplicates(&self) -> usize {
         let verdicts = self.verdicts.iter();
         verdicts
             .filter(|it| matches!(it, Verdict::Duplicate { .. }))
@@ -161,7 +161,7 @@ impl Plan {
 
 impl StreamIndex {
     /// An empty index of a log that has only plain records from `end` on.
-    pub fn new(end: u64, limits: IndexLimits) -> Self {
+    pub(crate) fn new(end: u64, limits: IndexLimits) -> Self {
         Self {
             limits,
             scan: Scan::new(end, limits.first_range),
@@ -177,50 +177,50 @@ impl StreamIndex {
     }
 
     /// The offset from which the log holds only plain records.
-    pub fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    pub fn producers(&self) -> usize {
+    pub(crate) fn producers(&self) -> usize {
         self.producers.len()
     }
 
-    pub fn state_bytes(&self) -> usize {
+    pub(crate) fn state_bytes(&self) -> usize {
         self.keys.bytes()
     }
 
     /// Whether keys were left out for lack of memory.
-    pub fn lacks_keys(&self) -> bool {
+    pub(crate) fn lacks_keys(&self) -> bool {
         self.lacks_keys
     }
 
     /// Whether a new index of the same log may take much less memory.
-    pub fn is_sparse(&self) -> bool {
+    pub(crate) fn is_sparse(&self) -> bool {
         self.keys.is_sparse()
     }
 
-    pub fn forget_oldest_producers(&mut self) {
+    pub(crate) fn forget_oldest_producers(&mut self) {
         self.producers.forget_oldest();
     }
 
     /// The offset below which the log has not been scanned.
-    pub fn unread_end(&self) -> u64 {
+    pub(crate) fn unread_end(&self) -> u64 {
         self.scan.below
     }
 
     /// Whether a log that starts at `base` has been scanned completely.
-    pub fn knows_all(&self, base: u64) -> bool {
+    pub(crate) fn knows_all(&self, base: u64) -> bool {
         self.scan.below <= base
     }
 
     /// Whether the records seen so far include no commit, producer batch or copy record.
-    pub fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.is_plain
     }
 
     /// Whether a writer that expects the next offset `expected` has missed no event; `None` until more
     /// of the log has been read.
-    pub fn is_next(&self, expected: u64, base: u64, tail: u64) -> Option<bool> {
+    pub(crate) fn is_next(&self, expected: u64, base: u64, tail: u64) -> Option<bool> {
         let is_last_unread = self.scan.below >= tail && !self.knows_all(base);
         (expected >= tail || !is_last_unread)
             .then(|| (self.events_end(tail)..=tail).contains(&expected))
@@ -228,7 +228,13 @@ impl StreamIndex {
 
     /// Decides for each batch whether to append it, answer it as a duplicate or refuse it. `None` until
     /// more of the log, which starts at `base`, has been scanned.
-    pub fn plan(&self, of: &Sequenced, publisher: &str, base: u64, now_us: u64) -> Option<Plan> {
+    pub(crate) fn plan(
+        &self,
+        of: &Sequenced,
+        publisher: &str,
+        base: u64,
+        now_us: u64,
+    ) -> Option<Plan> {
         let is_recent = self.scan.done_bytes < self.limits.recent_bytes
             || self.scan.reached_us > before(now_us, self.limits.recent);
         let unread = match is_recent {
@@ -273,7 +279,7 @@ impl StreamIndex {
     }
 
     /// The plan's records were appended at `at`.
-    pub fn on_appended(&mut self, of: &Sequenced, plan: &Plan, mut at: u64, now_us: u64) {
+    pub(crate) fn on_appended(&mut self, of: &Sequenced, plan: &Plan, mut at: u64, now_us: u64) {
         if plan.records == 0 {
             return;
         }
@@ -288,12 +294,12 @@ impl StreamIndex {
     }
 
     /// Whether the commit `record` names a key that the index does not hold yet.
-    pub fn lacks_key_of(&self, record: &[u8]) -> bool {
+    pub(crate) fn lacks_key_of(&self, record: &[u8]) -> bool {
         CommitRecord::read(record).any(|(key, _)| self.keys.get(key).is_none())
     }
 
     /// A commit was appended to a log that starts at `base`.
-    pub fn on_commit(&mut self, offset: u64, record: &[u8], base: u64) {
+    pub(crate) fn on_commit(&mut self, offset: u64, record: &[u8], base: u64) {
         let knows_all = self.knows_all(base) && !self.lacks_keys && self.next_replayed().is_none();
         for (key, value) in CommitRecord::read(record) {
             let (version, at) = (offset, offset);
@@ -307,7 +313,7 @@ impl StreamIndex {
 
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
-    pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
+    pub(crate) fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
         // During a replay, only the changes appended since it began are reliable.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
         let is_sure =
@@ -326,13 +332,13 @@ impl StreamIndex {
     }
 
     /// Where to read next; `None` when everything from `base` on has been read.
-    pub fn next_read(&mut self, base: u64) -> Option<u64> {
+    pub(crate) fn next_read(&mut self, base: u64) -> Option<u64> {
         (self.scan.below > base).then(|| self.scan.next_read(base))
     }
 
     /// Indexes the records read at [`Self::next_read`]. With `is_full` no further keys are added, now or
     /// later.
-    pub fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
+    pub(crate) fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
         for found in self.scan.on_records(batch) {
             self.is_plain = false;
             match found {
@@ -454,7 +460,7 @@ impl StreamIndex {
     }
 
     /// The approximate bytes of copy records in a log that starts at `base`.
-    pub fn copied_bytes(&self, base: u64) -> u64 {
+    pub(crate) fn copied_bytes(&self, base: u64) -> u64 {
         let kept = |run: &CopyRun| {
             run.bytes.div_ceil(run.records) * run.records.min(run.end.saturating_sub(base))
         };

@@ -32,22 +32,22 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.places.bytes() + self.records.len() * RECORD_BYTES
     }
 
     /// Whether most of the memory was taken for keys that have been deleted.
-    pub fn is_sparse(&self) -> bool {
+    pub(super) fn is_sparse(&self) -> bool {
         2 * self.live < self.most
     }
 
     /// `None` for an unknown key, `Some(None)` for a deleted one.
-    pub fn get(&self, key: &str) -> Option<Option<Place>> {
+    pub(super) fn get(&self, key: &str) -> Option<Option<Place>> {
         let place = *self.places.get(key)?;
         Some((place != DELETED).then_some(place))
     }
 
-    pub fn set(&mut self, key: &str, place: Option<Place>) {
+    pub(super) fn set(&mut self, key: &str, place: Option<Place>) {
         let old = self.places.insert(key, place.unwrap_or(DELETED));
         self.most = self.most.max(self.places.len());
         self.release(old);
@@ -57,7 +57,7 @@ impl Keys {
         }
     }
 
-    pub fn remove(&mut self, key: &str) {
+    pub(super) fn remove(&mut self, key: &str) {
         let old = self.places.remove(key);
         self.release(old);
     }
@@ -73,7 +73,7 @@ impl Keys {
     }
 
     /// The first record at or above `from` that holds a current value.
-    pub fn first_record(&self, from: u64) -> Option<u64> {
+    pub(super) fn first_record(&self, from: u64) -> Option<u64> {
         self.records.range(from..).next().map(|(at, _)| *at)
     }
 }

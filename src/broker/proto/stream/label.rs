@@ -24,7 +24,7 @@ pub(crate) struct Label<'a> {
 }
 
 impl<'a> Label<'a> {
-    pub fn of(stamp: &'a Stamp) -> Self {
+    pub(crate) fn of(stamp: &'a Stamp) -> Self {
         let mut rest = &stamp.label[..];
         let mark = Mark::take(&mut rest).unwrap_or_default();
         let time_us = rest.try_into().map_or(stamp.time_us, u64::from_be_bytes);
@@ -32,17 +32,17 @@ impl<'a> Label<'a> {
     }
 
     /// The label of each record of a batch.
-    pub fn of_each(batch: &'a ReadBatch) -> impl Iterator<Item = Self> {
+    pub(crate) fn of_each(batch: &'a ReadBatch) -> impl Iterator<Item = Self> {
         let runs = batch.runs();
         runs.flat_map(|(records, stamp)| std::iter::repeat_n(Self::of(stamp), records.len()))
     }
 
     /// Whether the records are copy records of state and producers, which readers never see.
-    pub fn is_copy(&self) -> bool {
+    pub(crate) fn is_copy(&self) -> bool {
         self.mark == COPY_MARK
     }
 
-    pub fn publisher_name(&self) -> Option<String> {
+    pub(crate) fn publisher_name(&self) -> Option<String> {
         let publisher = self.mark.publisher?;
         Some(String::from_utf8_lossy(publisher).into_owned())
     }
@@ -77,7 +77,7 @@ impl Labels {
     }
 
     /// The labels of a replicated batch, without its first `skip` records.
-    pub fn of_marks(marks: &Marks, skip: usize) -> Self {
+    pub(crate) fn of_marks(marks: &Marks, skip: usize) -> Self {
         let (mut labels, mut last) = (Self::default(), (Mark::default(), None));
         for (index, label) in marks.iter().skip(skip).enumerate() {
             if label != last {
@@ -89,7 +89,7 @@ impl Labels {
     }
 
     /// Sets the label of the records from `index` on.
-    pub fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
+    pub(crate) fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
         let start = self.bytes.len();
         mark.put(&mut self.bytes);
         if let Some(time_us) = time_us {
@@ -100,12 +100,12 @@ impl Labels {
     }
 
     /// The latest timestamp in these labels.
-    pub fn latest_time_us(&self) -> Option<u64> {
+    pub(crate) fn latest_time_us(&self) -> Option<u64> {
         self.latest_time_us
     }
 
     /// The labels in the form that storage takes: the index of a run's first record, and its label.
-    pub fn runs(&self) -> Vec<(usize, &[u8])> {
+    pub(crate) fn runs(&self) -> Vec<(usize, &[u8])> {
         let runs = self.runs.iter();
         runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))
             .collect()

@@ -34,7 +34,7 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    pub const WHOLE: Self = Self::Append {
+    pub(super) const WHOLE: Self = Self::Append {
         skip: 0,
         begun_at: None,
     };
@@ -89,7 +89,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub fn put(&self, out: &mut Vec<u8>) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         for number in [self.id, self.next, self.end, self.time_us] {
             out.put_u64_le(number);
         }
@@ -103,7 +103,7 @@ impl Snapshot {
         }
     }
 
-    pub fn take(bytes: &mut &[u8]) -> Option<Self> {
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<Self> {
         let mut number = || bytes.try_get_u64_le().ok();
         let mut snapshot = Self {
             id: number()?,
@@ -143,7 +143,7 @@ fn checksum_of_first(payloads: &Payloads, count: usize) -> u32 {
 
 impl Producer {
     /// Records a batch that was appended at offset `at` after a [`Verdict::Append`].
-    pub fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64, now_us: u64) {
+    pub(super) fn on_appended(&mut self, sequence: u64, payloads: &Payloads, at: u64, now_us: u64) {
         self.time_us = now_us;
         let batches = &mut self.batches;
         let begun = (sequence < self.next).then(|| batches.pop_back()).flatten();
@@ -199,12 +199,12 @@ impl Producer {
 }
 
 impl Producers {
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.by_id.len()
     }
 
     /// The verdict on a batch; `None` until more of the log has been scanned.
-    pub fn decide(
+    pub(super) fn decide(
         &self,
         id: u64,
         sequence: u64,
@@ -265,13 +265,13 @@ impl Producers {
     }
 
     /// The state of a producer that has appended a batch, created if necessary.
-    pub fn entry(&mut self, id: u64) -> &mut Producer {
+    pub(super) fn entry(&mut self, id: u64) -> &mut Producer {
         self.by_id.entry(id).or_default()
     }
 
     /// The backward scan found `run`, the stored part of a batch of `len` records, below all records known so
     /// far.
-    pub fn on_found(&mut self, (id, sequence, len): (u64, u64, u32), run: Run) {
+    pub(super) fn on_found(&mut self, (id, sequence, len): (u64, u64, u32), run: Run) {
         if self.has_forgotten {
             return;
         }
@@ -287,7 +287,7 @@ impl Producers {
     }
 
     /// The backward scan found a producer's snapshot in the copy record at `at`, below all records known so far.
-    pub fn on_found_copy(&mut self, at: u64, copy: &Snapshot) {
+    pub(super) fn on_found_copy(&mut self, at: u64, copy: &Snapshot) {
         if self.has_forgotten {
             return;
         }
@@ -310,12 +310,12 @@ impl Producers {
     }
 
     /// Each producer that has written since `since_us`, with the first record that it needs.
-    pub fn needs(&self, since_us: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(super) fn needs(&self, since_us: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         let all = self.by_id.iter();
         all.filter_map(move |(id, it)| Some((*id, it.first_needed(since_us)?)))
     }
 
-    pub fn snapshot(&self, id: u64) -> Option<Snapshot> {
+    pub(super) fn snapshot(&self, id: u64) -> Option<Snapshot> {
         self.by_id.get(&id).map(|it| Snapshot {
             id,
             next: it.next,
@@ -326,12 +326,12 @@ impl Producers {
     }
 
     /// A copy record with this producer's snapshot was appended at `at`.
-    pub fn on_copied(&mut self, at: u64, copy: &Snapshot) {
+    pub(super) fn on_copied(&mut self, at: u64, copy: &Snapshot) {
         self.entry(copy.id).copied_at = at;
     }
 
     /// Evicts the quarter of the producers that have been idle longest.
-    pub fn forget_oldest(&mut self) {
+    pub(super) fn forget_oldest(&mut self) {
         let mut ends: Vec<u64> = self.by_id.values().map(|it| it.end).collect();
         if !ends.is_empty() {
             let (_, last, _) = ends.select_nth_unstable((self.by_id.len() - 1) / 4);

@@ -30,7 +30,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> u64 {
         self.first + u64::from(self.count)
     }
 
@@ -76,7 +76,7 @@ struct ScanRange {
 }
 
 impl Scan {
-    pub fn new(below: u64, range_records: u64) -> Self {
+    pub(super) fn new(below: u64, range_records: u64) -> Self {
         Self {
             below,
             done_bytes: 0,
@@ -88,7 +88,7 @@ impl Scan {
     }
 
     /// Where to read next in a log that starts at `base`, which is less than `below`.
-    pub fn next_read(&mut self, base: u64) -> u64 {
+    pub(super) fn next_read(&mut self, base: u64) -> u64 {
         self.range.take_if(|range| range.next < base);
         let from = self.below.saturating_sub(self.range_records).max(base);
         let range = self.range.get_or_insert_with(|| ScanRange {
@@ -102,7 +102,7 @@ impl Scan {
     }
 
     /// Takes what was read at [`Self::next_read`]. Once the range is complete, returns its findings, newest first.
-    pub fn on_records(&mut self, batch: &ReadBatch) -> Vec<Found> {
+    pub(super) fn on_records(&mut self, batch: &ReadBatch) -> Vec<Found> {
         let Some(range) = self
             .range
             .as_mut()

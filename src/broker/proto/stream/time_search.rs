@@ -18,7 +18,7 @@ pub(crate) struct TimeSearch {
 }
 
 impl TimeSearch {
-    pub fn new(at_us: u64, base: u64, end: u64) -> Self {
+    pub(crate) fn new(at_us: u64, base: u64, end: u64) -> Self {
         let (low, high) = (base, end);
         Self {
             at_us,
@@ -29,12 +29,12 @@ impl TimeSearch {
     }
 
     /// Where to read next; `None` once [`Self::offset`] is the answer.
-    pub fn next_read(&self) -> Option<u64> {
+    pub(crate) fn next_read(&self) -> Option<u64> {
         (self.low < self.high).then(|| self.low + (self.high - self.low) / 2)
     }
 
     /// Narrows the search with the records, at least one, that were read at [`Self::next_read`].
-    pub fn on_records(&mut self, batch: &ReadBatch) {
+    pub(crate) fn on_records(&mut self, batch: &ReadBatch) {
         let older = Label::of_each(batch)
             .take_while(|it| it.time_us < self.at_us)
             .count();
@@ -47,12 +47,12 @@ impl TimeSearch {
         }
     }
 
-    pub fn on_trimmed(&mut self, base: u64) {
+    pub(crate) fn on_trimmed(&mut self, base: u64) {
         self.low = base;
     }
 
     /// The result; `None` if every record is older than the requested time.
-    pub fn offset(&self) -> Option<u64> {
+    pub(crate) fn offset(&self) -> Option<u64> {
         (self.low < self.end).then_some(self.low)
     }
 }

@@ -17,7 +17,7 @@ struct Handover {
 
 /// The planned moves, by shard.
 #[derive(Debug, Default)]
-pub struct Handovers {
+pub(super) struct Handovers {
     by_shard: BTreeMap<usize, Handover>,
 }
 

@@ -28,11 +28,11 @@ pub(super) struct LeaderLog {
 }
 
 impl LeaderLog {
-    pub fn get(&self, offset: u64) -> Option<&Bytes> {
+    pub(super) fn get(&self, offset: u64) -> Option<&Bytes> {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
-    pub fn tail(&self) -> u64 {
+    pub(super) fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
 }

@@ -9,7 +9,7 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 
 /// Trimmed records, by broker, log and offset.
 #[derive(Debug, Default)]
-pub struct Trimmed {
+pub(super) struct Trimmed {
     records: BTreeMap<(usize, LogKey), BTreeMap<u64, Bytes>>,
     /// The trimmed records and the log start offset before the last bootstrap or rebuild, which may have failed.
     before_placing: BTreeMap<(usize, LogKey), (u64, BTreeMap<u64, Bytes>)>,

@@ -81,7 +81,7 @@ impl Io {
     }
 
     /// Reports a completed handshake. The peer's name is passed in place of its certificate.
-    pub fn connect(&mut self, conn: ConnId, name: &str) {
+    pub(super) fn connect(&mut self, conn: ConnId, name: &str) {
         self.conns
             .insert((conn.index, conn.generation), Conn::default());
         let (endpoint, side) = match conn.generation {
@@ -100,7 +100,7 @@ impl Io {
     }
 
     /// Delivers bytes on a stream. As in QUIC, this also opens all streams with a lower index.
-    pub fn receive(&mut self, conn: ConnId, index: usize, bytes: Bytes) {
+    pub(super) fn receive(&mut self, conn: ConnId, index: usize, bytes: Bytes) {
         let Ok(state) = self.conn(conn) else { return };
         let known = state.streams.len();
         state.streams.resize(known.max(index + 1), Vec::new());
@@ -113,7 +113,7 @@ impl Io {
     }
 
     /// A subscriber takes bytes from its event stream.
-    pub fn take(&mut self, conn: ConnId, bytes: usize) {
+    pub(super) fn take(&mut self, conn: ConnId, bytes: usize) {
         let Ok(state) = self.conn(conn) else { return };
         state.untaken -= bytes;
         if state.untaken == 0 {
@@ -136,7 +136,7 @@ pub(super) struct SimHost {
 }
 
 impl SimHost {
-    pub fn after_turn(&self, output: impl FnOnce(&mut Core, &mut Env) + 'static) {
+    pub(super) fn after_turn(&self, output: impl FnOnce(&mut Core, &mut Env) + 'static) {
         let queued = self.storage.submitted_len();
         self.io
             .borrow_mut()
@@ -144,7 +144,7 @@ impl SimHost {
             .push((queued, Box::new(output)));
     }
 
-    pub fn index_of(&self, shard: &ShardId) -> usize {
+    pub(super) fn index_of(&self, shard: &ShardId) -> usize {
         let index = self.shards.iter().position(|id| id == shard);
         index.expect("a shard of the catalog")
     }

@@ -32,12 +32,12 @@ pub(super) enum Observed {
 pub(crate) struct SimStorage(Rc<RefCell<Disk>>);
 
 impl SimStorage {
-    pub fn key(&self, log: LogRef) -> LogKey {
+    pub(crate) fn key(&self, log: LogRef) -> LogKey {
         self.disk().key(log)
     }
 
     /// The number of queued changes that the journal has not applied to its images yet.
-    pub fn submitted_len(&self) -> usize {
+    pub(crate) fn submitted_len(&self) -> usize {
         self.disk()
             .observed
             .iter()
@@ -118,12 +118,12 @@ impl Disk {
         self.sim.logs.get(&number(key)).copied()
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.sim.machine.failure().is_some()
     }
 
     /// The durable state of a log, without its records.
-    pub fn state(&self, key: LogKey) -> LogImage {
+    pub(super) fn state(&self, key: LogKey) -> LogImage {
         let view = self
             .find(key)
             .map(|log| self.sim.machine.view(log))
@@ -142,7 +142,7 @@ impl Disk {
     }
 
     /// Takes what the last recovery read of a log, and says whether it refused the log.
-    pub fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
+    pub(super) fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
         let read = self.sim.shadows.remove(&number(key)).unwrap_or_default();
         let mut image = self.state(key);
         image.records = read.submitted.into_iter().map(Bytes::from).collect();
@@ -153,7 +153,7 @@ impl Disk {
         )
     }
 
-    pub fn submit(&mut self, operation: Operation) -> Result<(), AppendError> {
+    pub(super) fn submit(&mut self, operation: Operation) -> Result<(), AppendError> {
         if self.is_full && !self.has_failed() && matches!(operation.change, Change::Append { .. }) {
             return Err(AppendError::DiskFull);
         }
@@ -207,7 +207,7 @@ impl Disk {
         machine.push_control(log, event, now_us, now_us, token)
     }
 
-    pub fn start_writes(&mut self) -> bool {
+    pub(super) fn start_writes(&mut self) -> bool {
         let machine = &self.sim.machine;
         if self.is_writing || (machine.is_idle() && !machine.has_completions()) {
             return false;
@@ -218,7 +218,7 @@ impl Disk {
     }
 
     /// Ends the writes in flight, newest first. After a short write the machine writes again.
-    pub fn finish_writes(&mut self, is_short: bool) {
+    pub(super) fn finish_writes(&mut self, is_short: bool) {
         self.is_writing = false;
         if self.has_failed() {
             return self.collect();
@@ -246,7 +246,7 @@ impl Disk {
     }
 
     /// Fails the writes in flight. Unless `errno` is `ENOSPC`, their sectors may still reach the disk.
-    pub fn fail_writes(&mut self, errno: i32) {
+    pub(super) fn fail_writes(&mut self, errno: i32) {
         self.is_writing = false;
         let sim = &mut self.sim;
         for write in &sim.pending {
@@ -263,7 +263,7 @@ impl Disk {
         self.collect();
     }
 
-    pub fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         self.sim.collect();
         for done in self.sim.completions.drain(..) {
             self.observed.push_back(Observed::Ended(done.result));
@@ -276,7 +276,7 @@ impl Disk {
         }
     }
 
-    pub fn restart(&mut self, mut sector_survives: impl FnMut() -> bool) {
+    pub(super) fn restart(&mut self, mut sector_survives: impl FnMut() -> bool) {
         self.sim.restart(|_, _| sector_survives());
         self.sim.keeps_shadows = false;
         self.is_writing = false;
@@ -288,7 +288,7 @@ impl Disk {
     }
 
     /// Appends a record to a log and flips a bit in it. The log may have had no record to corrupt.
-    pub fn corrupt(&mut self, key: LogKey) {
+    pub(super) fn corrupt(&mut self, key: LogKey) {
         let record = Change::Append {
             generation: 0,
             first: 0,
@@ -301,7 +301,7 @@ impl Disk {
         self.flip_bit(ROTTING);
     }
 
-    pub fn flip_bit(&mut self, within: &[u8]) {
+    pub(super) fn flip_bit(&mut self, within: &[u8]) {
         for image in self.sim.durable.values_mut().rev() {
             if let Some(at) = image
                 .windows(within.len())
@@ -326,7 +326,7 @@ impl Disk {
 
     /// Replaces the device with a new one that holds `logs`. Logs other than `replaced` keep their commit offsets
     /// and, unless they are damaged, their labels.
-    pub fn restore(
+    pub(super) fn restore(
         &mut self,
         logs: &BTreeMap<LogKey, LogImage>,
         replaced: LogKey,

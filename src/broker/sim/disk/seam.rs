@@ -28,7 +28,7 @@ pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
 ];
 
 impl Disk {
-    pub fn key(&self, log: LogRef) -> LogKey {
+    pub(super) fn key(&self, log: LogRef) -> LogKey {
         key_of(self.sim.machine.log_name(log).shard)
     }
 
@@ -52,7 +52,7 @@ impl Disk {
         }
     }
 
-    pub fn read(
+    pub(super) fn read(
         &mut self,
         log: LogRef,
         offset: u64,

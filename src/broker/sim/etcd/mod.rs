@@ -70,7 +70,7 @@ pub(super) struct Etcd {
 }
 
 impl Etcd {
-    pub fn new(seed: u64, nodes: usize) -> Self {
+    pub(super) fn new(seed: u64, nodes: usize) -> Self {
         Self {
             is_on: false,
             is_hurried: false,

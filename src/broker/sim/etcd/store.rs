@@ -25,7 +25,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub fn get(&self, key: &str) -> Entry {
+    pub(crate) fn get(&self, key: &str) -> Entry {
         let absent = || Entry {
             key: key.into(),
             value: None,
@@ -34,18 +34,18 @@ impl Store {
         self.keys.get(key).map_or_else(absent, |it| it.0.clone())
     }
 
-    pub fn changes(&self, from: Revision, to: Revision) -> &[Entry] {
+    pub(crate) fn changes(&self, from: Revision, to: Revision) -> &[Entry] {
         let rest = &self.history[self.history.partition_point(|it| it.revision < from)..];
         &rest[..rest.partition_point(|it| it.revision <= to)]
     }
 
-    pub fn would_apply(&self, step: &Step) -> bool {
+    pub(crate) fn would_apply(&self, step: &Step) -> bool {
         step.unchanged
             .iter()
             .all(|(key, at)| self.get(key).revision == *at)
     }
 
-    pub fn serve(&mut self, request: &Request, now_us: u64) -> Result<Response, StoreError> {
+    pub(crate) fn serve(&mut self, request: &Request, now_us: u64) -> Result<Response, StoreError> {
         let body = match *request {
             Request::Get(ref key) => {
                 let entries = Vec::from_iter(self.keys.get(key).map(|it| it.0.clone()));
@@ -115,7 +115,7 @@ impl Store {
         })
     }
 
-    pub fn write(&mut self, steps: &[Step]) -> Result<Vec<Result<(), Entry>>, StoreError> {
+    pub(crate) fn write(&mut self, steps: &[Step]) -> Result<Vec<Result<(), Entry>>, StoreError> {
         let (mut results, mut changes) = (Vec::new(), Vec::new());
         for step in steps {
             if self.would_apply(step) {
@@ -172,7 +172,7 @@ impl Store {
         self.delete(self.revision + 1, |_, lease| lease == Some(id));
     }
 
-    pub fn expire_leases(&mut self, now_us: u64) {
+    pub(crate) fn expire_leases(&mut self, now_us: u64) {
         for (id, (ttl, since_us)) in self.leases.clone() {
             if Duration::from_micros(now_us - since_us) >= ttl {
                 self.revoke(id);
@@ -181,7 +181,7 @@ impl Store {
     }
 
     /// Renews all leases, as etcd does when it elects a new leader.
-    pub fn restart_leases(&mut self, now_us: u64) {
+    pub(crate) fn restart_leases(&mut self, now_us: u64) {
         self.leases.values_mut().for_each(|it| it.1 = now_us);
     }
 }

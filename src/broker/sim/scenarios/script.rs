@@ -37,7 +37,12 @@ pub(crate) struct Wiretap {
 }
 
 impl Wiretap {
-    pub fn on_request(&mut self, to: usize, log: SimLog, body: &ReplicateBody) -> Option<Tamper> {
+    pub(crate) fn on_request(
+        &mut self,
+        to: usize,
+        log: SimLog,
+        body: &ReplicateBody,
+    ) -> Option<Tamper> {
         self.requests += 1;
         let request = (to, log, !body.batch()?.2.is_empty());
         self.rules.get(&request).cloned()
@@ -55,7 +60,7 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    pub fn quorum(nodes: usize) -> Self {
+    pub(super) fn quorum(nodes: usize) -> Self {
         Self {
             nodes,
             replicas: nodes,
@@ -64,7 +69,7 @@ impl Setup {
         }
     }
 
-    pub fn etcd(nodes: usize) -> Self {
+    pub(super) fn etcd(nodes: usize) -> Self {
         Self {
             replicas: 3,
             is_on_etcd: true,
@@ -72,14 +77,14 @@ impl Setup {
         }
     }
 
-    pub fn leader(nodes: usize) -> Self {
+    pub(super) fn leader(nodes: usize) -> Self {
         Self {
             acknowledge: Acknowledge::Leader,
             ..Self::quorum(nodes)
         }
     }
 
-    pub fn world(self, seed: u64, is_shown: bool) -> World {
+    pub(super) fn world(self, seed: u64, is_shown: bool) -> World {
         let (mut shape, mut random) = (Choices::new(seed, 0), Random::new(seed));
         let plan = Plan {
             nodes: self.nodes,

@@ -78,15 +78,15 @@ pub(super) struct Fields {
 }
 
 impl Fields {
-    pub fn new(body: Bytes) -> Fields {
+    pub(super) fn new(body: Bytes) -> Fields {
         Fields { rest: body }
     }
 
-    pub fn left(&self) -> usize {
+    pub(super) fn left(&self) -> usize {
         self.rest.len()
     }
 
-    pub fn into_rest(self) -> Bytes {
+    pub(super) fn into_rest(self) -> Bytes {
         self.rest
     }
 
@@ -97,28 +97,28 @@ impl Fields {
         Ok(())
     }
 
-    pub fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
+    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
         self.need(field, 1)?;
         Ok(self.rest.get_u8())
     }
 
-    pub fn u16(&mut self, field: &'static str) -> Result<u16, BodyError> {
+    pub(super) fn u16(&mut self, field: &'static str) -> Result<u16, BodyError> {
         self.need(field, 2)?;
         Ok(self.rest.get_u16())
     }
 
-    pub fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
+    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
         self.need(field, 4)?;
         Ok(self.rest.get_u32())
     }
 
-    pub fn u64(&mut self, field: &'static str) -> Result<u64, BodyError> {
+    pub(super) fn u64(&mut self, field: &'static str) -> Result<u64, BodyError> {
         self.need(field, 8)?;
         Ok(self.rest.get_u64())
     }
 
     /// A field that the frame has only if one of its flags says so.
-    pub fn u64_if(
+    pub(super) fn u64_if(
         &mut self,
         is_present: bool,
         field: &'static str,
@@ -126,24 +126,24 @@ impl Fields {
         is_present.then(|| self.u64(field)).transpose()
     }
 
-    pub fn bytes(&mut self, field: &'static str, len: usize) -> Result<Bytes, BodyError> {
+    pub(super) fn bytes(&mut self, field: &'static str, len: usize) -> Result<Bytes, BodyError> {
         self.need(field, len)?;
         Ok(self.rest.split_to(len))
     }
 
     /// Bytes behind a two-byte length.
-    pub fn short_bytes(&mut self, field: &'static str) -> Result<Bytes, BodyError> {
+    pub(super) fn short_bytes(&mut self, field: &'static str) -> Result<Bytes, BodyError> {
         let len = self.u16(field)?;
         self.bytes(field, usize::from(len))
     }
 
     /// Text behind a two-byte length.
-    pub fn short_text(&mut self, field: &'static str) -> Result<Text, BodyError> {
+    pub(super) fn short_text(&mut self, field: &'static str) -> Result<Text, BodyError> {
         Text::from_bytes(field, self.short_bytes(field)?)
     }
 
     /// A payload count, refused when that many entries of at least `entry_bytes` cannot follow.
-    pub fn count(&mut self, entry_bytes: usize) -> Result<usize, BodyError> {
+    pub(super) fn count(&mut self, entry_bytes: usize) -> Result<usize, BodyError> {
         let count = self.u32("the payload count")?;
         let left = self.left();
         match usize::try_from(count) {

@@ -92,30 +92,34 @@ pub(super) struct FrameBuilder {
 }
 
 impl FrameBuilder {
-    pub fn with_body_capacity(body_bytes: usize) -> FrameBuilder {
+    pub(super) fn with_body_capacity(body_bytes: usize) -> FrameBuilder {
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
         bytes.put_bytes(0, HEADER_BYTES);
         FrameBuilder { bytes }
     }
 
-    pub fn put_u8(&mut self, value: u8) {
+    pub(super) fn put_u8(&mut self, value: u8) {
         self.bytes.put_u8(value);
     }
 
-    pub fn put_u16(&mut self, value: u16) {
+    pub(super) fn put_u16(&mut self, value: u16) {
         self.bytes.put_u16(value);
     }
 
-    pub fn put_u64(&mut self, value: u64) {
+    pub(super) fn put_u64(&mut self, value: u64) {
         self.bytes.put_u64(value);
     }
 
-    pub fn put_slice(&mut self, value: &[u8]) {
+    pub(super) fn put_slice(&mut self, value: &[u8]) {
         self.bytes.put_slice(value);
     }
 
     /// A field with a two-byte length.
-    pub fn put_short(&mut self, field: &'static str, value: &[u8]) -> Result<(), EncodeError> {
+    pub(super) fn put_short(
+        &mut self,
+        field: &'static str,
+        value: &[u8],
+    ) -> Result<(), EncodeError> {
         let max = usize::from(u16::MAX);
         let len = u16::try_from(value.len()).map_err(|_| EncodeError::FieldTooLong {
             field,
@@ -128,7 +132,7 @@ impl FrameBuilder {
     }
 
     /// The first part of a frame whose body goes on for `tail_bytes` more.
-    pub fn finish_with_tail(
+    pub(super) fn finish_with_tail(
         mut self,
         flags: Flags,
         tail_bytes: usize,
@@ -142,7 +146,7 @@ impl FrameBuilder {
         Ok(self.bytes.freeze())
     }
 
-    pub fn finish(self, flags: Flags) -> Result<Bytes, EncodeError> {
+    pub(super) fn finish(self, flags: Flags) -> Result<Bytes, EncodeError> {
         self.finish_with_tail(flags, 0)
     }
 }

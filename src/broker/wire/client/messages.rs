@@ -276,7 +276,7 @@ pub(super) struct Envelope {
 
 impl Envelope {
     /// Checks that the body is one JSON object with one `type`, and nothing else.
-    pub fn read(body: &[u8]) -> Result<(&str, Envelope), Malformed> {
+    pub(super) fn read(body: &[u8]) -> Result<(&str, Envelope), Malformed> {
         let text = std::str::from_utf8(body)
             .map_err(|error| Malformed::untyped(format!("not UTF-8: {error}")))?;
         let mut json = serde_json::Deserializer::from_str(text);

@@ -17,17 +17,17 @@ pub(super) struct Window {
 
 impl Window {
     /// Publishes whose answer has not been written.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.held.len()
     }
 
-    pub fn reserve(&mut self) -> u64 {
+    pub(super) fn reserve(&mut self) -> u64 {
         self.held.push_back(None);
         self.first + self.held.len() as u64 - 1
     }
 
     /// Whether the answer at this place is the next. If so, it counts as written.
-    pub fn pass(&mut self, place: u64) -> bool {
+    pub(super) fn pass(&mut self, place: u64) -> bool {
         let is_next = place == self.first;
         if is_next {
             self.advance();
@@ -35,12 +35,12 @@ impl Window {
         is_next
     }
 
-    pub fn hold(&mut self, place: u64, reply: Reply) {
+    pub(super) fn hold(&mut self, place: u64, reply: Reply) {
         self.held[(place - self.first) as usize] = Some(Box::new(reply));
     }
 
     /// The next answer, if it was held.
-    pub fn pop(&mut self) -> Option<Reply> {
+    pub(super) fn pop(&mut self) -> Option<Reply> {
         let reply = self.held.front_mut()?.take()?;
         self.advance();
         Some(*reply)

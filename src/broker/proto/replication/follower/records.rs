@@ -13,7 +13,6 @@ use super::{
 };
 use crate::limits::FOLLOWER_COMPARE_READ_BYTES;
 use crate::proto::outcome::PeerCode;
-use crate::proto::replication::types::ReplicateAnswer;
 use crate::wire::internal::{Mark, Marks, Payloads};
 
 impl FollowerLog {

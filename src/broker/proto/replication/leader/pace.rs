@@ -12,7 +12,7 @@ pub(super) struct Doubling {
 
 impl Doubling {
     /// The next wait of a schedule without jitter.
-    pub fn next(&mut self, base: Duration, max: Duration) -> Duration {
+    pub(super) fn next(&mut self, base: Duration, max: Duration) -> Duration {
         let factor = 1u32.checked_shl(self.times).unwrap_or(u32::MAX);
         self.times = self.times.saturating_add(1);
         base.saturating_mul(factor).min(max)
@@ -20,14 +20,19 @@ impl Doubling {
 
     /// The next wait, uniformly random below a doubling ceiling and at least a sixteenth of it. The
     /// jitter keeps all cursors from retrying at once when a peer comes back.
-    pub fn next_jittered(&mut self, base: Duration, max: Duration, random: &mut u64) -> Duration {
+    pub(super) fn next_jittered(
+        &mut self,
+        base: Duration,
+        max: Duration,
+        random: &mut u64,
+    ) -> Duration {
         let ceiling = self.next(base, max);
         let micros = ceiling.as_micros() as u64;
         let spread = (u128::from(split_mix(random)) * u128::from(micros)) >> 64;
         Duration::from_micros(spread as u64).max(ceiling / 16)
     }
 
-    pub fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.times = 0;
     }
 }

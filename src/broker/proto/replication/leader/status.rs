@@ -58,7 +58,7 @@ pub(super) struct Exchange {
 impl Exchange {
     /// Resets the state for a new connection, behind which the process, its version and its disk may all have
     /// changed.
-    pub fn restart(&mut self, is_main: bool) {
+    pub(super) fn restart(&mut self, is_main: bool) {
         *self = Self {
             heard: self.heard,
             must_ask: true,
@@ -72,7 +72,7 @@ impl Exchange {
         };
     }
 
-    pub fn status(&self) -> Option<ReplicaStatus> {
+    pub(super) fn status(&self) -> Option<ReplicaStatus> {
         match self.heard? {
             Heard::Status(status) => Some(status),
             Heard::Damaged | Heard::Unsupported => None,
@@ -80,12 +80,12 @@ impl Exchange {
     }
 
     /// Whether the follower supports the protocol extensions.
-    pub fn is_understood(&self) -> bool {
+    pub(super) fn is_understood(&self) -> bool {
         self.heard.is_some_and(|heard| heard != Heard::Unsupported)
     }
 
     /// The commit offset to attach to a batch that ends at `end`, if any. Records it as sent.
-    pub fn take_commit(&mut self, commit: u64, end: u64) -> Option<u64> {
+    pub(super) fn take_commit(&mut self, commit: u64, end: u64) -> Option<u64> {
         if !self.takes_commit || commit == 0 {
             return None;
         }
@@ -94,18 +94,18 @@ impl Exchange {
     }
 
     /// Whether to attach record metadata to the batch that is sent now. Records it as sent.
-    pub fn take_marks(&mut self) -> bool {
+    pub(super) fn take_marks(&mut self) -> bool {
         let takes = self.takes_marks && self.is_understood();
         self.marks_sent |= takes;
         takes
     }
 
     /// Whether the follower is known not to store record metadata.
-    pub fn lacks_marks(&self) -> bool {
+    pub(super) fn lacks_marks(&self) -> bool {
         self.refused_marks || self.heard == Some(Heard::Unsupported)
     }
 
-    pub fn on_progress(&mut self, position: u64, now: MonoTime) {
+    pub(super) fn on_progress(&mut self, position: u64, now: MonoTime) {
         self.refused_marks &= !self.marks_sent;
         if self.takes_commit && self.commit_told < position {
             self.commit_due = Some(now + COMMIT_LINGER);
@@ -113,7 +113,7 @@ impl Exchange {
     }
 
     /// A rebuild has emptied the follower's log.
-    pub fn on_rebuilt(&mut self, base: u64) {
+    pub(super) fn on_rebuilt(&mut self, base: u64) {
         if self.is_understood() {
             let status = ReplicaStatus {
                 base,

@@ -40,7 +40,7 @@ pub(super) enum Standing {
 }
 
 impl OwnLog {
-    pub fn of(state: &LogState, me: &NodeId) -> Self {
+    pub(super) fn of(state: &LogState, me: &NodeId) -> Self {
         let newest = state.history.last();
         Self {
             tail: state.durable_tail,
@@ -50,7 +50,7 @@ impl OwnLog {
         }
     }
 
-    pub fn accept_loss(&mut self, generation: Option<Generation>, state: &LogState) {
+    pub(super) fn accept_loss(&mut self, generation: Option<Generation>, state: &LogState) {
         self.loss = generation.map(|generation| {
             let mut entries = state.history.entries().iter();
             let first = entries.find(|entry| entry.generation >= generation);
@@ -59,31 +59,31 @@ impl OwnLog {
     }
 
     /// Whether `other` holds records whose loss an operator has accepted.
-    pub fn is_accepted_loss(&self, other: &ReplicaStatus) -> bool {
+    pub(super) fn is_accepted_loss(&self, other: &ReplicaStatus) -> bool {
         let both = self.loss.zip(other.generation);
         both.is_some_and(|((generation, end), newest)| newest < generation && other.tail > end)
     }
 
     /// Whether this broker wrote the newest records of `other`, and no accepted loss excuses it from
     /// holding them.
-    pub fn wrote(&self, other: &ReplicaStatus, leading: Generation) -> bool {
+    pub(super) fn wrote(&self, other: &ReplicaStatus, leading: Generation) -> bool {
         let is_forgiven = other.generation < self.loss.map(|(generation, _)| generation);
         let is_same = other.generation == self.generation;
         other.generation == Some(leading) || (is_same && self.led_it && !is_forgiven)
     }
 
     /// Whether every record of `other` is known to be in this log.
-    pub fn contains(&self, other: &ReplicaStatus) -> bool {
+    pub(super) fn contains(&self, other: &ReplicaStatus) -> bool {
         other.tail == 0 || (other.generation == self.generation && other.tail <= self.tail)
     }
 
     /// Whether this broker never held or led the log.
-    pub fn is_blank(&self) -> bool {
+    pub(super) fn is_blank(&self) -> bool {
         self.tail == 0 && self.generation.is_none()
     }
 
     /// Compares a follower's status with this log, which is to be led at generation `leading`.
-    pub fn judge(&self, other: &ReplicaStatus, leading: Generation) -> Standing {
+    pub(super) fn judge(&self, other: &ReplicaStatus, leading: Generation) -> Standing {
         let is_longer = other.tail > self.tail;
         let is_same = other.generation == self.generation;
         let is_ours = self.wrote(other, leading);

@@ -15,7 +15,7 @@ use crate::wire::internal::hex::{from_hex, to_hex};
 
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "kind")]
-pub enum BinaryForm {
+pub(super) enum BinaryForm {
     #[serde(rename = "binary_publish_batch")]
     PublishBatch(PublishForm),
     #[serde(rename = "binary_publish_ack")]
@@ -27,7 +27,7 @@ pub enum BinaryForm {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct PublishForm {
+pub(super) struct PublishForm {
     flags: Option<u16>,
     request_id: Option<u64>,
     ack: Option<AckWord>,
@@ -48,7 +48,7 @@ enum AckWord {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct AckForm {
+pub(super) struct AckForm {
     flags: Option<u16>,
     request_id: u64,
     status: StatusWord,
@@ -81,7 +81,7 @@ struct OwnerForm {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct EventForm {
+pub(super) struct EventForm {
     flags: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     subscription_id: Option<u64>,
@@ -111,7 +111,7 @@ impl<'de> Deserialize<'de> for Hex {
 }
 
 impl BinaryForm {
-    pub fn of_publish(flags: Flags, batch: &PublishBatch) -> BinaryForm {
+    pub(super) fn of_publish(flags: Flags, batch: &PublishBatch) -> BinaryForm {
         BinaryForm::PublishBatch(PublishForm {
             flags: Some(flags.bits()),
             request_id: batch.ack.map(|ack| ack.request_id),
@@ -133,7 +133,7 @@ impl BinaryForm {
         })
     }
 
-    pub fn of_ack(flags: Flags, ack: &PublishAck) -> BinaryForm {
+    pub(super) fn of_ack(flags: Flags, ack: &PublishAck) -> BinaryForm {
         let (offset, refusal) = match &ack.outcome {
             PublishOutcome::Accepted { offset } => (*offset, None),
             PublishOutcome::Failed(refusal) => (None, Some(refusal)),
@@ -163,7 +163,7 @@ impl BinaryForm {
         })
     }
 
-    pub fn of_events(flags: Flags, batch: &EventBatch) -> BinaryForm {
+    pub(super) fn of_events(flags: Flags, batch: &EventBatch) -> BinaryForm {
         let form = EventForm {
             flags: Some(flags.bits()),
             subscription_id: batch.subscription_id,
@@ -179,7 +179,7 @@ impl BinaryForm {
         }
     }
 
-    pub fn encode(self) -> Result<Bytes, EncodeError> {
+    pub(super) fn encode(self) -> Result<Bytes, EncodeError> {
         match self {
             BinaryForm::PublishBatch(form) => form.encode(),
             BinaryForm::PublishAck(form) => form.encode(),

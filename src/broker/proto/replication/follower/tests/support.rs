@@ -14,14 +14,14 @@ use crate::proto::replication::history::{History, HistoryEntry};
 use crate::proto::replication::types::ReplicateBody;
 use crate::wire::internal::Payloads;
 
-pub const ME: &str = "me";
+pub(super) const ME: &str = "me";
 
-pub fn node(name: &str) -> NodeId {
+pub(super) fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
 /// The view in which `leader` leads `generation` of a set of three that `me` is in.
-pub fn view(generation: u64, leader: &str) -> Option<ReplicaView> {
+pub(super) fn view(generation: u64, leader: &str) -> Option<ReplicaView> {
     Some(ReplicaView {
         generation: Generation(generation),
         leader: node(leader),
@@ -31,13 +31,13 @@ pub fn view(generation: u64, leader: &str) -> Option<ReplicaView> {
 }
 
 /// Records as bytes.
-pub fn payloads(records: &[&str]) -> Payloads {
+pub(super) fn payloads(records: &[&str]) -> Payloads {
     Payloads::from_slices(records).unwrap()
 }
 
 /// What a disk holds of a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Stored {
+pub(super) struct Stored {
     pub base: u64,
     /// Bytes and the generation they were appended under.
     pub records: Vec<(Bytes, u64)>,
@@ -47,11 +47,11 @@ pub struct Stored {
 }
 
 impl Stored {
-    pub fn tail(&self) -> u64 {
+    pub(super) fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
 
-    pub fn state(&self, durable_tail: u64) -> LogState {
+    pub(super) fn state(&self, durable_tail: u64) -> LogState {
         LogState {
             base: self.base,
             tail: self.tail(),
@@ -62,7 +62,7 @@ impl Stored {
         }
     }
 
-    pub fn bytes(&self) -> Vec<Bytes> {
+    pub(super) fn bytes(&self) -> Vec<Bytes> {
         self.records
             .iter()
             .map(|(bytes, _)| bytes.clone())
@@ -70,7 +70,7 @@ impl Stored {
     }
 
     /// Records written as `text@generation`, and a history of `(generation, start, leader)`.
-    pub fn of(base: u64, records: &[(&str, u64)], history: &[(u64, u64, &str)]) -> Self {
+    pub(super) fn of(base: u64, records: &[(&str, u64)], history: &[(u64, u64, &str)]) -> Self {
         let entry = |&(generation, start, leader): &(u64, u64, &str)| HistoryEntry {
             generation: Generation(generation),
             start,
@@ -89,7 +89,7 @@ impl Stored {
         }
     }
 
-    pub fn history_pairs(&self) -> Vec<(u64, u64)> {
+    pub(super) fn history_pairs(&self) -> Vec<(u64, u64)> {
         let entries = self.history.entries().iter();
         entries.map(|e| (e.generation.0, e.start)).collect()
     }
@@ -154,7 +154,7 @@ impl Stored {
 
 /// One follower.
 #[derive(Clone)]
-pub struct Replica {
+pub(super) struct Replica {
     pub machine: FollowerLog,
     pub applied: Stored,
     pub synced: Stored,
@@ -179,7 +179,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(stored: Stored, view: Option<ReplicaView>) -> Self {
+    pub(super) fn new(stored: Stored, view: Option<ReplicaView>) -> Self {
         let mut machine = FollowerLog::new(node(ME), view.clone());
         machine.on_state(stored.state(stored.tail()));
         Self {
@@ -201,19 +201,19 @@ impl Replica {
         }
     }
 
-    pub fn set_view(&mut self, view: Option<ReplicaView>) {
+    pub(super) fn set_view(&mut self, view: Option<ReplicaView>) {
         self.view = view.clone();
         self.machine.on_view(view);
         self.pump();
     }
 
     /// Sends further requests on a new connection, as a restarted leader would.
-    pub fn reconnect(&mut self) {
+    pub(super) fn reconnect(&mut self) {
         self.connection += 1;
     }
 
     /// The process dies with everything that is not synced.
-    pub fn crash(&mut self) {
+    pub(super) fn crash(&mut self) {
         self.queue.clear();
         self.applied = self.synced.clone();
         self.machine = FollowerLog::new(node(ME), self.view.clone());
@@ -222,7 +222,7 @@ impl Replica {
     }
 
     /// Sends a request and returns its number; its answer may come later.
-    pub fn send_from(&mut self, sender: &str, generation: u64, body: ReplicateBody) -> u64 {
+    pub(super) fn send_from(&mut self, sender: &str, generation: u64, body: ReplicateBody) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
         self.generations.insert(request, generation);
@@ -238,30 +238,35 @@ impl Replica {
     }
 
     /// Sends a request from the current leader, and expects an immediate answer.
-    pub fn ask(&mut self, generation: u64, body: ReplicateBody) -> ReplicateAnswer {
+    pub(super) fn ask(&mut self, generation: u64, body: ReplicateBody) -> ReplicateAnswer {
         let leader = self.view.as_ref().map(|view| view.leader.clone());
         let leader = leader.as_ref().map_or("nobody", NodeId::as_str).to_owned();
         let request = self.send_from(&leader, generation, body);
         self.answer(request).expect("an answer at once")
     }
 
-    pub fn records(&mut self, generation: u64, first: u64, records: &[&str]) -> ReplicateAnswer {
+    pub(super) fn records(
+        &mut self,
+        generation: u64,
+        first: u64,
+        records: &[&str],
+    ) -> ReplicateAnswer {
         self.ask(generation, ReplicateBody::records(first, payloads(records)))
     }
 
-    pub fn bootstrap(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
+    pub(super) fn bootstrap(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
         self.ask(generation, ReplicateBody::Bootstrap { base_offset })
     }
 
-    pub fn trim(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
+    pub(super) fn trim(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
         self.ask(generation, ReplicateBody::Trim { base_offset })
     }
 
-    pub fn rebuild(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
+    pub(super) fn rebuild(&mut self, generation: u64, base_offset: u64) -> ReplicateAnswer {
         self.ask(generation, ReplicateBody::Rebuild { base_offset })
     }
 
-    pub fn answer(&self, request: u64) -> Option<ReplicateAnswer> {
+    pub(super) fn answer(&self, request: u64) -> Option<ReplicateAnswer> {
         let mut found = self.answers.iter().filter(|(r, _)| *r == request);
         let answer = found.next().map(|(_, answer)| *answer);
         assert!(found.next().is_none(), "one answer a request");
@@ -269,7 +274,7 @@ impl Replica {
     }
 
     /// Makes the oldest pending disk work durable.
-    pub fn sync_one(&mut self) -> bool {
+    pub(super) fn sync_one(&mut self) -> bool {
         let Some((ticket, stored)) = self.queue.pop_front() else {
             return false;
         };
@@ -279,12 +284,12 @@ impl Replica {
         true
     }
 
-    pub fn sync_all(&mut self) {
+    pub(super) fn sync_all(&mut self) {
         while self.sync_one() {}
     }
 
     /// Everything that is not durable fails.
-    pub fn fail_all(&mut self, error: DiskError) {
+    pub(super) fn fail_all(&mut self, error: DiskError) {
         self.applied = self.synced.clone();
         for (ticket, _) in std::mem::take(&mut self.queue) {
             self.machine.on_disk_done(ticket, Err(error));
@@ -293,7 +298,7 @@ impl Replica {
     }
 
     /// The disk fills up inside the newest batch: `kept` of its records are there all the same.
-    pub fn fill_up_keeping(&mut self, kept: usize) {
+    pub(super) fn fill_up_keeping(&mut self, kept: usize) {
         let (ticket, whole) = self.queue.pop_back().expect("a batch in flight");
         self.sync_all();
         let tail = self.synced.records.len() + kept;
@@ -305,13 +310,13 @@ impl Replica {
     }
 
     /// Discards the pending disk work and returns its tickets.
-    pub fn forget_work(&mut self) -> Vec<u64> {
+    pub(super) fn forget_work(&mut self) -> Vec<u64> {
         self.applied = self.synced.clone();
         self.queue.drain(..).map(|(ticket, _)| ticket).collect()
     }
 
     /// As [`Self::pump`] over a log that storage calls damaged.
-    pub fn pump_broken(&mut self, accepted: Generation) {
+    pub(super) fn pump_broken(&mut self, accepted: Generation) {
         while let Some(action) = self.machine.poll_action() {
             match action {
                 FollowerAction::ReportState => self.machine.on_broken(accepted),
@@ -320,7 +325,7 @@ impl Replica {
         }
     }
 
-    pub fn pump(&mut self) {
+    pub(super) fn pump(&mut self) {
         loop {
             match self.machine.poll_action() {
                 Some(action) => self.carry_out(action),
@@ -403,12 +408,12 @@ impl Replica {
 }
 
 /// A positive answer.
-pub fn ok(durable_offset: u64) -> ReplicateAnswer {
+pub(super) fn ok(durable_offset: u64) -> ReplicateAnswer {
     ReplicateAnswer::Ok { durable_offset }
 }
 
 /// The code of a refusal, with the offset of a gap.
-pub fn refusal(answer: ReplicateAnswer) -> (PeerCode, Option<u64>) {
+pub(super) fn refusal(answer: ReplicateAnswer) -> (PeerCode, Option<u64>) {
     match answer {
         ReplicateAnswer::Ok { .. } | ReplicateAnswer::Status(_) => panic!("{answer:?}"),
         ReplicateAnswer::Refused {
@@ -420,10 +425,10 @@ pub fn refusal(answer: ReplicateAnswer) -> (PeerCode, Option<u64>) {
     }
 }
 
-pub fn gap(expected_offset: u64) -> (PeerCode, Option<u64>) {
+pub(super) fn gap(expected_offset: u64) -> (PeerCode, Option<u64>) {
     (PeerCode::LogGap, Some(expected_offset))
 }
 
-pub fn refused(code: PeerCode) -> (PeerCode, Option<u64>) {
+pub(super) fn refused(code: PeerCode) -> (PeerCode, Option<u64>) {
     (code, None)
 }

@@ -22,15 +22,15 @@ use crate::proto::replication::types::{logs_of, LogState};
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
-pub const B: FollowerIdx = FollowerIdx(0);
-pub const C: FollowerIdx = FollowerIdx(1);
-pub const MAIN: ReplicaLog = ReplicaLog::Stream;
+pub(super) const B: FollowerIdx = FollowerIdx(0);
+pub(super) const C: FollowerIdx = FollowerIdx(1);
+pub(super) const MAIN: ReplicaLog = ReplicaLog::Stream;
 
-pub fn node(name: &str) -> NodeId {
+pub(super) fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-pub struct Slots {
+pub(super) struct Slots {
     pub free: Cell<usize>,
 }
 
@@ -46,7 +46,7 @@ impl RebuildSlots for Slots {
 }
 
 /// A shard led by `a` with the followers `b`, `c`, ... and a clock of its own.
-pub struct Lead {
+pub(super) struct Lead {
     pub leader: ShardLeader<MajorityAlone>,
     pub slots: Slots,
     pub now: MonoTime,
@@ -54,7 +54,7 @@ pub struct Lead {
 }
 
 /// A log at generation 3 whose own records begin at `start`; what is below was led by `b`.
-pub fn main_log(base: u64, start: u64, tail: u64) -> LogStart {
+pub(super) fn main_log(base: u64, start: u64, tail: u64) -> LogStart {
     let mut history = History::new();
     let entry = |generation, start, leader: &str| HistoryEntry {
         generation: Generation(generation),
@@ -82,7 +82,7 @@ pub fn main_log(base: u64, start: u64, tail: u64) -> LogStart {
     }
 }
 
-pub fn spec(followers: usize, is_quorum: bool) -> ShardSpec {
+pub(super) fn spec(followers: usize, is_quorum: bool) -> ShardSpec {
     ShardSpec {
         me: node("a"),
         generation: Generation(3),
@@ -97,7 +97,7 @@ pub fn spec(followers: usize, is_quorum: bool) -> ShardSpec {
 }
 
 impl Lead {
-    pub fn with(spec: ShardSpec, logs: &[LogStart]) -> Self {
+    pub(super) fn with(spec: ShardSpec, logs: &[LogStart]) -> Self {
         let mut lead = Self {
             leader: ShardLeader::begin(spec, MajorityAlone, logs).unwrap(),
             slots: Slots { free: Cell::new(1) },
@@ -116,12 +116,12 @@ impl Lead {
     }
 
     /// Three replicas, one log, quorum, own records from `start` on, not probed yet.
-    pub fn main(base: u64, start: u64, tail: u64) -> Self {
+    pub(super) fn main(base: u64, start: u64, tail: u64) -> Self {
         Self::with(spec(2, true), &[main_log(base, start, tail)])
     }
 
     /// As [`Self::main`], but open and with both followers caught up.
-    pub fn caught_up(tail: u64) -> Self {
+    pub(super) fn caught_up(tail: u64) -> Self {
         let mut lead = Self::main(0, 0, tail);
         lead.answer_probe(B, ok(tail));
         lead.answer_probe(C, ok(tail));
@@ -131,7 +131,7 @@ impl Lead {
     }
 
     /// A stream shard with all its logs.
-    pub fn stream(tail: u64, letters: u64, cursors: u64) -> Self {
+    pub(super) fn stream(tail: u64, letters: u64, cursors: u64) -> Self {
         let companion = |log, tail| LogStart {
             log,
             state: LogState {
@@ -153,31 +153,31 @@ impl Lead {
         Self::with(spec(2, true), &logs)
     }
 
-    pub fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         while let Some(event) = self.leader.poll_event() {
             self.events.push(event);
         }
     }
 
-    pub fn count(&self, is_wanted: impl Fn(&ShardEvent) -> bool) -> usize {
+    pub(super) fn count(&self, is_wanted: impl Fn(&ShardEvent) -> bool) -> usize {
         self.events.iter().filter(|event| is_wanted(event)).count()
     }
 
-    pub fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, Asked)> {
+    pub(super) fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, Asked)> {
         let wanted = self.leader.wants(follower, self.now);
         let asked = self.leader.next_ask(follower, self.now, &self.slots);
         assert!(wanted || asked.is_none(), "wants() knows of every ask");
         asked
     }
 
-    pub fn ask_main(&mut self, follower: FollowerIdx) -> Option<Asked> {
+    pub(super) fn ask_main(&mut self, follower: FollowerIdx) -> Option<Asked> {
         let (log, asked) = self.ask(follower)?;
         assert_eq!(log, MAIN);
         Some(asked)
     }
 
     /// Takes the leader's next request, which must be a fetch, and completes it with the records up to `end`.
-    pub fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
+    pub(super) fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
         let asked = self.ask_main(follower).expect("something to send");
         let Ask::Fetch { from, .. } = asked.ask else {
             panic!("not records: {asked:?}");
@@ -192,11 +192,11 @@ impl Lead {
         asked.id
     }
 
-    pub fn answer(&mut self, follower: FollowerIdx, id: AskId, answer: Answered) {
+    pub(super) fn answer(&mut self, follower: FollowerIdx, id: AskId, answer: Answered) {
         self.answer_log(follower, MAIN, id, answer);
     }
 
-    pub fn answer_log(
+    pub(super) fn answer_log(
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
@@ -208,12 +208,12 @@ impl Lead {
         self.collect();
     }
 
-    pub fn answer_probe(&mut self, follower: FollowerIdx, answer: Answered) -> Offset {
+    pub(super) fn answer_probe(&mut self, follower: FollowerIdx, answer: Answered) -> Offset {
         Offset(self.answer_probe_of(follower, MAIN, answer))
     }
 
     /// Answers the probe of one of the shard's logs, which must be what is asked next.
-    pub fn answer_probe_of(
+    pub(super) fn answer_probe_of(
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
@@ -229,23 +229,23 @@ impl Lead {
     }
 
     /// The leader has made records up to `tail` durable.
-    pub fn append(&mut self, tail: u64) {
+    pub(super) fn append(&mut self, tail: u64) {
         self.leader.on_log(MAIN, 0, tail);
         self.collect();
     }
 
-    pub fn pass(&mut self, span: Duration) {
+    pub(super) fn pass(&mut self, span: Duration) {
         self.now = self.now + span;
         self.leader.on_time(self.now);
         self.collect();
     }
 
-    pub fn cursor(&self, follower: FollowerIdx) -> &Cursor {
+    pub(super) fn cursor(&self, follower: FollowerIdx) -> &Cursor {
         self.leader.cursor(follower, MAIN).unwrap()
     }
 
     /// How long until the cursor may ask again.
-    pub fn wait(&self, follower: FollowerIdx) -> Duration {
+    pub(super) fn wait(&self, follower: FollowerIdx) -> Duration {
         self.cursor(follower)
             .next_deadline()
             .expect("a wait")
@@ -253,26 +253,26 @@ impl Lead {
     }
 }
 
-pub fn ok(durable: u64) -> Answered {
+pub(super) fn ok(durable: u64) -> Answered {
     Answered::Ok { durable }
 }
 
-pub fn refused(code: PeerCode) -> Answered {
+pub(super) fn refused(code: PeerCode) -> Answered {
     Answered::Refused { code, expected: 0 }
 }
 
-pub fn gap(expected: u64) -> Answered {
+pub(super) fn gap(expected: u64) -> Answered {
     Answered::Refused {
         code: PeerCode::LogGap,
         expected,
     }
 }
 
-pub fn probe(at: u64) -> Ask {
+pub(super) fn probe(at: u64) -> Ask {
     Ask::Probe { at: Offset(at) }
 }
 
-pub fn fetch_from(asked: Option<Asked>) -> u64 {
+pub(super) fn fetch_from(asked: Option<Asked>) -> u64 {
     match asked.expect("something to send").ask {
         Ask::Fetch { from, .. } => from.0,
         other => panic!("not records: {other:?}"),

@@ -25,7 +25,6 @@ use crate::catalog::engine::shard::{min_in_sync, Replica};
 use crate::catalog::engine::values::Id;
 use crate::ids::{Generation, NodeId};
 use crate::proto::replication::leader::halt::HaltReason;
-use crate::proto::replication::leader::opening::OpeningPhase;
 use crate::proto::MonoTime;
 use hand_over::HandOver;
 use progress::{Offsets, Progress};
