@@ -45,11 +45,12 @@ impl Catalog {
     /// shards. Returns one of them.
     #[doc(hidden)]
     pub fn withhold_below(&mut self, accepted: &super::guard::Stored) -> Option<ShardId> {
-        let states = &self.view()?.shards;
+        let view = self.view()?;
         let older = accepted.iter().filter(|(id, floor)| {
-            states
+            view.shards
                 .get(id)
                 .is_some_and(|state| state.generation < **floor)
+                && !view.is_dormant(&super::engine::key::Name::of(id))
         });
         let older: Vec<_> = older.map(|(id, _)| id.clone()).collect();
         self.withheld.extend(older.iter().cloned());

@@ -10,6 +10,7 @@ use clap::{value_parser, Args};
 use super::moves::{aim, is_moving};
 use super::nesting::refuse_nested;
 use super::removal;
+use super::restore::refuse_restoring;
 use super::session::{expect_state, refuse_any, seconds, Consent, Plan};
 use super::tenant::{self, TenantSettings};
 use super::Result;
@@ -255,6 +256,7 @@ impl Create {
             Subject::Sharded(name) => name,
             Subject::Cluster => return unchanged(false, ""),
         };
+        refuse_restoring(view, name)?;
         if let Some(old) = view.specs.get(name) {
             let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
             let unknown = old.unknown.clone();
@@ -265,26 +267,18 @@ impl Create {
             view.revision_of(&tenant) > 0,
             format!("there is no {tenant}; create it first"),
         )?;
-        let shards = view
-            .specs
-            .values()
-            .map(|spec| spec.shards as usize)
-            .sum::<usize>()
-            + self.shards as usize;
-        usage_unless(
-            shards <= MAX_SHARDS,
-            format!("the cluster would have {shards} shards; at most {MAX_SHARDS} are allowed"),
-        )?;
-        let (first_generation, first_offset) = view.next_use(name).ok_or_else(|| {
-            CommandError::usage(
-                "the earlier uses of this name took all its offsets; choose another",
-            )
-        })?;
-        let spec = self.spec(view, name, (first_generation, first_offset))?;
+        expect_room(view, self.shards)?;
+        let spec = self.spec(view, name, next_use(view, name)?)?;
         let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
             .if_unchanged(&tenant, view.revision_of(&tenant))
             .if_unchanged(&gone, view.revision_of(&gone));
-        Ok(plan_of("create", name, &spec, step))
+        let mut plan = plan_of("create", name, &spec, step);
+        if view.is_kept(name) {
+            plan.steps[0].changes.extend(view.end_grace(name).changes);
+            plan.details.push(format!("the records of the removed {name} are deleted, and its removal can no longer be undone"));
+            plan.password = Some(name.to_string());
+        }
+        Ok(plan)
     }
 
     fn spec(
@@ -310,6 +304,22 @@ impl Create {
         };
         self.declaration.applied_to(view, name, defaults)
     }
+}
+
+/// Fails unless the cluster can take that many more shards.
+pub(super) fn expect_room(view: &View, more: u32) -> Result<()> {
+    let declared = view.specs.values().map(|spec| spec.shards as usize);
+    let shards = declared.sum::<usize>() + more as usize;
+    usage_unless(
+        shards <= MAX_SHARDS,
+        format!("the cluster would have {shards} shards; at most {MAX_SHARDS} are allowed"),
+    )
+}
+
+pub(super) fn next_use(view: &View, name: &Name) -> Result<(Generation, u64)> {
+    view.next_use(name).ok_or_else(|| {
+        CommandError::usage("the earlier uses of this name took all its offsets; choose another")
+    })
 }
 
 /// Creating what exists alike succeeds, so that a script can be run again.
@@ -414,6 +424,7 @@ impl Set {
     }
 
     fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
+        refuse_restoring(view, name)?;
         let old = &view.specs[name];
         let spec = self.declaration.applied_to(view, name, Spec::clone(old))?;
         let step = Step::put(&Key::Spec(name.clone()), old.revision, &spec);

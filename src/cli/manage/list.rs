@@ -7,10 +7,13 @@ use clap::Args;
 use serde_json::{json, Value};
 
 use super::brokers::Admins;
-use super::session::{cluster_of, names, Access};
+use super::session::{cluster_of, listing, names, Access};
 use super::tenant::describe_quotas;
 use super::Result;
+use crate::catalog::engine::key::Name;
 use crate::catalog::engine::values::TenantKeys;
+use crate::catalog::engine::view::View;
+use crate::catalog::policy::format_time;
 use crate::cli::status::table;
 use crate::ids::ShardKind;
 
@@ -57,6 +60,7 @@ impl List {
                 "name": name.to_string(), "shards": spec.shards, "replicas": spec.replicas,
                 "consistency": spec.consistency.as_str(), "retention_bytes": spec.retention_bytes,
                 "retention_age_s": spec.retention_age_s, "stored_bytes": bytes,
+                "restoring": view.restoring(name).is_some(),
             });
             declared.push(row.clone());
             row["size"] = bytes.map(|it| ByteSize(it).to_string()).into();
@@ -73,13 +77,40 @@ impl List {
             "retention",
             "size",
         ];
-        let text = [
+        let mut text = vec![
             table(&["tenant", "key_ids", "access", "quotas"], &tenant_rows),
             table(&columns, &rows),
         ];
-        let json = json!({ "tenants": tenants, "declared": declared });
+        text.extend(describe_dormant(&view));
+        let removed = kept_until(&view)
+            .map(|(name, time)| json!({ "name": name.to_string(), "kept_until": time }));
+        let removed = Vec::from_iter(removed);
+        let json = json!({ "tenants": tenants, "declared": declared, "removed": removed });
         self.access.print(out, &json, &text.join("\n\n"))
     }
+}
+
+/// The removals that can be undone, each with the end of its grace period in seconds since the Unix epoch.
+fn kept_until(view: &View) -> impl Iterator<Item = (&Name, u64)> {
+    view.kept_names().filter_map(|name| {
+        let kept = view.gone[name].kept()?;
+        Some((name, kept.removed_s.saturating_add(kept.grace_s)))
+    })
+}
+
+/// Lists the names that are stored but not served, if there are any.
+pub(super) fn describe_dormant(view: &View) -> Option<String> {
+    let restoring = view
+        .restoring_names()
+        .map(|name| format!("{name} is being restored"));
+    let removed = kept_until(view).map(|(name, time)| {
+        let time = format_time(time);
+        format!(
+            "{name} was removed; `felix-uring cluster remove --undo` brings it back until {time}"
+        )
+    });
+    let lines = Vec::from_iter(restoring.chain(removed));
+    (!lines.is_empty()).then(|| listing("not served:", &lines))
 }
 
 fn access(tenant: &TenantKeys) -> String {

@@ -9,6 +9,7 @@ use serde_json::{json, Value};
 use super::brokers::{items, text, Admins};
 use super::moves::count;
 use super::nesting::refuse_nested;
+use super::restore::refuse_restoring;
 use super::session::{cluster_of, expect_state, refuse_any, set_state, Consent, Plan, Store};
 use super::Result;
 use crate::catalog::engine::key::Key;
@@ -238,16 +239,22 @@ impl Export {
         if self.undo {
             return self.thaw(&store, &view, out);
         }
-        let plan = Plan::new(
+        let mut plan = Plan::new(
             "switch failover off and print the catalog as a file",
             Vec::new(),
         );
+        let ended = |name| format!("the removal of {name} can no longer be undone");
+        plan.details.extend(view.kept_names().map(ended));
+        view.restoring_names()
+            .try_for_each(|name| refuse_restoring(&view, name))?;
         if !is_frozen {
             expect_state(&view, ClusterState::Running)?;
             self.expect_caught_up(&view)?;
             if !self.consent.confirm(&plan)? {
                 return self.consent.finish(out, &store, &plan, |_| 0);
             }
+            // With a file, nothing would end these periods and free the space.
+            store.apply(|view| Ok(view.kept_names().map(|it| view.end_grace(it)).collect()))?;
             store.apply(|view| {
                 Ok(vec![set_state(
                     expect_state(view, ClusterState::Running)?,
@@ -283,7 +290,7 @@ impl Export {
             .iter()
             .map(|(key, why)| format!("{key} {why}"))
             .collect();
-        for (id, state) in &view.shards {
+        for (id, state) in view.served_shards() {
             if !state.is_open()
                 || !view.is_present(&state.leader)
                 || state.goal.is_some()

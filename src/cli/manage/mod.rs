@@ -8,6 +8,7 @@ mod moves;
 mod nesting;
 mod recover;
 mod removal;
+pub(crate) mod restore;
 mod session;
 mod status;
 mod tenant;

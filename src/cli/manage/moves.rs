@@ -28,7 +28,9 @@ pub(super) fn is_moving(state: &ShardState) -> bool {
 }
 
 pub(super) fn count(view: &View, matches: impl Fn(&ShardState) -> bool) -> usize {
-    view.shards.values().filter(|state| matches(state)).count()
+    view.served_shards()
+        .filter(|(_, state)| matches(state))
+        .count()
 }
 
 /// What changes if the shard gets these replicas and, if one is given, this leader.
@@ -135,13 +137,12 @@ impl Broker {
                 Intent::Draining,
                 format!("drain {me}: hand over {leads} leaderships and leave every in-sync set"),
             )?;
-            let needed = view.shards.iter().filter(|(_, state)| is_needed(state));
+            let needed = view.served_shards().filter(|(_, state)| is_needed(state));
             plan.details.extend(needed.map(|(id, _)| {
                 format!("{id} has fewer than 3 replicas and no majority while {me} is stopped")
             }));
             for (id, state) in view
-                .shards
-                .iter()
+                .served_shards()
                 .filter(|(_, it)| it.replicas.contains(me) && !is_needed(it))
             {
                 let away = Vec::from_iter(
@@ -191,7 +192,7 @@ impl Broker {
             let mut without = view.clone();
             without.live.remove(me);
             let mut stuck = Vec::new();
-            for (id, state) in view.shards.iter().filter(|(_, state)| holds(state)) {
+            for (id, state) in view.served_shards().filter(|(_, state)| holds(state)) {
                 let next = without.replaced(id, state.target(), |node| node == me);
                 match next.contains(me) {
                     true => stuck.push(id.to_string()),

@@ -71,6 +71,7 @@ pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str>
 pub(super) fn state_of<'a>(view: &'a View, id: &ShardId) -> Result<&'a Versioned<ShardState>> {
     view.shards
         .get(id)
+        .filter(|_| !view.is_dormant(&Name::of(id)))
         .ok_or_else(|| CommandError::usage(format!("there is no shard {id}")))
 }
 
@@ -181,6 +182,13 @@ fn store_error(error: StoreError) -> CommandError {
 }
 
 impl Store {
+    pub fn connect(settings: etcd::Settings) -> Result<Self> {
+        Ok(Self {
+            client: etcd::BlockingClient::new(settings).map_err(CommandError::failed)?,
+            written_at: Cell::new(0),
+        })
+    }
+
     pub fn load(&self) -> Result<View> {
         self.client.load().map_err(store_error)
     }
@@ -325,12 +333,7 @@ impl Access {
     pub(super) fn open(&self) -> Result<Store> {
         let (settings, admin) = self.catalog.settings().map_err(CommandError::usage)?;
         use_client(AdminClient::new(&admin).map_err(CommandError::usage)?);
-        etcd::BlockingClient::new(settings)
-            .map(|client| Store {
-                client,
-                written_at: Cell::new(0),
-            })
-            .map_err(CommandError::failed)
+        Store::connect(settings)
     }
 
     pub(super) fn print(&self, out: &mut dyn Write, json: &Value, text: &str) -> Result<()> {

@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::{json, Value};
 
 use super::brokers::{has_gone_back, statuses, text, Admins};
+use super::list::describe_dormant;
 use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
 use super::Result;
@@ -155,7 +156,7 @@ impl Status {
             row
         });
         let declared: Vec<_> = declared.collect();
-        let total = view.shards.len();
+        let total = view.served_shards().count();
         let leaderless = count(&view, |it| !view.has_leader(it));
         let open = count(&view, |it| view.has_leader(it) && it.is_open());
         let opening = total - open - leaderless;
@@ -183,6 +184,7 @@ impl Status {
             table(&["name", "shards", "replicas", "consistency", "pending"], &declared),
             format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
         ];
+        parts.extend(describe_dormant(&view));
         if !attention.is_empty() {
             parts.push(listing(
                 "needs attention:",
@@ -231,8 +233,7 @@ pub(super) fn plan(access: &Access, out: &mut dyn Write) -> Result<()> {
     let view = access.open()?.load()?;
     cluster_of(&view)?;
     let moves = view
-        .shards
-        .iter()
+        .served_shards()
         .filter_map(|(id, state)| Some((next_step(state)?, id.to_string(), state)));
     let mut moves: Vec<_> = moves.collect();
     moves.sort_by(|a, b| a.0.cmp(&b.0));

@@ -66,9 +66,8 @@ impl<'a> Tenant<'a> {
 
 pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
     let generations = view
-        .shards
-        .values()
-        .map(|state| state.generation)
+        .served_shards()
+        .map(|(_, state)| state.generation)
         .chain(view.gone.values().map(|gone| gone.generation));
     let mut draft = File {
         cluster: view.cluster.as_ref().and_then(|it| it.name.as_deref()),

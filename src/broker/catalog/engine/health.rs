@@ -113,7 +113,7 @@ impl View {
         if let Some(cluster) = self.cluster.as_ref().filter(|_| !self.is_running()) {
             return vec![Attention::told("not_running", &cluster.state.objection())];
         }
-        let shards = self.shards.iter();
+        let shards = self.served_shards();
         let mut all: Vec<_> = shards
             .filter_map(|(id, state)| self.shard_attention(id, state))
             .collect();
@@ -129,7 +129,7 @@ impl View {
             let whole = states
                 .filter(|(_, it)| it.replicas.len() >= replicas)
                 .count();
-            if whole < shards {
+            if whole < shards && !self.is_dormant(name) {
                 all.push(Attention::new(
                     "too_few_replicas",
                     format!("{whole} of the {shards} shards of {name} have {replicas} replicas"),

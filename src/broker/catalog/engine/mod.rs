@@ -6,6 +6,8 @@
 
 #[doc(hidden)]
 pub mod disks;
+#[doc(hidden)]
+pub mod dormant;
 #[cfg(feature = "runtime")]
 pub mod etcd;
 pub mod export;

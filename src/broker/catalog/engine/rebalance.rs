@@ -34,7 +34,7 @@ impl View {
     #[doc(hidden)]
     pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
         let mut placed: Vec<Placed> = Vec::new();
-        for (id, state) in &self.shards {
+        for (id, state) in self.served_shards() {
             // Place by rank alone, since a broker's disk usage will change with the moves.
             let mut replicas = Vec::new();
             for _ in state.target() {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::dormant::{Kept, REMOVAL_GRACE};
 use super::key::{Key, Name};
 use super::shard::min_in_sync;
 use super::store::{Change, Step};
@@ -103,6 +104,12 @@ impl View {
 
     /// Removes a declared name. Without `is_fenced`, no broker is waited for.
     pub fn removal(&self, name: &Name, is_fenced: bool) -> Step {
+        self.removal_keeping(name, is_fenced, None)
+    }
+
+    /// Like [`Self::removal`]. With `kept`, the name's shard keys and logs stay for a grace period.
+    #[doc(hidden)]
+    pub fn removal_keeping(&self, name: &Name, is_fenced: bool, kept: Option<&Kept>) -> Step {
         let (spec, earlier) = (&self.specs[name], self.gone.get(name));
         let mut gone = earlier.map(|it| Gone::clone(it)).unwrap_or_default();
         let mut generation = gone.generation.max(spec.first_generation);
@@ -118,10 +125,12 @@ impl View {
         let key = Key::Gone(name.clone());
         let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision)
             .if_unchanged(&key, self.revision_of(&key));
-        step.changes.push(Change::put(&key, &gone, None));
-        // Delete by the first digit of the shard number, to spare the keys of a cluster nested under this name.
-        let shards = |digit| Change::DeletePrefix(format!("shard/{name}/{digit}"));
-        step.changes.extend((0..=MAX_SHARDS / 10_000).map(shards));
+        step.changes
+            .push(Change::put(&key, &gone.with_kept(kept), None));
+        match kept {
+            Some(_) => step.changes.extend(self.require(REMOVAL_GRACE)),
+            None => step.changes.extend(delete_shards(name)),
+        }
         step
     }
 
@@ -145,7 +154,8 @@ impl View {
                 fence.leaders.insert(state.leader.node.clone());
             }
         }
-        if !is_held_back && self.shards_of(name).count() < spec.shards as usize {
+        let is_planned = !is_held_back && !self.is_dormant(name);
+        if is_planned && self.shards_of(name).count() < spec.shards as usize {
             // The planner may be placing the missing shards on any live broker right now.
             fence.holders.extend(self.live.keys().cloned());
             fence.minority = 0;
@@ -160,6 +170,12 @@ impl View {
     }
 }
 
+/// Deletes by the first digit of the shard number, to spare the keys of a cluster nested under this name.
+pub(super) fn delete_shards(name: &Name) -> impl Iterator<Item = Change> + '_ {
+    (0..=MAX_SHARDS / 10_000)
+        .map(move |digit| Change::DeletePrefix(format!("shard/{name}/{digit}")))
+}
+
 impl Catalog {
     /// The shards of names used again that this broker may lead, each with its first offset.
     pub(crate) fn reused_shards<'a>(
@@ -167,7 +183,10 @@ impl Catalog {
         me: &'a NodeId,
     ) -> impl Iterator<Item = (&'a ShardId, u64)> {
         self.view().into_iter().flat_map(move |view| {
-            let reused = view.specs.iter().filter(|(_, it)| it.first_offset > 0);
+            let reused = view
+                .specs
+                .iter()
+                .filter(move |(name, it)| it.first_offset > 0 && !view.is_dormant(name));
             reused.flat_map(move |(name, spec)| {
                 view.shards_of(name)
                     .filter(move |(id, it)| it.leader.node == *me && !self.withheld.contains(id))

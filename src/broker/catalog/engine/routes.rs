@@ -40,7 +40,7 @@ impl View {
             })
             .filter(|tenant| !tenant.keys.is_empty())
             .collect();
-        let specs = self.specs.iter();
+        let specs = self.specs.iter().filter(|(name, _)| !self.is_dormant(name));
         Catalog {
             generation: Generation(0),
             source,

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::disks::Disks;
+use super::dormant::{REMOVAL_GRACE, RESTORES};
 use super::removal::Fence;
 use super::store::Revision;
 use crate::catalog::{Consistency, Quotas, TenantPolicy};
@@ -31,6 +32,8 @@ pub(crate) const FEATURES: &[&str] = &[
     FENCES_REMOVALS,
     SHORT_LEASES,
     TENANT_RESTRICTIONS,
+    RESTORES,
+    REMOVAL_GRACE,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;

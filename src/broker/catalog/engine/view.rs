@@ -324,7 +324,8 @@ impl View {
             return true;
         }
         earlier.shards.iter().any(|(id, state)| {
-            is_older(id, state)
+            // The next use of a name need not be above generations that were never served.
+            (is_older(id, state) && !earlier.is_kept(&Name::of(id)))
                 || (is_lost(Key::Shard(id.clone()), state.revision)
                     && !is_removed(&Name::of(id), state.revision))
         }) || earlier.specs.iter().any(|(name, spec)| {

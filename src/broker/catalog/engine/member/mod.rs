@@ -212,7 +212,7 @@ impl Member {
     /// After [`stop`](Self::stop): whether other brokers have taken over every shard that they can.
     pub fn is_drained(&self) -> bool {
         let (view, me) = (&self.view, &self.config.me);
-        let is_needed = view.shards.values().any(|state| {
+        let is_needed = view.served_shards().any(|(_, state)| {
             let others = state.replicas.iter().filter(|node| *node != me);
             let active = others.filter(|node| view.is_active(node) && !view.is_cut(me, node));
             let has_duty =

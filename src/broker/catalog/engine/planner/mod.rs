@@ -27,6 +27,9 @@ const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     timers: Timers,
+    /// When the grace period of each removal ends. A new planner begins the periods again, so no wrong clock can
+    /// shorten one.
+    grace_ends: BTreeMap<(Name, Generation), MonoTime>,
 }
 
 /// The inputs of one round of planning.
@@ -51,7 +54,7 @@ impl Planner {
         let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
-        for (name, spec) in &view.specs {
+        for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
             let mut existing = 0;
             for (id, state) in view.shards_of(name) {
                 existing += 1;
@@ -82,7 +85,32 @@ impl Planner {
             tracing::warn!(%leader, reason, shards, "promoting in-sync replicas");
         }
         rest.extend(facts.forget_left());
+        rest.extend(self.end_grace_periods(view, now));
+        rest.extend(view.release_features());
         first.into_iter().chain(second).chain(rest).collect()
+    }
+
+    fn end_grace_periods(&mut self, view: &View, now: MonoTime) -> Vec<Step> {
+        let (earlier, mut steps) = (std::mem::take(&mut self.grace_ends), Vec::new());
+        for name in view.kept_names() {
+            let gone = &view.gone[name];
+            let removal = (name.clone(), gone.generation);
+            let from_now = || Some(now + Duration::from_secs(gone.kept()?.grace_s));
+            let end = earlier.get(&removal).copied().or_else(from_now);
+            self.grace_ends.extend(end.map(|end| (removal, end)));
+            let reason = if view.specs.contains_key(name) {
+                "the command of an older release has created it again"
+            } else if view.full_holder(name).is_some() {
+                "a disk is full"
+            } else if end.is_some_and(|end| now >= end) {
+                "its grace period is over"
+            } else {
+                continue;
+            };
+            tracing::warn!(%name, reason, "deleting the records of a removed name");
+            steps.push(view.end_grace(name));
+        }
+        steps
     }
 }
 
@@ -181,8 +209,9 @@ impl Facts<'_> {
                 .if_unchanged(&Key::Spec(name.clone()), spec.revision);
             Some(self.relying_on(step, &state.replicas))
         };
+        let kept: usize = view.kept_names().map(|it| view.shards_of(it).count()).sum();
         missing
-            .take(MAX_SHARDS.saturating_sub(view.shards.len()))
+            .take(MAX_SHARDS.saturating_sub(view.shards.len() - kept))
             .map_while(create)
             .collect()
     }
@@ -191,9 +220,8 @@ impl Facts<'_> {
     fn forget_left(&self) -> impl Iterator<Item = Step> + '_ {
         let view = self.view;
         let is_named = |id| {
-            view.shards
-                .values()
-                .any(|state| state.holders().chain(state.target()).any(|node| node == id))
+            view.served_shards()
+                .any(|(_, state)| state.holders().chain(state.target()).any(|node| node == id))
         };
         let leaving = view
             .nodes

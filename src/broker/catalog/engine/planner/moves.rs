@@ -89,7 +89,7 @@ impl<'a> Moves<'a> {
             .filter(|(id, node)| node.intent == Intent::Leaving || is_lost(*id));
         let unwanted = unwanted.map(|(id, _)| id).collect();
         let (mut copies, mut handovers) = (BTreeMap::new(), BTreeMap::new());
-        for state in view.shards.values() {
+        for (_, state) in view.served_shards() {
             // A joining replica whose leader is absent makes no progress, so it does not count towards the limit.
             for node in state
                 .joining

@@ -1,8 +1,8 @@
 //! Putting a new catalog in force.
 //!
-//! The logs of a removed stream or cache are emptied. Declared again, it stays unknown to this core
-//! until that is durable. So no part ever sees one use turn into the next. A shard of the new use is led
-//! only once its log begins at that use's first offset; followers learn that offset from their leader.
+//! The logs of a removed stream or cache are emptied once the catalog has ended its grace period. Declared again,
+//! it stays unknown to this core until that is durable. So no part ever sees one use turn into the next. A shard of
+//! the new use is led only once its log begins at that use's first offset; followers learn it from their leader.
 
 mod fences;
 mod unassigned;
@@ -60,13 +60,11 @@ impl<H: Host> EventLoop<H> {
             .iter()
             .filter(|(name, _)| is_known(name))
             .map(|(name, gone)| {
-                // A name that was imported again starts at 0, and keeps what it holds.
+                // A name that was imported again, or whose removal was undone, keeps its logs.
                 let first = view
                     .specs
                     .get(name)
-                    .map_or(Generation(gone.generation.0.saturating_add(1)), |spec| {
-                        spec.first_generation
-                    });
+                    .map_or_else(|| gone.deleted_below(), |spec| spec.first_generation);
                 (name, (gone.shards, first))
             });
         let mut hidden: Vec<_> = removed

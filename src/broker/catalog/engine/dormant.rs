@@ -1,0 +1,216 @@
+//! Names whose logs are on the brokers' disks but are not served: those that are being restored from a backup, and
+//! those that were removed and are kept for a grace period.
+//!
+//! Such a name may have shard keys, which nobody acts on. They can therefore be written in many transactions, and one
+//! last write makes the whole name visible. While there is such a name, the cluster needs a feature that keeps older
+//! releases out, because they would create its shards or delete its logs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::disks::Disks;
+use super::key::{Key, Name};
+use super::removal::delete_shards;
+use super::shard::ShardState;
+use super::store::{Change, Step};
+use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown};
+use super::view::{Versioned, View};
+use crate::ids::{Generation, NodeId, ShardId};
+
+/// The broker accepts the logs of a name that is being restored, and plans no shards for it.
+pub const RESTORES: &str = "restores";
+/// The broker keeps the logs of a removed name during its grace period.
+pub const REMOVAL_GRACE: &str = "removal-grace";
+
+const DEFAULT_GRACE_S: u64 = 3600;
+
+// Fields that are stored in the `unknown` maps of their values.
+const RESTORING: &str = "restoring";
+const RESTORED: &str = "restored";
+const KEPT: &str = "kept";
+const GRACE_S: &str = "removal_grace_s";
+
+/// A restore in progress, stored in the name's spec.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    pub id: String,
+    /// The brokers over which the shards are placed.
+    pub brokers: BTreeMap<NodeId, RestoreTarget>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    /// The data directory that receives the logs.
+    pub storage: Id,
+    /// The disks when the restore began. Their later state would change the placement as the restore fills them.
+    pub disks: Disks,
+}
+
+/// What is needed to undo a removal, stored in the name's `gone` key.
+///
+/// Brokers delete nothing while it is there. So etcd alone decides between an undo and the end of the grace period.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    pub spec: Spec,
+    pub grace_s: u64,
+    /// Seconds since the Unix epoch, for display only.
+    pub removed_s: u64,
+    /// The cluster's epoch at the removal.
+    pub epoch: u64,
+    /// The shards whose leaders were seen to have a log at the removal.
+    pub written: BTreeSet<u32>,
+    /// The name's tenant, if that has been removed too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantKeys>,
+    #[serde(flatten)]
+    pub unknown: Unknown,
+}
+
+#[doc(hidden)]
+impl Spec {
+    pub fn restore(&self) -> Option<Restore> {
+        Restore::deserialize(self.unknown.get(RESTORING)?).ok()
+    }
+
+    /// The id of the finished restore that created this use of the name.
+    pub fn restored_by(&self) -> Option<&str> {
+        self.unknown.get(RESTORED)?.as_str()
+    }
+
+    pub fn begin_restore(&mut self, restore: &Restore) {
+        self.unknown.remove(RESTORED);
+        self.unknown.insert(RESTORING.into(), json!(restore));
+    }
+
+    pub fn finish_restore(&mut self, id: &str) {
+        self.unknown.remove(RESTORING);
+        self.unknown.insert(RESTORED.into(), id.into());
+    }
+}
+
+#[doc(hidden)]
+impl Gone {
+    pub fn is_kept(&self) -> bool {
+        self.unknown.contains_key(KEPT)
+    }
+
+    pub fn kept(&self) -> Option<Kept> {
+        Kept::deserialize(self.unknown.get(KEPT)?).ok()
+    }
+
+    pub fn with_kept(&self, kept: Option<&Kept>) -> Self {
+        let mut gone = self.clone();
+        match kept {
+            Some(kept) => gone.unknown.insert(KEPT.into(), json!(kept)),
+            None => gone.unknown.remove(KEPT),
+        };
+        gone
+    }
+
+    /// The generation below which the name's logs are deleted while it is not declared.
+    pub(crate) fn deleted_below(&self) -> Generation {
+        match self.is_kept() {
+            true => (self.kept()).map_or(Generation(0), |it| it.spec.first_generation),
+            false => Generation(self.generation.0.saturating_add(1)),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl PlannerLimits {
+    /// Seconds for which a removal can be undone.
+    pub fn removal_grace_s(&self) -> u64 {
+        let stored = self.unknown.get(GRACE_S).and_then(|it| it.as_u64());
+        stored.unwrap_or(DEFAULT_GRACE_S)
+    }
+
+    pub fn set_removal_grace_s(&mut self, seconds: u64) {
+        self.unknown.insert(GRACE_S.into(), seconds.into());
+    }
+}
+
+#[doc(hidden)]
+impl View {
+    /// The id of the restore that is writing this name's logs, and the generation at which it writes them.
+    pub fn restoring(&self, name: &Name) -> Option<(&str, Generation)> {
+        let spec = self.specs.get(name)?;
+        let id = spec.unknown.get(RESTORING)?["id"].as_str()?;
+        Some((id, spec.first_generation))
+    }
+
+    pub fn restoring_names(&self) -> impl Iterator<Item = &Name> {
+        let specs = self.specs.iter();
+        specs.filter_map(|(name, it)| it.unknown.contains_key(RESTORING).then_some(name))
+    }
+
+    /// Whether the name was removed, and its grace period has not ended.
+    pub fn is_kept(&self, name: &Name) -> bool {
+        self.gone.get(name).is_some_and(|it| it.is_kept())
+    }
+
+    pub fn kept_names(&self) -> impl Iterator<Item = &Name> {
+        let gone = self.gone.iter();
+        gone.filter_map(|(name, it)| it.is_kept().then_some(name))
+    }
+
+    pub fn is_dormant(&self, name: &Name) -> bool {
+        self.is_kept(name) || self.restoring(name).is_some()
+    }
+
+    /// All shards but those of dormant names.
+    pub fn served_shards(&self) -> impl Iterator<Item = (&ShardId, &Versioned<ShardState>)> {
+        let dormant = BTreeSet::from_iter(self.kept_names().chain(self.restoring_names()));
+        let shards = self.shards.iter();
+        shards.filter(move |(id, _)| dormant.is_empty() || !dormant.contains(&Name::of(id)))
+    }
+
+    /// A broker with a full disk that holds a replica of the name.
+    pub fn full_holder(&self, name: &Name) -> Option<&NodeId> {
+        let holds = |node| (self.shards_of(name)).any(|(_, it)| it.holders().any(|it| it == node));
+        let live = self.live.iter();
+        live.filter(|(_, it)| !it.disks.full_cores.is_empty())
+            .map(|(node, _)| node)
+            .find(|node| holds(*node))
+    }
+
+    /// Ends the grace period of a removed name, after which the brokers delete its logs.
+    pub fn end_grace(&self, name: &Name) -> Step {
+        let (key, gone) = (Key::Gone(name.clone()), &self.gone[name]);
+        let mut step = Step::put(&key, gone.revision, &gone.with_kept(None));
+        step.changes.extend(delete_shards(name));
+        step
+    }
+
+    /// The brokers, running or not, whose last release lacks the feature.
+    pub fn lacking<'a>(&'a self, feature: &'a str) -> impl Iterator<Item = &'a NodeId> {
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(move |(_, node)| node.features.iter().all(|it| it != feature))
+            .map(|(id, _)| id)
+    }
+
+    /// Makes the cluster need the feature. The key is written even if unchanged, which voids a concurrent
+    /// [`Self::release_features`].
+    pub fn require(&self, feature: &str) -> Option<Change> {
+        let mut cluster = Cluster::clone(self.cluster.as_ref()?);
+        if cluster.needs.iter().all(|it| it != feature) {
+            cluster.needs.push(feature.to_owned());
+        }
+        Some(Change::put(&Key::Cluster, &cluster, None))
+    }
+
+    /// Lets older releases join again once no dormant name needs them kept out.
+    pub(super) fn release_features(&self) -> Option<Step> {
+        let old = self.cluster.as_ref()?;
+        let mut next = Cluster::clone(old);
+        next.needs.retain(|feature| match feature.as_str() {
+            RESTORES => self.restoring_names().next().is_some(),
+            REMOVAL_GRACE => self.kept_names().next().is_some(),
+            _ => true,
+        });
+        (next.needs != old.needs && self.unreadable.is_empty())
+            .then(|| Step::put(&Key::Cluster, old.revision, &next))
+    }
+}
