@@ -33,6 +33,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/ready" => ready(state),
         "/status" => json(StatusCode::OK, &health::status(state)),
         "/sizes" => sizes(state),
+        "/shards" => shards(state),
         "/usage" => usage(state),
         "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
         "/lag" => match state.lag().ask(state.info().cores, Instant::now()) {
@@ -66,6 +67,20 @@ fn sizes(state: &SharedState) -> Response<String> {
     json(
         StatusCode::OK,
         &json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }),
+    )
+}
+
+fn shards(state: &SharedState) -> Response<String> {
+    let Some(parts) = state.logs().ask(state.info().cores, Instant::now()) else {
+        return text(
+            StatusCode::ACCEPTED,
+            "the cores have been asked; ask again in a second\n",
+        );
+    };
+    let logs = serde_json::Map::from_iter(parts.iter().flat_map(|part| part.iter().cloned()));
+    json(
+        StatusCode::OK,
+        &json!({ "node_id": state.info().node_id, "logs": logs }),
     )
 }
 

@@ -225,7 +225,7 @@ impl LocalEtcd {
         let deadline = Instant::now() + timeout;
         loop {
             let view = self.view()?;
-            let waiting = view.shards.iter().find(|(_, state)| {
+            let waiting = view.served_shards().find(|(_, state)| {
                 let in_sync = state
                     .in_sync
                     .iter()

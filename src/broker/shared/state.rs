@@ -83,6 +83,7 @@ pub struct SharedState {
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
     sizes: Mutex<Inquiry<CoreSizes>>,
+    logs: Mutex<Inquiry<Vec<(String, Value)>>>,
     pub usage: super::usage::Usage,
     /// The revision of the catalog that each core serves.
     served: Vec<AtomicU64>,
@@ -104,6 +105,7 @@ impl SharedState {
         let holds = BTreeMap::from([(START.to_string(), "the broker is starting".to_string())]);
         Arc::new(Self {
             sizes: Mutex::default(),
+            logs: Mutex::default(),
             usage: Default::default(),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),
@@ -271,6 +273,12 @@ impl SharedState {
 
     pub fn sizes(&self) -> MutexGuard<'_, Inquiry<CoreSizes>> {
         lock(&self.sizes)
+    }
+
+    /// The offsets and size of every shard that has a log on this broker, by the shard's name.
+    #[doc(hidden)]
+    pub fn logs(&self) -> MutexGuard<'_, Inquiry<Vec<(String, Value)>>> {
+        lock(&self.logs)
     }
 
     pub(crate) fn note_served(&self, core: usize, revision: u64) {

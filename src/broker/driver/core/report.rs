@@ -39,6 +39,9 @@ impl<H: Host> EventLoop<H> {
         if self.cx.state.sizes().awaits(self.cx.index, self.cx.now) {
             self.list_sizes();
         }
+        if self.cx.state.logs().awaits(self.cx.index, self.cx.now) {
+            self.list_logs();
+        }
         followers.sort_by_key(FollowerLag::rank);
         followers.truncate(MAX_LISTED_SHARDS);
         let snapshot = CoreSnapshot {
@@ -110,6 +113,17 @@ impl<H: Host> EventLoop<H> {
             &mut lag,
         );
         self.cx.state.lag().answer(self.cx.index, lag);
+    }
+
+    fn list_logs(&self) {
+        let rows = self.cx.held_shards().filter_map(|(shard, logs)| {
+            let mut row = self.describe_log(shard).filter(Value::is_object)?;
+            let bytes = logs.iter().map(|log| self.cx.storage.stored_bytes(*log));
+            row["stored_bytes"] = bytes.sum::<u64>().into();
+            Some((shard.to_string(), row))
+        });
+        let rows = rows.collect();
+        self.cx.state.logs().answer(self.cx.index, rows);
     }
 
     fn list_sizes(&self) {
