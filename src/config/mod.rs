@@ -42,6 +42,8 @@ pub use error::{ConfigError, ConfigErrors};
 #[cfg(feature = "runtime")]
 pub(crate) use etcd::EtcdArgs;
 pub use gather::{Origin, FAULTS_VARIABLE};
+#[cfg(feature = "runtime")]
+pub(crate) use model::IfCopied;
 pub use model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,

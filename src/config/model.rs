@@ -152,6 +152,14 @@ pub struct ClientSettings {
     pub token_cache_entries: usize,
 }
 
+/// What a broker does if its data directory is a copy that is started at a new address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfCopied {
+    Refuse,
+    Detach,
+    Rejoin,
+}
+
 /// The broker's configuration. Each value is in its range; [`super::load`] also checks them against
 /// each other and against the files they name.
 #[derive(Debug, Clone)]
@@ -202,6 +210,8 @@ pub struct Config {
     /// Open streams continue after their token has expired.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) streams_outlive_tokens: bool,
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) if_copied: IfCopied,
     pub(crate) admin: super::admin::AdminSettings,
     pub(crate) more_data_dirs: Vec<PathBuf>,
     pub(super) values: Values,

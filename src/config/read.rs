@@ -17,8 +17,8 @@ use super::error::ConfigError;
 use super::etcd;
 use super::gather::{about, Found, Origin, Values};
 use super::model::{
-    ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
-    SyncMethod,
+    ClientSettings, Config, ExecutorSettings, ForwardSettings, IfCopied, PeerSettings,
+    StorageSettings, SyncMethod,
 };
 use super::settings::{Absent, Kind, Setting, Unit};
 
@@ -299,6 +299,11 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         admin: super::admin::read_admin(reader),
         streams_outlive_tokens: reader.switch("streams-outlive-tokens"),
         member: etcd::read_member(reader),
+        if_copied: match reader.word("if-copied") {
+            Some("detach") => IfCopied::Detach,
+            Some("rejoin") => IfCopied::Rejoin,
+            _ => IfCopied::Refuse,
+        },
         groups: GroupLimits {
             claim: reader.ms("group-visibility-timeout-ms"),
             attempts: reader.small("group-max-attempts"),

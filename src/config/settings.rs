@@ -152,6 +152,8 @@ pub const SETTINGS: &[Setting] = &[
         "Directory of the logs, on a local file system; repeat it for several disks"),
     setting(BROKER, "catalog", Path, Required("/etc/felix-uring/catalog.toml"),
         "File that names nodes, tenants, streams and caches; or etcd://HOST:PORT,HOST:PORT/PREFIX (etcds:// with TLS)"),
+    setting(BROKER, "if-copied", Choice(&["refuse", "detach", "rejoin"]), Default("refuse"),
+        "If the data directory is a copy at a new address: refuse to start, detach it from its cluster for a drill, or rejoin in place of the original"),
     setting(BROKER, "shutdown-deadline-ms", Whole(100, 10 * MINUTE_MS), Default("10000"),
         "Longest orderly stop in ms; what is left then is cut and counted"),
     setting(LISTEN, "client-listen", Address, Default("127.0.0.1:5000"),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{bounded, Receiver, Sender};
 
+use super::identity::origin::DETACHED_HOST;
 use crate::catalog::Catalog;
 use crate::ids::NodeId;
 use crate::logging::Throttle;
@@ -68,7 +69,7 @@ fn look_up(me: &NodeId, catalogs: &Receiver<Arc<Catalog>>, changed: &Sender<Chan
         peers.retain(|peer, _| catalog.node_by_id(peer.as_str()).is_some());
         for node in catalog.nodes() {
             let (peer, addr) = (&node.node_id, &node.internal_addr);
-            if addr.as_socket_addr().is_some() || peer == me {
+            if addr.as_socket_addr().is_some() || peer == me || addr.host() == DETACHED_HOST {
                 continue;
             }
             let (known, warning) = peers.entry(peer.clone()).or_default();

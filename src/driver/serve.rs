@@ -18,7 +18,7 @@ use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 use super::core::{Control, CoreEnd, CoreParts, Launch};
 use super::data_dir::DataDirWatch;
 use super::disks::Disks;
-use super::identity::CatalogKeeper;
+use super::identity::{origin, CatalogKeeper};
 use super::member::Membership;
 use super::quic::{bind_reuseport, ServerTls};
 use super::recover::recover;
@@ -233,6 +233,7 @@ impl Broker {
         })?;
         let recovered = recover(&config, core_count, &state)?;
         disks.copy_meta()?;
+        let origin = origin::admit(&config, &catalog.catalog)?;
         let data_dirs = watch_dirs(&config, disks, &state)?;
         // Not earlier: recovery may use every CPU.
         if let Err(error) = use_control_cpus(&placement.control) {
@@ -250,6 +251,7 @@ impl Broker {
             let first = keeper.in_force();
             (CatalogSource::File(Box::new(keeper)), first)
         };
+        origin.store(&config.data_dir);
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);

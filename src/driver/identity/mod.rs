@@ -5,6 +5,7 @@ pub(crate) mod files;
 mod join;
 mod keeper;
 pub(crate) mod membership;
+pub(super) mod origin;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,6 +46,7 @@ pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, S
         found => found?,
     };
     let dir = disks.main();
+    origin::check(config, dir, catalog)?;
     if config.etcd.is_some() {
         check_node(config, identity.as_ref())?;
         return membership::read_remembered(dir).map(|_| Vec::new());

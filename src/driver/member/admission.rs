@@ -13,6 +13,7 @@ use crate::catalog::engine::values::Node;
 use crate::catalog::guard::{Guard, Stored};
 use crate::catalog::{check_accepted, Catalog, CatalogErrors, HostPort};
 use crate::config::Config;
+use crate::driver::identity::origin::DETACHED_HOST;
 use crate::driver::identity::{check_node, open_guard, tick_retention, warn_lowered};
 use crate::driver::ServeError;
 use crate::proto::MonoTime;
@@ -64,6 +65,7 @@ impl Admission {
             let is_unchanged =
                 is_imported || self.listeners.is_some_and(|last| last.contains(&listener));
             let known = known.and_then(|text| HostPort::parse(text).ok());
+            let known = known.filter(|it| it.host() != DETACHED_HOST);
             let found = given
                 .clone()
                 .or_else(|| reachable(listener, known, is_unchanged));

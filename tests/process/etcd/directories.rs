@@ -82,6 +82,7 @@ fn a_clone_of_a_running_broker_refuses_to_start() {
     let before = brokers.etcd().keys().unwrap();
     let node = brokers.cluster.node_mut(0);
     node.set_flag("--data-dir", copy);
+    node.set_flag("--if-copied", "rejoin");
     for (side, port) in ["client", "internal", "admin"]
         .iter()
         .zip(free_ports(3).unwrap())
