@@ -17,4 +17,4 @@ pub(crate) use settings::{Settings, Url};
 pub(crate) use {blocking::BlockingClient, client::Client};
 
 #[cfg(all(test, feature = "runtime"))]
-mod tests;
+pub(crate) mod tests;

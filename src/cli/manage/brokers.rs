@@ -1,12 +1,14 @@
 //! Asking brokers on their admin ports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
 use std::sync::{Once, OnceLock};
 use std::time::{Duration, Instant};
 
+use bytesize::ByteSize;
 use clap::Args;
 use serde::de::DeserializeOwned;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::admin::AdminClient;
@@ -35,6 +37,68 @@ pub(super) struct Admins {
     /// Admin addresses of brokers, beside those that the catalog has
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     admin: Vec<String>,
+}
+
+/// One replica of a shard.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(default)]
+struct Log {
+    base_offset: u64,
+    durable_offset: u64,
+    generation: u64,
+    stored_bytes: u64,
+}
+
+impl Log {
+    fn describe(&self, node: &str) -> String {
+        format!(
+            "{node} holds offsets {} to {}, at generation {}",
+            self.base_offset, self.durable_offset, self.generation
+        )
+    }
+}
+
+/// The replicas on each broker that has answered, by the names of their shards.
+#[derive(Debug)]
+pub(super) struct Logs(BTreeMap<NodeId, BTreeMap<String, Log>>);
+
+impl Logs {
+    fn get(&self, node: &NodeId, shard: &ShardId) -> Option<Log> {
+        let log = self.0.get(node)?.get(&shard.to_string());
+        Some(log.copied().unwrap_or_default())
+    }
+
+    /// The log end offset: 0 if the broker has no log of the shard, and `None` if it has not answered.
+    pub fn end(&self, node: &NodeId, shard: &ShardId) -> Option<u64> {
+        Some(self.get(node, shard)?.durable_offset)
+    }
+
+    /// A line for each broker that has a log of the shard.
+    pub fn describe(&self, shard: &ShardId) -> Vec<String> {
+        let (name, all) = (shard.to_string(), self.0.iter());
+        all.filter_map(|(node, logs)| Some(logs.get(&name)?.describe(node.as_str())))
+            .collect()
+    }
+
+    /// Counts each shard once, by its longest replica.
+    pub fn contents(&self, view: &View, name: &Name) -> String {
+        let (mut records, mut bytes, mut unheard) = (0, 0, 0);
+        for (id, state) in view.shards_of(name) {
+            let replicas = state.replicas.iter().filter_map(|node| self.get(node, id));
+            match replicas.max_by_key(|log| log.durable_offset) {
+                Some(log) => {
+                    records += log.durable_offset.saturating_sub(log.base_offset);
+                    bytes += log.stored_bytes;
+                }
+                None => unheard += 1,
+            }
+        }
+        let known = format!("{name} holds {records} records in {}", ByteSize(bytes));
+        match unheard {
+            0 => known,
+            _ => format!("{known}, not counting {unheard} shards whose brokers could not be asked"),
+        }
+    }
 }
 
 fn ask<T: DeserializeOwned>(
@@ -99,6 +163,34 @@ impl Admins {
         sizes
     }
 
+    /// The replicas of all shards. Brokers of an older release do not answer this.
+    pub fn logs(&self, view: &View) -> Logs {
+        #[derive(Deserialize)]
+        struct Answer {
+            node_id: NodeId,
+            logs: BTreeMap<String, Log>,
+        }
+        let answers = self.ask_all::<Answer>(view, "/shards").into_iter();
+        Logs(answers.map(|it| (it.node_id, it.logs)).collect())
+    }
+
+    /// The replicas of one shard, from brokers of any release.
+    pub fn replicas_of(&self, view: &View, shard: &ShardId) -> Logs {
+        #[derive(Deserialize)]
+        struct Answer {
+            node_id: NodeId,
+            log: Option<Log>,
+        }
+        let answers = self.ask_all::<Answer>(view, &format!("/shards/{shard}"));
+        let named = |log: Option<Log>| BTreeMap::from_iter(log.map(|it| (shard.to_string(), it)));
+        Logs(
+            answers
+                .into_iter()
+                .map(|it| (it.node_id, named(it.log)))
+                .collect(),
+        )
+    }
+
     /// What the brokers that have a log of the shard say of it, as JSON and as lines.
     pub fn logs_of(&self, view: &View, shard: &ShardId) -> (Vec<Value>, Vec<String>) {
         let mut logs: Vec<Value> = self.ask_all(view, &format!("/shards/{shard}"));
@@ -106,11 +198,8 @@ impl Admins {
         logs.sort_by(|a, b| text(&a["node_id"]).cmp(text(&b["node_id"])));
         logs.dedup_by_key(|log| log["node_id"].clone());
         let line = |answer: &Value| {
-            let (node, log) = (text(&answer["node_id"]), &answer["log"]);
-            format!(
-                "{node} holds offsets {} to {}, at generation {}",
-                log["base_offset"], log["durable_offset"], log["generation"]
-            )
+            let log = Log::deserialize(&answer["log"]).unwrap_or_default();
+            log.describe(text(&answer["node_id"]))
         };
         let lines = logs.iter().map(line).collect();
         (logs, lines)

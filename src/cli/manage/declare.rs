@@ -1,4 +1,4 @@
-//! `init`, `create`, `set` and `remove`: what the cluster consists of.
+//! `init`, `create` and `set`: what the cluster consists of.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use super::moves::{aim, is_moving};
 use super::nesting::refuse_nested;
 use super::removal;
 use super::restore::refuse_restoring;
-use super::session::{expect_state, refuse_any, seconds, Consent, Plan};
-use super::tenant::{self, TenantSettings};
+use super::session::{expect_state, seconds, Consent, Plan};
+use super::tenant::TenantSettings;
 use super::Result;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::Goal;
@@ -21,7 +21,7 @@ use crate::catalog::engine::values::{Cluster, ClusterState, Id, Spec, Unknown, M
 use crate::catalog::engine::view::View;
 use crate::catalog::{self, Consistency};
 use crate::cli::catalog::risk;
-use crate::cli::exit::{CommandError, Exit};
+use crate::cli::exit::CommandError;
 use crate::ids::{Generation, ShardId, ShardKind, TenantId};
 use crate::limits::MAX_RETENTION_BYTES;
 use crate::units::parse_size;
@@ -31,13 +31,23 @@ use crate::wire::routing::Routing;
 const QUORUM_FROM: u16 = 3;
 
 #[derive(Debug, Clone)]
-enum Subject {
+pub(super) enum Subject {
     Cluster,
     Tenant(TenantId),
     Sharded(Name),
 }
 
-fn subject(text: &str) -> std::result::Result<Subject, &'static str> {
+impl Subject {
+    pub fn includes(&self, name: &Name) -> bool {
+        match self {
+            Self::Cluster => false,
+            Self::Tenant(id) => name.tenant == *id,
+            Self::Sharded(it) => name == it,
+        }
+    }
+}
+
+pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> {
     let check = |names: &[&str]| {
         names
             .iter()
@@ -275,6 +285,7 @@ impl Create {
         let mut plan = plan_of("create", name, &spec, step);
         if view.is_kept(name) {
             plan.steps[0].changes.extend(view.end_grace(name).changes);
+            plan.is_final = true;
             plan.details.push(format!("the records of the removed {name} are deleted, and its removal can no longer be undone"));
             plan.password = Some(name.to_string());
         }
@@ -354,6 +365,9 @@ struct Limits {
     /// Leaderships that one broker hands over at once, and as many again for each 1000 shards
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     handovers_at_once: Option<u16>,
+    /// How long later removals of streams and caches can be undone; 0s deletes their records at once
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    removal_grace: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -411,6 +425,9 @@ impl Set {
                 limits.handovers_at_once = given
                     .handovers_at_once
                     .map_or(limits.handovers_at_once, usize::from);
+                if let Some(seconds) = given.removal_grace {
+                    limits.set_removal_grace_s(seconds);
+                }
                 let summary = format!("set the planner's limits to {}", serde_json::json!(limits));
                 Ok(Plan::new(
                     summary,
@@ -492,51 +509,5 @@ impl Set {
             }
         }
         Ok(plan)
-    }
-}
-
-#[derive(Debug, Args)]
-pub(in crate::cli) struct Remove {
-    /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME
-    #[arg(value_parser = subject)]
-    name: Subject,
-    /// Do not wait for brokers that hold the stream or cache and cannot be reached
-    #[arg(long)]
-    accept_loss: bool,
-    #[command(flatten)]
-    consent: Consent,
-}
-
-impl Remove {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let is_removed = |name: &Name| match &self.name {
-            Subject::Cluster => false,
-            Subject::Tenant(id) => name.tenant == *id,
-            Subject::Sharded(it) => name == it,
-        };
-        let pending = |view: &View| removal::pending(view, is_removed);
-        self.consent.run(out, |view| self.plan(view), pending)
-    }
-
-    fn plan(&self, view: &View) -> Result<Plan> {
-        expect_state(view, ClusterState::Running)?;
-        match &self.name {
-            Subject::Tenant(id) if view.tenants.contains_key(id) => {
-                let owned: Vec<_> = view
-                    .specs
-                    .keys()
-                    .filter(|name| name.tenant == *id)
-                    .map(Name::to_string)
-                    .collect();
-                refuse_any(Exit::Usage, "first remove what the tenant owns:", &owned)?;
-                let step = tenant::step(view, id, None)?;
-                Ok(Plan::new(format!("remove tenant/{id}"), vec![step]))
-            }
-            Subject::Sharded(name) => removal::plan(view, name, self.accept_loss)
-                .ok_or_else(|| CommandError::usage("there is no such tenant, stream or cache")),
-            _ => Err(CommandError::usage(
-                "there is no such tenant, stream or cache",
-            )),
-        }
     }
 }

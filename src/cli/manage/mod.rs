@@ -6,12 +6,14 @@ mod list;
 mod migrate;
 mod moves;
 mod nesting;
+mod promote;
 mod recover;
 mod removal;
 pub(crate) mod restore;
 mod session;
 mod status;
 mod tenant;
+mod undo;
 
 use std::io::Write;
 
@@ -54,9 +56,11 @@ pub(super) enum Command {
         after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait"
     )]
     Revoke(tenant::Revoke),
-    /// Remove a tenant, or a stream or cache with its records
-    #[command(after_help = "Example:\n  felix-uring cluster remove stream/t1/default/orders")]
-    Remove(declare::Remove),
+    /// Remove a tenant, or a stream or cache with its records; this can be undone for a grace period
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster remove stream/t1/default/orders --dry-run\n  felix-uring cluster remove stream/t1/default/orders --undo --wait"
+    )]
+    Remove(removal::Remove),
     /// Move all leaderships off a broker, so that it can be stopped
     #[command(
         after_help = "Examples:\n  felix-uring cluster drain b02 --wait\n  felix-uring cluster drain b02 --remove --dry-run"
@@ -76,11 +80,11 @@ pub(super) enum Command {
     /// Spread replicas, bytes and leaderships over the active brokers
     #[command(after_help = "Example:\n  felix-uring cluster rebalance --dry-run")]
     Rebalance(moves::Rebalance),
-    /// Name the leader of a shard that has none. This can give up records
+    /// Name leaders for shards that have none. This can give up records
     #[command(
-        after_help = "Example:\n  felix-uring cluster promote stream/t1/default/orders/17 --to b11 --accept-loss"
+        after_help = "Examples:\n  felix-uring cluster promote --all --accept-loss --dry-run\n  felix-uring cluster promote stream/t1/default/orders/17 --to b11 --accept-loss"
     )]
-    Promote(recover::Promote),
+    Promote(promote::Promote),
     /// Move a cluster from a catalog file to etcd
     #[command(
         after_help = "Examples:\n  felix-uring cluster import catalog.toml --admin 10.0.0.1:5002,10.0.0.2:5002,10.0.0.3:5002\n  felix-uring cluster import --finish"

@@ -208,6 +208,11 @@ impl Broker {
                     }
                 }
             }
+            for name in view.kept_names() {
+                if view.shards_of(name).any(|(_, state)| holds(state)) {
+                    plan.details.insert(0, format!("its replicas of the removed {name} are not copied, so an undo would be without them"));
+                }
+            }
             refuse_any(Exit::Failed, "no active broker is free to take these shards; start another broker, or lower their replicas:", &stuck)?;
             Ok(plan)
         };

@@ -1,33 +1,38 @@
-//! `recover` and `promote`: the ways out when etcd, or all in-sync replicas of a shard, are lost.
+//! `recover`: rebuilds the catalog from the brokers after etcd was lost or restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde::Deserialize;
 
-use super::brokers::{client, Admins};
-use super::moves::count;
-use super::session::{
-    cluster_of, expect_state, listing, names, refuse_any, shard_id, state_of, Consent, Plan,
-};
+use super::brokers::{client, Admins, Logs};
+
+use super::session::{cluster_of, names, refuse_any, Consent, Plan};
 use super::Result;
+use crate::catalog::engine::dormant::{REMOVAL_GRACE, RESTORES};
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::{min_in_sync, ShardState};
 use crate::catalog::engine::store::{Change, Step};
-use crate::catalog::engine::values::{Cluster, ClusterState, Intent};
+use crate::catalog::engine::values::{Cluster, ClusterState, Gone, Id};
 use crate::catalog::engine::view::{Snapshot, View};
+use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{Generation, NodeId, ShardId};
 
 /// Generations skipped, in case a broker that does not answer was given some.
 const RECOVERY_MARGIN: u64 = 100;
+/// After this long a broker lists its logs anew instead of repeating its last answer.
+const NEXT_LISTING: Duration = Duration::from_millis(600);
+const PROMOTE: &str = "needs `felix-uring cluster promote`";
 
 /// A broker's answer to `/catalog`.
 #[derive(Deserialize)]
 struct Testimony {
     node: NodeId,
+    storage: Option<Id>,
     snapshot: Snapshot,
     accepted: BTreeMap<String, Generation>,
 }
@@ -48,27 +53,31 @@ pub(in crate::cli) struct Recover {
 
 /// Adds to `newest` what another copy of the catalog knows better.
 fn merge(newest: &mut View, other: &View) {
-    // Each removal raises this, so copies that agree in it speak of the same use of a name.
-    let removals = |view: &View, name: &Name| view.gone.get(name).map(|gone| gone.generation);
+    // Each removal raises this, and so does the end of its grace period. Copies that agree in it describe the same use
+    // of a name.
+    let stage = |gone: &Gone| (gone.generation, !gone.is_kept());
+    let removals = |view: &View, name: &Name| view.gone.get(name).map(|gone| stage(gone));
     for (name, gone) in &other.gone {
-        if removals(newest, name) < Some(gone.generation) {
+        if removals(newest, name) < Some(stage(gone)) {
             newest.gone.insert(name.clone(), gone.clone());
             newest.specs.remove(name);
             newest.shards.retain(|id, _| Name::of(id) != *name);
         }
     }
-    let current: Vec<_> = other
-        .specs
-        .iter()
-        .filter(|(name, _)| removals(other, name) == removals(newest, name))
+    let current: Vec<_> = (other.specs.keys().chain(other.kept_names()))
+        .filter(|name| removals(other, name) == removals(newest, name))
         .collect();
-    for &(name, spec) in &current {
-        newest
-            .specs
-            .entry(name.clone())
-            .or_insert_with(|| spec.clone());
+    for (name, spec) in current
+        .iter()
+        .filter_map(|name| other.specs.get_key_value(*name))
+    {
+        // A restore that any copy shows as finished may have been written to since.
+        let is_finished = newest.restoring(name).is_some() && spec.restored_by().is_some();
+        if is_finished || !newest.specs.contains_key(name) {
+            newest.specs.insert(name.clone(), spec.clone());
+        }
     }
-    for (id, state) in current.iter().flat_map(|(name, _)| other.shards_of(name)) {
+    for (id, state) in current.iter().flat_map(|name| other.shards_of(name)) {
         if newest
             .shards
             .get(id)
@@ -88,20 +97,146 @@ fn merge(newest: &mut View, other: &View) {
     }
 }
 
+struct Recovery {
+    cluster: Cluster,
+    plan: Plan,
+    brokers: Vec<Testimony>,
+    /// The newest that any copy of the catalog knows.
+    merged: View,
+}
+
+fn answered(brokers: &[Testimony]) -> BTreeSet<&NodeId> {
+    brokers.iter().map(|it| &it.node).collect()
+}
+
+/// A line for each name that a broker still holds, and would delete because another copy shows its removal.
+fn predict_deletions(merged: &View, brokers: &[Testimony]) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for broker in brokers {
+        let (own, node) = (View::of(&broker.snapshot), &broker.node);
+        let first_generation = |view: &View, name: &Name| match view.specs.get(name) {
+            Some(spec) => Some(spec.first_generation),
+            None => Some(view.gone.get(name)?.kept()?.spec.first_generation),
+        };
+        for name in merged.gone.keys() {
+            if !own
+                .shards_of(name)
+                .any(|(_, it)| it.replicas.contains(node))
+            {
+                continue;
+            }
+            if first_generation(&own, name) != first_generation(merged, name) {
+                lines.insert(format!(
+                    "{node} deletes its records of {name}, which was removed later"
+                ));
+            } else if merged.is_kept(name) && !own.is_kept(name) {
+                lines.insert(format!(
+                    "{name} was removed later, and is deleted unless that is undone"
+                ));
+            }
+        }
+    }
+    lines
+}
+
+/// Why a shard will not open under its last leader. The brokers listed their logs first `earlier`, then `later`.
+fn obstacle(
+    view: &View,
+    id: &ShardId,
+    state: &ShardState,
+    brokers: &[Testimony],
+    [earlier, later]: [&Logs; 2],
+) -> Option<String> {
+    let testimony = |node: &NodeId| brokers.iter().find(|it| it.node == *node);
+    let leader = &state.leader.node;
+    let Some(own) = testimony(leader) else {
+        return Some(format!(
+            "waits for {leader}: no follower is known to be in sync any more"
+        ));
+    };
+    if own
+        .storage
+        .zip(state.leader.storage)
+        .is_some_and(|(is, was)| is != was)
+    {
+        return Some(format!("{PROMOTE}: {leader} has another data directory"));
+    }
+    let silent = Vec::from_iter(state.replicas.iter().filter(|it| testimony(it).is_none()));
+    let is_quorum = view.specs.get(&Name::of(id))?.consistency == Consistency::Quorum;
+    if is_quorum && state.replicas.len() - silent.len() <= min_in_sync(state.replicas.len()) {
+        return Some(format!("has no majority without {}", names(silent)));
+    }
+    let end = later.end(leader, id).filter(|_| state.replicas.len() > 1)?;
+    // Until a leader has opened the shard, followers may have uncommitted records of its predecessor.
+    let others = state.replicas.iter().filter(|_| state.is_open());
+    let known = others
+        .filter_map(|it| earlier.end(it, id))
+        .fold(state.min_offset, u64::max);
+    (end < known)
+        .then(|| format!("{PROMOTE}: the log of {leader} ends at offset {end}, not {known}"))
+}
+
 impl Recover {
     pub fn run(&self, out: &mut dyn Write) -> Result<()> {
         let store = self.consent.access.open()?;
         let view = store.load()?;
-        let (cluster, plan, answered) = self.plan(&view)?;
+        let Recovery {
+            cluster,
+            mut plan,
+            brokers,
+            merged,
+        } = self.plan(&view)?;
+        let closed = self.predict_closed(&merged, &brokers);
+        let deletions = predict_deletions(&merged, &brokers);
+        plan.summary += &format!(
+            "; {} shards keep their last leader",
+            merged.served_shards().count() - closed.len()
+        );
+        if !closed.is_empty() {
+            plan.summary += &format!(", and {} stay closed", closed.len());
+        }
+        let obstacles = closed.iter().map(|(id, why)| format!("{id} {why}"));
+        plan.details
+            .splice(..0, deletions.iter().cloned().chain(obstacles));
         if self.consent.confirm(&plan)? {
-            store.rewrite(&view, &cluster, |view| Ok(self.plan(view)?.1.steps))?;
+            store.rewrite(&view, &cluster, |view| {
+                // Leaders may have changed until the other writers were shut out.
+                let latest = self.plan(view)?;
+                let is_as_confirmed = answered(&latest.brokers) == answered(&brokers)
+                    && predict_deletions(&latest.merged, &latest.brokers).is_subset(&deletions);
+                is_as_confirmed.then_some(latest.plan.steps).ok_or_else(|| {
+                    CommandError::failed("the brokers' answers have changed; run the command again")
+                })
+            })?;
         }
         self.consent.finish(out, &store, &plan, |view| {
-            count(view, |state| {
-                answered.contains(&state.leader.node)
-                    && (!state.is_open() || !view.is_present(&state.leader))
-            })
+            let unsettled = view
+                .served_shards()
+                .filter(|(id, it)| match closed.get(id) {
+                    None => !it.is_open() || !view.is_present(&it.leader),
+                    // `promote` passes over a shard until its leader has refused it.
+                    Some(why) => why.starts_with(PROMOTE) && view.has_leader(it) && !it.is_open(),
+                });
+            let unregistered = brokers.iter().filter(|it| view.is_absent(&it.node));
+            unsettled.count() + unregistered.count()
         })
+    }
+
+    /// The shards that will not open by themselves after the recovery, each with the reason.
+    fn predict_closed(&self, view: &View, brokers: &[Testimony]) -> BTreeMap<ShardId, String> {
+        let earlier = self.admins.logs(view);
+        let judge = |later: &Logs| -> BTreeMap<_, _> {
+            let why = |id, state| obstacle(view, id, state, brokers, [&earlier, later]);
+            view.served_shards()
+                .filter_map(|(id, state)| Some((id.clone(), why(id, state)?)))
+                .collect()
+        };
+        if judge(&earlier).is_empty() {
+            return BTreeMap::new();
+        }
+        // Under load a follower seems ahead of a leader that has answered before it.
+        std::thread::sleep(NEXT_LISTING);
+        judge(&self.admins.logs(view))
     }
 
     fn backup(&self) -> Result<Option<View>> {
@@ -152,8 +287,7 @@ impl Recover {
         Ok((newest, highest))
     }
 
-    /// Also returns the brokers that answered.
-    fn plan(&self, stored: &View) -> Result<(Cluster, Plan, BTreeSet<NodeId>)> {
+    fn plan(&self, stored: &View) -> Result<Recovery> {
         // The first brokers that answer know the addresses of the others.
         let mut brokers: Vec<Testimony> = Vec::new();
         for _ in 0..2 {
@@ -180,15 +314,25 @@ impl Recover {
             return Err(CommandError::failed("the cluster was being imported or exported; restart its brokers with the catalog file"));
         }
         cluster.state = ClusterState::Running;
-        let answered: BTreeSet<_> = brokers.iter().map(|it| it.node.clone()).collect();
+        // These names may come from another copy than the key `cluster`.
+        for (feature, name) in [
+            (REMOVAL_GRACE, view.kept_names().next()),
+            (RESTORES, view.restoring_names().next()),
+        ] {
+            cluster.needs.retain(|it| it != feature);
+            cluster.needs.extend(name.map(|_| feature.to_owned()));
+        }
+        let (merged, answered) = (view.clone(), answered(&brokers));
         let summary = format!(
-            "rewrite the catalog from {} of {} brokers; {} shards keep their last leader",
+            "rewrite the catalog from {} of {} brokers",
             answered.len(),
-            view.nodes.len(),
-            view.shards.len()
+            view.nodes.len()
         );
         let (mut plan, mut doubts) = (Plan::new(summary, Vec::new()), Vec::new());
         for (id, state) in std::mem::take(&mut view.shards) {
+            // The logs of a removed name have accepted the generation of its fence, which has no leader.
+            let removal = view.gone.get(&Name::of(&id)).filter(|it| it.is_kept());
+            let known = removal.map_or(state.generation, |it| it.generation.max(state.generation));
             let (name, key) = (id.to_string(), Key::Shard(id));
             let accepted = brokers
                 .iter()
@@ -199,17 +343,12 @@ impl Recover {
                 .iter()
                 .filter(|node| !answered.contains(*node))
                 .collect();
-            if highest > state.generation {
+            if highest > known {
                 doubts.push(format!(
                     "{name}: the leader of generation {highest} is not known"
                 ));
             } else if silent.len() > min_in_sync(state.replicas.len()).max(1) {
                 doubts.push(format!("{name}: {} do not answer", names(&silent)));
-            } else if silent.contains(&&state.leader.node) {
-                plan.details.push(format!(
-                    "{name} waits for {}: no follower is known to be in sync any more",
-                    state.leader.node
-                ));
             }
             let next = ShardState {
                 generation: Generation(highest.0 + RECOVERY_MARGIN),
@@ -238,159 +377,12 @@ impl Recover {
                 changes: put.into_iter().collect(),
             });
         }
-        Ok((cluster, plan, answered))
-    }
-}
-
-#[derive(Debug, Args)]
-pub(in crate::cli) struct Promote {
-    /// stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache
-    #[arg(value_parser = shard_id)]
-    shard: ShardId,
-    /// The new leader
-    #[arg(long, value_name = "NODE", value_parser = NodeId::new)]
-    to: NodeId,
-    /// Give up for good the acknowledged records that it lacks
-    #[arg(long)]
-    accept_loss: bool,
-    #[command(flatten)]
-    admins: Admins,
-    #[command(flatten)]
-    consent: Consent,
-}
-
-impl Promote {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let pending = |view: &View| {
-            view.shards
-                .get(&self.shard)
-                .is_some_and(|state| !state.is_open())
-                .into()
-        };
-        self.consent.run(out, |view| self.plan(view), pending)
-    }
-
-    /// What the brokers hold. An empty leader would erase the other replicas, which nobody means.
-    fn candidates(&self, view: &View, state: &ShardState) -> Result<Vec<String>> {
-        let (logs, mut lines) = self.admins.logs_of(view, &self.shard);
-        let end = |node: &NodeId| {
-            logs.iter().find(|it| it["node_id"] == node.as_str())?["log"]["durable_offset"].as_u64()
-        };
-        let has_records = |node: &NodeId| end(node) > Some(0);
-        if !has_records(&self.to) {
-            lines.push(format!("{} is not known to hold any record", self.to));
-        }
-        let is_better = |node: &NodeId| match state.replicas.contains(&self.to) {
-            true => has_records(node) && !has_records(&self.to),
-            false => view.live.contains_key(node) && end(node) != Some(0),
-        };
-        if let Some(best) = state
-            .replicas
-            .iter()
-            .filter(|node| is_better(node))
-            .max_by_key(|node| end(node))
-        {
-            let why = format!(
-                "{} would erase what the running replicas hold; promote {best}",
-                self.to
-            );
-            return Err(CommandError::new(
-                Exit::WouldLoseData,
-                listing(&why, &lines),
-            ));
-        }
-        if state.min_offset > 0 {
-            lines.push(format!(
-                "at least the offsets below {} were acknowledged",
-                state.min_offset
-            ));
-        }
-        Ok(lines)
-    }
-
-    fn plan(&self, view: &View) -> Result<Plan> {
-        expect_state(view, ClusterState::Running)?;
-        let (state, name, to) = (
-            state_of(view, &self.shard)?,
-            self.shard.to_string(),
-            &self.to,
-        );
-        let leader = view.replica(to);
-        if !view.is_present(&leader) {
-            return Err(CommandError::usage(format!(
-                "{to} is not running; see `felix-uring cluster status`"
-            )));
-        }
-        let can_lead = view.is_present(&state.leader) && state.refused.is_none();
-        if can_lead && state.leader != leader {
-            return Err(CommandError::usage(format!(
-                "{} leads {name}; change that with `felix-uring cluster move`",
-                state.leader.node
-            )));
-        }
-        let mut plan = Plan::new(format!("make {to} the leader of {name}"), Vec::new());
-        let mut next = if can_lead {
-            state.next_generation()
-        } else if state.in_sync.contains(&leader) {
-            state.led_by(leader, false)
-        } else {
-            plan.details = self.candidates(view, state)?;
-            if !self.accept_loss {
-                let why = format!("{to} is not in sync and may lack acknowledged records; --accept-loss gives them up for good");
-                return Err(CommandError::new(
-                    Exit::WouldLoseData,
-                    listing(&why, &plan.details),
-                ));
-            }
-            plan.summary += " and give up the records it lacks";
-            plan.password = Some(name);
-            let next = state.next_generation();
-            ShardState {
-                leader,
-                in_sync: Vec::new(),
-                min_offset: 0,
-                clean_start: false,
-                accepted_loss: Some(next.generation),
-                ..next
-            }
-        };
-        if !next.replicas.contains(to) {
-            next.replicas.retain(|node| *node != state.leader.node);
-            next.replicas.insert(0, to.clone());
-        }
-        // Brokers that were replaced for good would keep it from a majority.
-        let is_lost = |node: &NodeId| {
-            view.is_absent(node)
-                && view
-                    .nodes
-                    .get(node)
-                    .is_none_or(|it| it.intent == Intent::Leaving)
-        };
-        let (lost, kept): (Vec<_>, Vec<_>) = next.replicas.into_iter().partition(is_lost);
-        if !lost.is_empty() {
-            plan.details.push(format!(
-                "without {} it has {} replicas until new ones have caught up",
-                names(&lost),
-                kept.len()
-            ));
-        }
-        let absent: Vec<_> = kept.iter().filter(|node| view.is_absent(node)).collect();
-        if kept.len() - absent.len() <= min_in_sync(kept.len()) {
-            plan.details.push(format!("it has no majority until {} return. If they never will: start new brokers, run `felix-uring cluster replace` for each, and promote again", names(absent)));
-        }
-        next.in_sync.retain(|replica| kept.contains(&replica.node));
-        let next = ShardState {
-            replicas: kept,
-            joining: Vec::new(),
-            goal: None,
-            ..next
-        };
-        let node = Key::Node(to.clone());
-        plan.steps.push(
-            Step::put(&Key::Shard(self.shard.clone()), state.revision, &next)
-                .if_unchanged(&node, view.revision_of(&node)),
-        );
-        Ok(plan)
+        Ok(Recovery {
+            cluster,
+            plan,
+            brokers,
+            merged,
+        })
     }
 }
 

@@ -256,3 +256,85 @@ fn place(view: &View, name: &Name, spec: &Spec, restore: &Restore) -> Vec<Vec<No
     let place = |number| at_start.place(&name.shard(number), Vec::new(), spec.replicas.into());
     (0..spec.shards).map(place).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{json, Value};
+
+    use super::*;
+    use crate::catalog::engine::values::{Cluster, Id};
+    use crate::catalog::etcd::tests::{settings, with_etcd};
+
+    fn put(catalog: &EtcdCatalog, key: &str, value: &Value) {
+        let key = Key::parse(key).unwrap();
+        let steps = |view: &View| Ok(vec![Step::put(&key, view.revision_of(&key), value)]);
+        catalog.store.apply(steps).unwrap();
+    }
+
+    fn register(catalog: &EtcdCatalog, node: &str, storage: u64, used_percent: u8) {
+        // Has the fields of both keys.
+        let value = json!({
+            "client": "h:1", "internal": "h:2", "weight": 1, "intent": "active", "features": [RESTORES],
+            "storage": Id(storage), "process": Id(1), "started_s": 0, "stopping": false, "suspects": {},
+            "disks": { "used_percent": used_percent },
+        });
+        for kind in ["node", "live"] {
+            put(catalog, &format!("{kind}/{node}"), &value);
+        }
+    }
+
+    #[test]
+    fn a_restore_keeps_its_placement_and_is_published_only_for_the_disks_it_wrote_to() {
+        with_etcd(|endpoints, _| {
+            let [first, second] =
+                [(); 2].map(|()| EtcdCatalog::connect(settings(endpoints)).unwrap());
+            put(
+                &first,
+                "cluster",
+                &json!(Cluster::new(Id(1), None, ClusterState::Running)),
+            );
+            let gone = json!({ "generation": 1001, "shards": 1, "next_offset": 500 });
+            put(&first, "gone/stream/t/n/s", &gone);
+            for node in ["a", "b", "c", "d"] {
+                register(&first, node, 1, 0);
+            }
+            let (name, keys) = (
+                &Name::parse("stream/t/n/s").unwrap(),
+                &TenantKeys::default(),
+            );
+            let spec = json!({
+                "shards": 150, "replicas": 3, "routing": "modulo", "consistency": "quorum",
+                "all_in_sync": false, "first_generation": 0, "first_offset": 7,
+            });
+            let spec = &serde_json::from_value(spec).unwrap();
+            assert_eq!(first.check(name, spec, "x").unwrap(), State::Free);
+            let (generation, placement) = first.reserve(name, spec, keys, "x").unwrap();
+            assert_eq!(
+                first.view().unwrap().restoring(name),
+                Some(("x", Generation(1002)))
+            );
+            assert!(first.check(name, spec, "y").is_err());
+
+            register(&first, "a", 2, 0);
+            register(&first, "b", 1, 90);
+            register(&first, "e", 1, 0);
+            let refusal = || first.publish(name, "x", &placement).unwrap_err().message;
+            assert!(refusal().contains("was replaced"));
+            assert_eq!(
+                second.reserve(name, spec, keys, "x").unwrap(),
+                (generation, placement.clone())
+            );
+            assert!(refusal().contains("another command"));
+            for _ in 0..2 {
+                second.publish(name, "x", &placement).unwrap();
+            }
+            assert_eq!(first.check(name, spec, "x").unwrap(), State::Restored);
+            let view = first.view().unwrap();
+            assert_eq!(view.specs[name].first_offset, 7);
+            let served = view
+                .served_shards()
+                .filter(|(_, it)| it.generation > generation);
+            assert!(served.map(|(_, it)| &it.replicas).eq(&placement));
+        });
+    }
+}

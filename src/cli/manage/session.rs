@@ -130,6 +130,8 @@ pub(super) struct Plan {
     pub steps: Vec<Step>,
     /// To be typed in place of "yes", because data is given up.
     pub password: Option<String>,
+    /// It deletes records at once. A plan that was confirmed without that must not turn into this.
+    pub is_final: bool,
     /// The moves that must have been made for the command to be done.
     pub goals: Vec<(ShardId, Goal)>,
 }
@@ -141,6 +143,7 @@ impl Plan {
             details: Vec::new(),
             steps,
             password: None,
+            is_final: false,
             goals: Vec::new(),
         }
     }
@@ -401,6 +404,16 @@ impl Consent {
         )
     }
 
+    /// Reads the catalog, and fails if the brokers no longer follow it.
+    pub(super) fn open(&self) -> Result<(Store, View)> {
+        let store = self.access.open()?;
+        let view = store.load()?;
+        if has_gone_back(&statuses(&view, view.nodes.keys())) {
+            return Err(CommandError::failed(Trouble::WentBack));
+        }
+        Ok((store, view))
+    }
+
     /// The whole of a command that only writes keys.
     pub(super) fn run(
         &self,
@@ -408,16 +421,16 @@ impl Consent {
         plan: impl Fn(&View) -> Result<Plan>,
         pending: impl Fn(&View) -> usize,
     ) -> Result<()> {
-        let store = self.access.open()?;
-        let view = store.load()?;
-        if has_gone_back(&statuses(&view, view.nodes.keys())) {
-            return Err(CommandError::failed(Trouble::WentBack));
-        }
+        let (store, view) = self.open()?;
         let mut first = plan(&view)?;
         if !first.steps.is_empty() && self.confirm(&first)? {
             store.apply(|view| {
                 let latest = plan(view)?;
-                first.goals = latest.goals;
+                if latest.is_final && !first.is_final {
+let heading = "the catalog has changed meanwhile, and this would now delete records; run the command again if that is intended:";
+return Err(CommandError::new(Exit::WouldLoseData, listing(heading, &latest.details)));
+}
+first.goals = latest.goals;
                 Ok(latest.steps)
             })?;
         }

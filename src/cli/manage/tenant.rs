@@ -270,7 +270,7 @@ pub(in crate::cli) struct Revoke {
     consent: Consent,
 }
 
-fn since_epoch() -> Duration {
+pub(super) fn since_epoch() -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! The `cluster` commands, against real brokers and a real etcd.
 
 mod checks;
+mod drills;
 mod migration;
 mod moves;
 mod nesting;
@@ -9,6 +10,7 @@ mod recovery;
 mod repair;
 mod reuse;
 mod tenants;
+mod undo;
 
 use serde_json::Value;
 

@@ -248,7 +248,7 @@ fn a_stream_is_removed_and_declared_again() {
         brokers.start_all();
         assert_eq!(publish(&brokers, "old"), (last, record.into()));
     }
-    operator.change(&format!("remove {S0}"));
+    operator.change(&format!("remove {S0} --now"));
     eventually("empty logs", || {
         (0..3).all(|node| brokers.durable_offset(node, "s0") == 0)
     });

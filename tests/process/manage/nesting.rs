@@ -40,7 +40,7 @@ fn nested_prefixes_are_refused_and_existing_ones_are_left_alone() {
     let (outer, before) = (Operator::of(&brokers), contents());
     outer.json("status --check");
     outer.change("recover");
-    outer.change(&format!("remove {S0}"));
+    outer.change(&format!("remove {S0} --now"));
     outer.wait_healthy();
     assert_eq!(contents(), before);
     let tenants = brokers.etcd().keys().unwrap().into_keys();

@@ -1,0 +1,161 @@
+//! Clusters that are started from copies of data directories.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::undo::{assert_holds, publish};
+use super::{Operator, S0};
+use crate::etcd::harness::{eventually, prepare, refused_start, start};
+use crate::support::brokers::Brokers;
+use crate::support::command::{felix, run};
+use crate::support::replica_set::LATER;
+
+fn copy(from: &Path, to: &Path) {
+    if to.is_dir() {
+        std::fs::remove_dir_all(to).unwrap();
+    }
+    assert_eq!(
+        run(Command::new("cp").arg("-a").args([from, to]), LATER).code(),
+        0
+    );
+}
+
+/// Starts the brokers beside an empty etcd, and recovers it. Returns what the dry run and the real one both said.
+fn recover(brokers: &mut Brokers) -> String {
+    brokers.etcdctl("del --prefix /felix-uring/");
+    let mut line = "recover".to_owned();
+    for node in brokers.cluster.nodes_mut() {
+        node.start().unwrap();
+        line += &format!(" --admin {}", node.admin_addr());
+    }
+    for node in 0..brokers.cluster.nodes().len() {
+        eventually("a running core", || {
+            let status = brokers.cluster.node(node).status().unwrap_or_default();
+            status["cores"][0]["phase"] == "serving"
+        });
+    }
+    let [dry, real] = ["--dry-run", "--yes --wait --timeout 30s"].map(|flags| {
+        let mut said = Operator::of(brokers).json(&format!("{line} {flags}"));
+        said["outcome"] = Value::Null;
+        said.to_string()
+    });
+    assert_eq!(dry, real);
+    real
+}
+
+#[test]
+fn detached_copies_keep_a_stream_that_their_cluster_has_removed() {
+    let Some((mut original, mut drill)) = start(3, |_| {}).zip(prepare(3, |_| {})) else {
+        return;
+    };
+    publish(&original, "s0", "a");
+    original.cluster.stop().unwrap();
+    for (from, to) in original.cluster.nodes().iter().zip(drill.cluster.nodes()) {
+        copy(from.data_dir(), to.data_dir());
+    }
+    copy(original.cluster.signing_key(), drill.cluster.signing_key());
+    let node = original.cluster.node_mut(0);
+    node.set_flag("--if-copied", "detach");
+    assert!(refused_start(node.command_mut()).contains("not a copy"));
+    node.set_flag("--if-copied", "refuse");
+    original.start_all();
+    Operator::of(&original).change(&format!("remove {S0} --now"));
+    let registered = || original.etcd().keys().unwrap()["node/node-1"].clone();
+    let (before, own_etcd) = (registered(), drill.etcd().url());
+
+    let node = drill.cluster.node_mut(0);
+    node.set_flag("--catalog", original.etcd().url());
+    assert!(refused_start(node.command_mut()).contains("is a copy of"));
+    node.set_flag("--if-copied", "detach");
+    node.set_flag(
+        "--internal-advertise",
+        original.cluster.node(0).internal_addr().to_string(),
+    );
+    assert!(refused_start(node.command_mut()).contains("would advertise"));
+    node.set_flag("--internal-advertise", node.internal_addr().to_string());
+    assert!(refused_start(node.command_mut()).contains("belongs to cluster"));
+    node.set_flag("--catalog", own_etcd);
+
+    for node in drill.cluster.nodes_mut() {
+        node.set_flag("--if-copied", "detach");
+    }
+    assert!(recover(&mut drill).contains("3 shards keep their last leader"));
+    assert_holds(&drill, "s0", &["a"]);
+    drill.cluster.kill();
+    drill.start_all();
+    assert_holds(&drill, "s0", &["a", "end"]);
+    let mixed = format!(
+        "recover --dry-run --admin {}",
+        original.cluster.node(0).admin_addr()
+    );
+    Operator::of(&drill).is_refused(&mixed, 2, "different clusters");
+    assert_eq!(registered(), before);
+    // The clusters have different CAs, so a broker that dialled the other one would have logged its address.
+    let logs = String::from_iter((0..3).map(|node| drill.log(node)));
+    for node in original.cluster.nodes() {
+        assert!(!logs.contains(&node.internal_addr().to_string()), "{logs}");
+    }
+}
+
+#[test]
+fn a_copy_refuses_a_catalog_file_that_names_its_original_peers() {
+    let (mut original, mut drill) = (Brokers::start(2), Brokers::prepare_with(2, |_| {}));
+    original.cluster.stop().unwrap();
+    copy(
+        original.cluster.node(0).data_dir(),
+        drill.cluster.node(0).data_dir(),
+    );
+    drill.set_internal_addr("node-2", original.cluster.node(1).internal_addr());
+    let node = drill.cluster.node_mut(0);
+    assert!(refused_start(node.command_mut()).contains("is a copy of"));
+    node.set_flag("--if-copied", "detach");
+    assert!(refused_start(node.command_mut()).contains("give every node a new address"));
+}
+
+#[test]
+fn disks_of_different_ages_are_recovered_as_predicted_and_promoted_at_once() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let dirs = [0, 1, 2].map(|node| brokers.cluster.node(node).data_dir().to_owned());
+    publish(&brokers, "s0", "a");
+    brokers.cluster.kill();
+    for dir in &dirs[..2] {
+        copy(dir, &dir.with_extension("old"));
+    }
+    brokers.start_all();
+    publish(&brokers, "s0", "b");
+    operator.change("remove stream/t1/default/s2 --now");
+    eventually("the copy", || brokers.durable_offset(2, "s0") == 2);
+    brokers.cluster.node_mut(2).stop().unwrap();
+    brokers.cluster.kill();
+    for dir in &dirs[..2] {
+        copy(&dir.with_extension("old"), dir);
+    }
+    let mut disown = felix(&["log", "disown", "--yes"]);
+    assert_eq!(run(disown.arg(&dirs[1]), LATER).code(), 0);
+
+    let said = recover(&mut brokers);
+    for prediction in [
+        "0 shards keep their last leader, and 2 stay closed",
+        "node-1 deletes its records of stream/t1/default/s2",
+        "the log of node-1 ends at offset 1, not 2",
+        "node-2 has another data directory",
+    ] {
+        assert!(said.contains(prediction), "{said}");
+    }
+    operator.is_refused(
+        "promote --all --yes",
+        7,
+        &format!("make node-3 the leader of {S0}/0"),
+    );
+    operator.change("promote --all --accept-loss");
+    assert_holds(&brokers, "s0", &["a", "b"]);
+    operator.wait_healthy();
+    let before = brokers.shard("s0").generation;
+    operator.change("promote --all --accept-loss");
+    assert_eq!(brokers.shard("s0").generation, before);
+}

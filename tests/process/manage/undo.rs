@@ -1,0 +1,231 @@
+//! A removal can be undone until its grace period ends, and then nothing is missing.
+
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::PublishOutcome;
+use tokio::runtime::Runtime;
+
+use super::{Operator, S0};
+use crate::etcd::harness::{eventually, prepare, sleep_s, start};
+use crate::support::brokers::Brokers;
+use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::command::{felix, run};
+use crate::support::faults::small_disk;
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{client, read_all, replicated, LATER};
+
+const S1: &str = "stream/t1/default/s1";
+
+/// The offset, if node 0 acknowledges.
+fn try_publish(brokers: &Brokers, stream: &str, record: &str) -> Option<u64> {
+    let work = async { client(brokers, 0).await.1.publish(stream, record).await };
+    match Runtime::new().unwrap().block_on(work) {
+        PublishOutcome::Accepted { offset } => offset,
+        PublishOutcome::Failed(_) => None,
+    }
+}
+
+pub(super) fn publish(brokers: &Brokers, stream: &str, record: &str) -> u64 {
+    let work = async {
+        client(brokers, 0)
+            .await
+            .1
+            .must_publish(stream, record)
+            .await
+    };
+    Runtime::new().unwrap().block_on(work)
+}
+
+/// Also appends a record, whose offset shows that the stream has no others.
+#[track_caller]
+pub(super) fn assert_holds(brokers: &Brokers, stream: &str, records: &[&str]) {
+    assert_eq!(publish(brokers, stream, "end"), records.len() as u64);
+    let read = read_all(
+        brokers,
+        brokers.shard(stream).leader,
+        stream,
+        records.len() + 1,
+    );
+    let read = Runtime::new().unwrap().block_on(read);
+    assert_eq!(
+        Vec::from_iter(read.into_iter().map(|it| it.1)),
+        [records, &["end"]].concat()
+    );
+}
+
+fn needs_grace(operator: &Operator) -> bool {
+    let needs = &operator.json("status")["cluster"]["needs"];
+    needs.to_string().contains("removal-grace")
+}
+
+#[test]
+fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.caches = vec![replicated(CACHE, 3, "quorum")];
+        // More shards than fit one transaction.
+        spec.streams[2].shards = 120;
+    }) else {
+        return;
+    };
+    let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
+    for record in ["a", "b"] {
+        publish(&brokers, "s0", record);
+    }
+    runtime.block_on(async {
+        CacheClient::connect(&brokers, 0)
+            .await
+            .put("key", b"value")
+            .await;
+        let mut group = GroupClient::connect(&brokers, 0, "s0").await;
+        assert_eq!(group.poll(1, 2000).await[0].0, 0);
+        group.ack(0).await.unwrap();
+    });
+    let said = operator.json(&format!("remove {S0} --dry-run")).to_string();
+    assert!(
+        said.contains("holds 2 records in") && !said.contains(" 0 B"),
+        "{said}"
+    );
+
+    operator.change(&format!("remove {S0}"));
+    assert_eq!(try_publish(&brokers, "s0", "refused"), None);
+    assert_eq!(operator.json("list")["removed"][0]["name"], S0);
+    operator.change(&format!("remove {S0} --undo"));
+    assert_holds(&brokers, "s0", &["a", "b"]);
+
+    for declared in operator.json("status")["declared"].as_array().unwrap() {
+        operator.change(&format!("remove {}", declared["name"].as_str().unwrap()));
+    }
+    operator.change("remove tenant/t1");
+    operator.change("drain node-1");
+    brokers.cluster.kill();
+    brokers.start_all();
+    brokers.etcdctl("del --prefix /felix-uring/");
+    operator.change(&format!(
+        "recover --admin {}",
+        brokers.cluster.node(0).admin_addr()
+    ));
+    operator.wait_healthy();
+    assert!(needs_grace(&operator));
+    operator.is_refused(&format!("remove {S0} --undo --yes"), 2, "removed too");
+    operator.change("remove tenant/t1 --undo");
+    assert_holds(&brokers, "s0", &["a", "b", "end"]);
+    let leader = brokers.shard("s0").leader;
+    runtime.block_on(async {
+        let value = CacheClient::connect(&brokers, 0).await.get("key").await;
+        assert_eq!(value.as_deref(), Some(&b"value"[..]));
+        let mut group = GroupClient::connect(&brokers, leader, "s0").await;
+        assert_eq!(group.poll(1, 2000).await[0].0, 1);
+    });
+    operator.wait_healthy();
+    eventually("older releases may join", || !needs_grace(&operator));
+}
+
+#[test]
+fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let (remove, create) = (format!("remove {S0}"), format!("create {S0}"));
+    let (now, undo) = (format!("{remove} --now"), format!("{remove} --undo --yes"));
+    let deletes = |lines: &[&str]| {
+        publish(&brokers, "s0", "record");
+        lines.iter().for_each(|line| operator.change(line));
+        eventually("an empty log", || brokers.durable_offset(0, "s0") == 0);
+        operator.is_refused(&undo, 2, "grace period has ended");
+        operator.change(&create);
+    };
+    deletes(&[&now]);
+    deletes(&[&remove, &now]);
+    deletes(&["set cluster --removal-grace 1s", &remove]);
+
+    operator.change("set cluster --removal-grace 1h");
+    operator.change(&remove);
+    operator.is_refused(&create, 2, "can no longer be undone");
+    operator.change(&create);
+    operator.is_refused(&undo, 2, "grace period has ended");
+
+    let older = r#"{"v":1,"client":"127.0.0.1:PORT","internal":"127.0.0.1:PORT","weight":1,"intent":"active","features":[]}"#;
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let older = older.replace("PORT", &socket.local_addr().unwrap().port().to_string());
+    brokers.etcdctl(&format!("put /felix-uring/node/older {older}"));
+    operator.is_refused(&remove, 2, "cannot be undone, because the release of older");
+    deletes(&[&remove]);
+}
+
+#[test]
+fn a_disk_that_fills_up_ends_the_grace_period() {
+    let Some((disk, mut brokers)) = small_disk(100 << 20).zip(prepare(1, |spec| {
+        spec.streams.push(ShardedSpec::new("s1", 1));
+    })) else {
+        return;
+    };
+    let dir = brokers.cluster.node(0).data_dir();
+    std::fs::remove_dir_all(dir).unwrap();
+    std::os::unix::fs::symlink(&disk.at, dir).unwrap();
+    brokers.start_all();
+    let (operator, record) = (Operator::of(&brokers), "x".repeat(1 << 20));
+    publish(&brokers, "s0", &record);
+    operator.change(&format!("remove {S0}"));
+    assert_eq!(brokers.durable_offset(0, "s0"), 1);
+    eventually("an empty log", || {
+        while try_publish(&brokers, "s1", &record).is_some() {}
+        brokers.durable_offset(0, "s0") == 0
+    });
+    operator.is_refused(&format!("remove {S0} --undo --yes"), 2, "has ended");
+}
+
+#[test]
+fn the_default_retention_does_not_trim_a_removed_stream() {
+    let Some(brokers) = start(1, |spec| {
+        spec.streams = vec![ShardedSpec::new("s0", 1)];
+        let flags = ["--retention-age-s=1", "--retention-grace-s=0"];
+        spec.extra_args.extend(flags.map(String::from));
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    operator.change(&format!("set {S0} --retention-age 0s"));
+    publish(&brokers, "s0", "a");
+    operator.change(&format!("remove {S0}"));
+    sleep_s(4);
+    operator.change(&format!("remove {S0} --undo"));
+    sleep_s(2);
+    let log = &operator.json(&format!("status --shard {S0}/0"))["logs"][0]["log"];
+    assert_eq!(log["base_offset"], 0);
+    assert_holds(&brokers, "s0", &["a"]);
+}
+
+#[test]
+fn an_undo_never_hides_that_a_replica_was_lost_meanwhile() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams[1] = replicated("s1", 1, "leader").led_by(&[0]);
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    for stream in ["s0", "s1"] {
+        publish(&brokers, stream, "a");
+    }
+    for name in [S0, S1] {
+        operator.change(&format!("remove {name}"));
+    }
+    let dir = brokers.cluster.node(0).data_dir().to_owned();
+    let undo = format!("remove {S1} --undo --yes");
+    brokers.cluster.node_mut(0).stop().unwrap();
+    let mut delete = felix(&["log", "delete", "--stream", "t1/default/s1", "--yes"]);
+    assert_eq!(run(delete.arg(&dir), LATER).code(), 0);
+    brokers.start_node(0);
+    operator.is_refused(&undo, 7, "node-1 has deleted its log");
+
+    brokers.cluster.node_mut(0).stop().unwrap();
+    std::fs::remove_dir_all(dir).unwrap();
+    brokers.start_node(0);
+    operator.is_refused(&undo, 7, "node-1 has another data directory");
+    operator.change(&format!("remove {S0} --undo"));
+    assert_holds(&brokers, "s0", &["a"]);
+
+    operator.change(&format!("remove {S1} --undo --accept-loss"));
+    assert_eq!(try_publish(&brokers, "s1", "refused"), None);
+    operator.change(&format!("promote {S1} --accept-loss"));
+    assert_holds(&brokers, "s1", &[]);
+}
