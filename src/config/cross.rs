@@ -220,7 +220,7 @@ fn check_client(config: &Config, rules: &mut Rules) {
         client.publish_answer_timeout >= least,
         "publish-answer-timeout-ms",
         format!(
-            "must leave a forwarded publish its time: peer-request-timeout-ms = {} and forward-budget-ms = {}",
+            "must be long enough for a forwarded publish: peer-request-timeout-ms = {} and forward-budget-ms = {}",
             ms(config.peer.request_timeout),
             ms(config.forward.budget)
         ),

@@ -45,7 +45,7 @@ pub(super) struct Found {
     pub origin: Origin,
 }
 
-/// The text of every setting that has one.
+/// The unparsed value of every setting that is given or has a default.
 pub(super) type Values = BTreeMap<&'static str, Found>;
 
 /// A mistake about a setting, quoting its value and origin.

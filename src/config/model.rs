@@ -22,7 +22,7 @@ pub enum SyncMethod {
 /// Settings of the executors, one a data core.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutorSettings {
-    /// Which cores.
+    /// The number of data cores, or their CPUs.
     pub cores: CoreSelection,
     /// Submission entries of a core's storage ring.
     pub queue_depth: u32,
@@ -43,7 +43,7 @@ pub struct ExecutorSettings {
 pub struct StorageSettings {
     /// Size of a segment.
     pub segment_bytes: u64,
-    /// Bytes that close a commit group.
+    /// The size at which a commit group takes no more records.
     pub commit_max_bytes: usize,
     /// How long a commit group may wait for more records.
     pub commit_max_delay: Duration,

@@ -1,4 +1,4 @@
-//! The whole check: values, their relations, and the files they name. Opens files for reading
+//! Validates the settings, their relations, and the files they name. Opens files for reading
 //! and nothing else.
 
 use std::net::SocketAddr;
@@ -67,7 +67,7 @@ impl Config {
         }
     }
 
-    /// The text of a setting that has one.
+    /// A setting's value as text; `None` if it is unset.
     #[cfg(feature = "runtime")]
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         Some(self.values.get(name)?.text.trim())

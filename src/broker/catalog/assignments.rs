@@ -15,7 +15,7 @@ use super::names::named;
 use super::placement::{node_hash, rank, shard_hash};
 use super::section::{Located, Section};
 
-/// What an [[assignment]] fixes: the leader first, then followers if they were named.
+/// The nodes that an `[[assignment]]` names: the leader first, then followers if they were named.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ByHand {
     pub nodes: Vec<NodeIdx>,
@@ -153,7 +153,7 @@ fn read_holders(
     Some(holders)
 }
 
-/// Gives every shard its nodes: those named by hand, then the best ranked.
+/// Chooses each shard's replicas: those of its assignment, then the nodes that rank highest.
 pub(super) fn place(
     declared: Vec<Declared>,
     nodes: &[NodeInfo],

@@ -1,6 +1,6 @@
 //! The TOML of a catalog, parsed in pieces: the parser needs over thirty times the memory of its text.
 //!
-//! Past the first mebibyte, the tables of which there can be a million are cut out and parsed a run at a time.
+//! After the first mebibyte, the tables of streams, caches and assignments are cut out and parsed in batches.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use super::parse::{MAX_NODES, MAX_SHARDS_IN_ALL};
 use super::section::Section;
 
 const PIECE_BYTES: usize = 1 << 20;
-/// Of a longer text that cannot be split, this much is first checked for syntax errors.
+/// If a longer text cannot be split, a prefix of this size is checked for syntax errors first.
 const SAMPLE_BYTES: usize = 4 * PIECE_BYTES;
 const PARSER_BYTES_PER_BYTE: usize = 32;
 /// The tables that can be parsed separately, because they have no subtables.

@@ -168,7 +168,7 @@ impl Faults {
     }
 }
 
-/// The known name nearest to a mistyped one, when it is near enough to be meant.
+/// The known name that is most similar to a mistyped one, if the difference could be a typo.
 pub fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = 1 + wrong.chars().count() / 3;
     known

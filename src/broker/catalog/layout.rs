@@ -23,7 +23,7 @@ pub struct Shape {
     pub shards: Vec<Placement>,
 }
 
-/// How much of a placement the file spells out; the rest follows from the node list.
+/// Which of a shard's replicas an assignment names; the others are chosen by hashing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Pinned {

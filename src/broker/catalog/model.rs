@@ -283,7 +283,7 @@ impl Catalog {
         &self.source
     }
 
-    /// The generation of the file: of every shard that has none of its own.
+    /// The file's generation, which is the default for its shards.
     pub fn generation(&self) -> Generation {
         self.generation
     }

@@ -19,7 +19,7 @@ use super::section::{Located, Section};
 
 /// Most nodes of one cluster.
 pub(super) const MAX_NODES: usize = 1024;
-/// Most keys of one tenant: each may cost one signature check when a token names none of them.
+/// The most keys of one tenant. A token without a matching key id costs a signature check for each.
 #[doc(hidden)]
 pub const MAX_KEYS_PER_TENANT: usize = 16;
 /// Most shards of the whole catalog.

@@ -82,7 +82,7 @@ pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeId
 /// The core of a broker with `cores` cores that owns `shard`. It stays the same for as long as
 /// the number of cores does.
 pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
-    // Mixed once more: taken as it is, the node choice and the core choice would be correlated.
+    // Mix the hash again, or the choice of the core would be correlated with that of the node.
     let hash = mix(hash_of(shard).rotate_left(32));
     CoreId((hash % u64::from(cores.max(1))) as u16)
 }

@@ -17,7 +17,7 @@ use super::transition::check_transition;
 
 /// How often the file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest catalog or key-set file: what is larger is surely the wrong file.
+/// The size limit of a catalog or key-set file. A larger one was probably named by mistake.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
 type Judge<'a> = &'a dyn Fn(&Catalog, &Catalog) -> Result<(), CatalogErrors>;
@@ -141,7 +141,7 @@ impl CatalogWatch {
     /// catalog is in force. `Some(Err)`: the file changed into something that is refused, and
     /// the old one stays in force.
     ///
-    /// `judge` may refuse a file that is right in itself.
+    /// `judge` may refuse a file that is otherwise valid.
     pub fn poll(
         &mut self,
         now: Instant,

@@ -32,11 +32,11 @@ pub(super) struct ReusedNames {
     emptied_below: BTreeMap<Name, Generation>,
     fences: fences::Fences,
     unassigned: unassigned::Unassigned,
-    /// The newest catalog from etcd, with what is held back of it.
+    /// The newest catalog from etcd, including the names and shards that this core does not serve yet.
     whole: Option<Arc<Catalog>>,
     /// Some log has yet to be fenced, emptied or placed.
     is_waiting: bool,
-    /// One has been since the catalog was last tried.
+    /// Such a write has completed, or a peer has sent a fence, since the catalog was last applied.
     pub has_news: bool,
 }
 

@@ -27,7 +27,7 @@ const DELETIONS: usize = 256;
 pub(super) struct Unassigned {
     /// Since when each replica has been surplus.
     since: BTreeMap<Arc<ShardId>, MonoTime>,
-    /// `since` is of the catalog in force.
+    /// `since` was computed from the current catalog.
     pub is_current: bool,
 }
 
