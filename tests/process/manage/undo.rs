@@ -67,7 +67,7 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
         return;
     };
     let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
-    for record in ["a", "b"] {
+    for record in ["r0", "r1"] {
         publish(&brokers, "s0", record);
     }
     runtime.block_on(async {
@@ -89,7 +89,7 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
     assert_eq!(try_publish(&brokers, "s0", "refused"), None);
     assert_eq!(operator.json("list")["removed"][0]["name"], S0);
     operator.change(&format!("remove {S0} --undo"));
-    assert_holds(&brokers, "s0", &["a", "b"]);
+    assert_holds(&brokers, "s0", &["r0", "r1"]);
 
     for declared in operator.json("status")["declared"].as_array().unwrap() {
         operator.change(&format!("remove {}", declared["name"].as_str().unwrap()));
@@ -107,7 +107,7 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
     assert!(needs_grace(&operator));
     operator.is_refused(&format!("remove {S0} --undo --yes"), 2, "removed too");
     operator.change("remove tenant/t1 --undo");
-    assert_holds(&brokers, "s0", &["a", "b", "end"]);
+    assert_holds(&brokers, "s0", &["r0", "r1", "end"]);
     let leader = brokers.shard("s0").leader;
     runtime.block_on(async {
         let value = CacheClient::connect(&brokers, 0).await.get("key").await;
