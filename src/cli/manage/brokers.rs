@@ -242,6 +242,17 @@ pub(super) fn has_gone_back(statuses: &[Value]) -> bool {
         .any(|it| it["catalog"]["trouble"] == trouble)
 }
 
+/// The registered brokers that still send clients away. One that had lost both etcd and its peers does so for a moment
+/// after it has them back.
+pub(super) fn cut_off(view: &View) -> usize {
+    let is_cut_off =
+        |status: &&Value| items(&status["reasons"]).any(|it| text(it).contains("cut off"));
+    statuses(view, view.live.keys())
+        .iter()
+        .filter(is_cut_off)
+        .count()
+}
+
 /// The registered brokers that answer and do not serve that revision of the catalog yet.
 pub(super) fn behind(view: &View, revision: Revision) -> usize {
     let is_behind = |status: &&Value| {

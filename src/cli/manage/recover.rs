@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::Deserialize;
 
-use super::brokers::{client, Admins, Logs};
+use super::brokers::{client, cut_off, Admins, Logs};
 
 use super::session::{cluster_of, names, refuse_any, Consent, Plan};
 use super::Result;
@@ -218,7 +218,10 @@ impl Recover {
                     Some(why) => why.starts_with(PROMOTE) && view.has_leader(it) && !it.is_open(),
                 });
             let unregistered = brokers.iter().filter(|it| view.is_absent(&it.node));
-            unsettled.count() + unregistered.count()
+            match unsettled.count() + unregistered.count() {
+                0 => cut_off(view),
+                left => left,
+            }
         })
     }
 

@@ -5,7 +5,7 @@ use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
 
 use super::{Operator, S0};
-use crate::etcd::harness::{eventually, prepare, sleep_s, start};
+use crate::etcd::harness::{eventually, prepare, start};
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::command::{felix, run};
@@ -177,7 +177,7 @@ fn a_disk_that_fills_up_ends_the_grace_period() {
 #[test]
 fn the_default_retention_does_not_trim_a_removed_stream() {
     let Some(brokers) = start(1, |spec| {
-        spec.streams = vec![ShardedSpec::new("s0", 1)];
+        spec.streams = vec![ShardedSpec::new("s0", 1), ShardedSpec::new("s1", 1)];
         let flags = ["--retention-age-s=1", "--retention-grace-s=0"];
         spec.extra_args.extend(flags.map(String::from));
     }) else {
@@ -187,11 +187,17 @@ fn the_default_retention_does_not_trim_a_removed_stream() {
     operator.change(&format!("set {S0} --retention-age 0s"));
     publish(&brokers, "s0", "a");
     operator.change(&format!("remove {S0}"));
-    sleep_s(4);
+    let base = |name| {
+        operator.json(&format!("status --shard {name}/0"))["logs"][0]["log"]["base_offset"].take()
+    };
+    let await_trim = || {
+        let offset = publish(&brokers, "s1", "newer");
+        eventually("a trim by the default", || base(S1) == offset + 1);
+    };
+    await_trim();
     operator.change(&format!("remove {S0} --undo"));
-    sleep_s(2);
-    let log = &operator.json(&format!("status --shard {S0}/0"))["logs"][0]["log"];
-    assert_eq!(log["base_offset"], 0);
+    await_trim();
+    assert_eq!(base(S0), 0);
     assert_holds(&brokers, "s0", &["a"]);
 }
 
