@@ -5,6 +5,7 @@
 //! coverage with a stable compiler as `fuzz/run-stable` does. Seeds for a corpus of the wire:
 //! `tests/vectors/*.jsonl`, field `frame_hex`.
 
+pub mod backup;
 pub mod client_wire;
 pub mod internal_wire;
 pub mod recovery;

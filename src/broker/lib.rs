@@ -49,6 +49,8 @@ macro_rules! named_enum {
 
 pub mod auth;
 #[doc(hidden)]
+pub mod backup;
+#[doc(hidden)]
 pub mod catalog;
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 #[doc(hidden)]

@@ -4,6 +4,7 @@
 //! Commands print results on standard output and everything else on standard error; each ends
 //! with a status of [`Exit`].
 
+mod backup;
 mod catalog;
 mod certs;
 mod check;
@@ -61,6 +62,8 @@ enum Command {
     Cluster(Box<cluster::ClusterArgs>),
     /// Check a catalog, see what an edit would move, keep shards in place
     Catalog(catalog::CatalogArgs),
+    /// Back up a running cluster, and restore streams and caches
+    Backup(Box<backup::BackupArgs>),
     /// Make development certificates and a token signing key
     Certs(certs::CertsArgs),
     /// Make a signed token for a client
@@ -134,6 +137,7 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
         Command::Serve(args) => serve::run(args, &cli.log, &mut out),
         Command::Cluster(args) => cluster::run(args, &mut out),
         Command::Catalog(args) => catalog::run(args, &mut out),
+        Command::Backup(args) => backup::run(args, &mut out),
         Command::Token(args) => token::run(args, &mut out),
         Command::Log(args) => log::run(args, &mut out),
         Command::Frame(args) => frame::run(args, std::io::stdin().lock(), &mut out),

@@ -76,7 +76,7 @@ fn value_name(setting: &Setting) -> &'static str {
     }
 }
 
-fn flag(setting: &'static Setting) -> Arg {
+pub(super) fn flag(setting: &'static Setting) -> Arg {
     let arg = Arg::new(setting.name)
         .long(setting.name)
         .value_name(value_name(setting))
@@ -99,7 +99,7 @@ fn flag(setting: &'static Setting) -> Arg {
     }
 }
 
-fn config_flag() -> Arg {
+pub(super) fn config_flag() -> Arg {
     Arg::new("config")
         .long("config")
         .value_name("FILE")

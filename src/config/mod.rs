@@ -25,6 +25,8 @@ mod etcd;
 mod gather;
 mod model;
 mod open;
+#[cfg(feature = "runtime")]
+mod peer_command;
 mod print;
 mod read;
 mod settings;
@@ -49,5 +51,7 @@ pub use model::{
     SyncMethod,
 };
 pub use open::{load, Loaded};
+#[cfg(feature = "runtime")]
+pub(crate) use peer_command::{CatalogSource, PeerArgs};
 pub use print::reference;
 pub use settings::{Kind, Setting, SETTINGS};

@@ -212,7 +212,7 @@ impl<'a> ValueReader<'a> {
     }
 
     /// The broker's name, `None` when it is missing or wrong.
-    fn node_id(&self, name: &'static str) -> Option<NodeId> {
+    pub(super) fn node_id(&self, name: &'static str) -> Option<NodeId> {
         let found = self.find(name)?;
         let is_address = found.text.parse::<std::net::IpAddr>().is_ok();
         match NodeId::new(&found.text) {

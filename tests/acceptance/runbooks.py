@@ -257,19 +257,19 @@ RUNBOOKS = {
 }
 
 
-def run_isolated(name, programs):
+def run_isolated(name, programs, script, title):
     """Returns whether it passed."""
     began = time.monotonic()
     # Not /tmp, which may be in memory.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
         Path(work, "bin").mkdir()
         Path(work, "bin/felix-uring").symlink_to(programs.resolve() / "felix-uring")
-        for program, script in STAND_INS.items():
-            Path(work, "bin", program).write_text(f"#!/bin/bash -e{script}\n")
+        for program, text in STAND_INS.items():
+            Path(work, "bin", program).write_text(f"#!/bin/bash -e{text}\n")
             Path(work, "bin", program).chmod(0o755)
         isolate = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
         isolate += ["--map-root-user"] if os.getuid() else []
-        inner = [*isolate, sys.executable, Path(__file__).resolve(), "--isolated", name]
+        inner = [*isolate, sys.executable, Path(script).resolve(), "--isolated", name]
         path = f"{work}/bin:{os.environ['PATH']}:/usr/sbin"
         ran = subprocess.run(
             inner, cwd=work, env={"PATH": path}, capture_output=True, text=True, timeout=600, check=False
@@ -279,7 +279,7 @@ def run_isolated(name, programs):
                 print(f"--- {log.parent.name}", *log.read_text().splitlines()[-15:], sep="\n")
             print(*ran.stderr.splitlines()[-50:], sep="\n")
     verdict = "FAILED" if ran.returncode else "ok"
-    print(f"{verdict}: {RUNBOOKS[name][0]} in {time.monotonic() - began:.0f} s; {ran.stdout.strip()}", flush=True)
+    print(f"{verdict}: {title} in {time.monotonic() - began:.0f} s; {ran.stdout.strip()}", flush=True)
     return not ran.returncode
 
 
@@ -295,7 +295,7 @@ def main(args):
         return "etcd is not on the PATH"
     programs, names = Path(args[0] if args else ROOT / "target/release"), args[1:] or list(RUNBOOKS)
     with ThreadPoolExecutor(len(names)) as pool:
-        return not all(list(pool.map(lambda name: run_isolated(name, programs), names)))
+        return not all(list(pool.map(lambda it: run_isolated(it, programs, __file__, RUNBOOKS[it][0]), names)))
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ use std::io::Write;
 use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
+pub(super) use session::{ask, listing, seconds};
 
 type Result<T> = std::result::Result<T, CommandError>;
 

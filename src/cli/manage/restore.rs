@@ -18,7 +18,7 @@ use crate::catalog::engine::values::{ClusterState, Spec, TenantKeys};
 use crate::catalog::engine::view::{Versioned, View};
 use crate::catalog::{etcd, Consistency};
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{Generation, NodeId};
+use crate::ids::{Generation, NodeId, TenantId};
 
 /// How long brokers get to confirm an earlier removal of the name.
 const FENCE_PATIENCE_S: u64 = 30;
@@ -58,22 +58,23 @@ impl EtcdCatalog {
         check(&self.view()?, name, spec, id)
     }
 
-    /// Declares the name as being restored, and its tenant if that is missing. Returns the generation at which to
+    /// Creates the tenant unless it exists.
+    pub fn add_tenant(&self, id: &TenantId, keys: &TenantKeys) -> Result<()> {
+        self.store
+            .apply(|view| match view.tenants.contains_key(id) {
+                true => Ok(Vec::new()),
+                false => Ok(vec![tenant::step(view, id, Some(keys))?]),
+            })
+    }
+
+    /// Declares the name as being restored. Returns the generation at which to
     /// write the logs, and each shard's replicas with the leader first. Brokers learn of it a moment later.
     pub fn reserve(
         &self,
         name: &Name,
         spec: &Spec,
-        tenant: &TenantKeys,
         id: &str,
     ) -> Result<(Generation, Vec<Vec<NodeId>>)> {
-        self.store.apply(|view| {
-            check(view, name, spec, id)?;
-            match view.tenants.contains_key(&name.tenant) {
-                true => Ok(Vec::new()),
-                false => Ok(vec![tenant::step(view, &name.tenant, Some(tenant))?]),
-            }
-        })?;
         let is_fenced = |view: &View| view.fence(name).is_some().into();
         // After a timeout the next step names the brokers that are waited for.
         let _ = self.store.wait(FENCE_PATIENCE_S, is_fenced);

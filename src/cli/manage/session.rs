@@ -57,7 +57,7 @@ pub(in crate::cli) struct Consent {
     timeout: u64,
 }
 
-pub(super) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+pub(in crate::cli) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
     let seconds = crate::units::seconds_with_unit(text)
         .filter(|it| *it <= crate::limits::MAX_RETENTION_AGE_S);
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
@@ -102,7 +102,7 @@ pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> St
 }
 
 /// A heading, and the first lines of a list under it.
-pub(super) fn listing(heading: &str, lines: &[String]) -> String {
+pub(in crate::cli) fn listing(heading: &str, lines: &[String]) -> String {
     let more = (lines.len() > LISTED).then(|| format!("and {} more", lines.len() - LISTED));
     lines
         .iter()
@@ -111,6 +111,21 @@ pub(super) fn listing(heading: &str, lines: &[String]) -> String {
         .fold(heading.to_owned(), |text, line| {
             text + "\n  " + &one_line(line)
         })
+}
+
+/// Shows what `would` happen, and fails unless the operator types `password` on a terminal.
+pub(in crate::cli) fn ask(would: &str, password: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CommandError::usage(format!("{would}\nadd --yes to do it")));
+    }
+    eprint!("{would}\nType {password} to go on: ");
+    let mut answer = String::new();
+    std::io::stdin()
+        .read_line(&mut answer)
+        .map_err(CommandError::failed)?;
+    (answer.trim() == password)
+        .then_some(true)
+        .ok_or_else(|| CommandError::failed("nothing was changed"))
 }
 
 /// Fails with the list, unless it is empty.
@@ -355,18 +370,7 @@ impl Consent {
             return Ok(!self.dry_run);
         }
         let would = listing(&format!("this would {}", plan.summary), &plan.details);
-        if !std::io::stdin().is_terminal() {
-            return Err(CommandError::usage(format!("{would}\nadd --yes to do it")));
-        }
-        let password = plan.password.as_deref().unwrap_or("yes");
-        eprint!("{would}\nType {password} to go on: ");
-        let mut answer = String::new();
-        std::io::stdin()
-            .read_line(&mut answer)
-            .map_err(CommandError::failed)?;
-        (answer.trim() == password)
-            .then_some(true)
-            .ok_or_else(|| CommandError::failed("nothing was changed"))
+        ask(&would, plan.password.as_deref().unwrap_or("yes"))
     }
 
     /// Waits if asked to, and reports. `pending` counts the shards that are not yet as planned.

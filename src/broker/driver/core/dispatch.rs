@@ -9,7 +9,7 @@ use super::groups::GroupRequest;
 use super::host::{Host, Storage};
 use super::logs::StreamRequest;
 use super::replication::LinkState;
-use super::{logs, EventLoop};
+use super::{backup, logs, EventLoop};
 use crate::proto::group::GroupRefusal;
 use crate::proto::replication::ReplicaLogKey;
 
@@ -153,6 +153,7 @@ impl<H: Host> EventLoop<H> {
                 let follower = &mut self.follower;
                 return follower.handle_request(cx, ticket, key, from, generation, body);
             }
+            Work::Backup(request) => return backup::handle_request(cx, ticket, &shard, &request),
             Work::Fence => return self.handle_fence(ticket, &shard, generation),
             Work::Cancel => {
                 logs.handle_cancel(cx, ticket, &shard);
@@ -268,6 +269,7 @@ impl<H: Host> EventLoop<H> {
                 self.caches.handle_written(&mut leader.with(cx), id, done)
             }
             Writer::Emptied => self.reused.has_news |= is_durable,
+            Writer::Restore(ticket) => backup::handle_written(cx, ticket, done),
             Writer::Trim(pass) => self.caches.handle_trimmed(cx, pass, is_durable),
             Writer::Replica { replica, work } => {
                 self.follower.handle_written(cx, replica, work, done)
@@ -304,6 +306,10 @@ impl<H: Host> EventLoop<H> {
                 }
                 Reader::Replica { replica, work } => {
                     self.follower.handle_read(cx, replica, work, read)
+                }
+                Reader::Backup(ticket, request) => {
+                    let reply = backup::read_reply(&leader.with(cx), &request, read);
+                    cx.reply(ticket, reply)
                 }
                 Reader::BeforeStart { led, epoch } => {
                     leader.handle_before_start(cx, (led, epoch), read)

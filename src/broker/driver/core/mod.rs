@@ -7,6 +7,7 @@
 //! Nothing here waits for I/O. Requests reach other cores as messages; only `shared` and the metrics are common state.
 //! `docs/architecture.md` lists the parts in their order.
 
+mod backup;
 mod caches;
 mod catalog;
 mod clients;

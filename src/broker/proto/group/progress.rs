@@ -75,7 +75,7 @@ impl Progress {
         progress
     }
 
-    fn encode(&self, position: u64, generation: Generation) -> Bytes {
+    pub(crate) fn encode(&self, position: u64, generation: Generation) -> Bytes {
         let mut value = BytesMut::from(position_value(position, generation));
         for (offset, count) in &self.failures {
             value.put_u64_le(*offset);

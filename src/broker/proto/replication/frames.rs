@@ -78,6 +78,8 @@ impl RequestFrame {
             | Extension::Survey { .. }
             | Extension::SurveyOk { .. }
             | Extension::Fence { .. }
+            | Extension::Backup(_)
+            | Extension::BackupOk(..)
             | Extension::ConditionalOp(..)
             | Extension::MultiPublish(_)
             | Extension::MultiPublishProbe(_)

@@ -81,3 +81,21 @@ pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
         false => CommitRecord::is_valid(record),
     }
 }
+
+/// For a log that keeps only the offsets `kept`: a later copy record, reduced to the values that were committed before
+/// those offsets. `None` if it has no such value.
+pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -> Option<Vec<u8>> {
+    let copy = CopyRecord::<&str>::decode(record)?;
+    let values = CommitRecord::read(record).filter_map(|(_, value)| value);
+    let entries = copy.keys.into_iter().zip(values);
+    let (keys, values): (Vec<_>, Vec<_>) = entries
+        .filter(|((_, version), _)| *version < kept.start)
+        .unzip();
+    let reduced = CopyRecord {
+        events_end: kept.end,
+        last_commit: copy.last_commit.filter(|it| *it < kept.end),
+        keys,
+        producers: Vec::new(),
+    };
+    (!values.is_empty()).then(|| reduced.encode(&values))
+}

@@ -1,10 +1,11 @@
-//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and seven of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and nine of this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::backup::{BackupAnswer, BackupRequest};
 use super::codes::ReplicaLog;
 use super::decode::Fields;
 use super::encode::{header_of_code, put_cache_op, put_prefixed, put_records_head, put_shard_ref};
@@ -170,6 +171,8 @@ pub enum Extension {
     MultiPublish(MultiPublish),
     /// That kind without a publish: asks whether the peer reads it.
     MultiPublishProbe(CorrelationId),
+    Backup(BackupRequest),
+    BackupOk(CorrelationId, BackupAnswer),
 }
 
 impl Extension {
@@ -248,6 +251,10 @@ impl Extension {
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
             },
+            ExtensionKind::Backup => Self::Backup(BackupRequest::decode(correlation, &mut fields)?),
+            ExtensionKind::BackupOk => {
+                Self::BackupOk(correlation, BackupAnswer::decode(&mut fields)?)
+            }
             ExtensionKind::MultiPublish if fields.rest().is_empty() => {
                 Self::MultiPublishProbe(correlation)
             }
@@ -365,6 +372,16 @@ impl Extension {
                 head.put_u8(log.code());
                 ExtensionKind::Fence
             }
+            Self::Backup(request) => {
+                request.put_head(head);
+                section = request.data.clone();
+                ExtensionKind::Backup
+            }
+            Self::BackupOk(correlation, answer) => {
+                answer.put_head(*correlation, head);
+                section = answer.data.clone();
+                ExtensionKind::BackupOk
+            }
             Self::MultiPublishProbe(correlation) => {
                 head.put_u64(correlation.0);
                 ExtensionKind::MultiPublish
@@ -446,6 +463,23 @@ mod tests {
                 confirm: true,
             },
             Extension::MultiPublishProbe(correlation),
+            Extension::Backup(BackupRequest {
+                correlation,
+                shard: shard.clone(),
+                log,
+                op: super::super::BackupOp::Append,
+                offset: 4,
+                argument: 5,
+                data: "block".into(),
+            }),
+            Extension::BackupOk(
+                correlation,
+                BackupAnswer {
+                    base: 1,
+                    end: 2,
+                    data: "block".into(),
+                },
+            ),
             Extension::Survey {
                 correlation,
                 known: 6,
@@ -466,7 +500,7 @@ mod tests {
                 base_offset: Offset(5),
             }),
         ] {
-            let [frame, ..] = message.parts().unwrap();
+            let frame = Bytes::from(message.parts().unwrap().concat());
             let (kind, body) = read(&frame);
             assert_eq!(Extension::decode(kind, body), Ok(message));
             let line = hex::to_hex(&frame);

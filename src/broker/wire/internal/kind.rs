@@ -51,6 +51,8 @@ wire_codes! {
         SurveyOk = 0x4605,
         Fence = 0x4610,
         MultiPublish = 0x4611,
+        Backup = 0x4620,
+        BackupOk = 0x4621,
     }
 }
 
@@ -65,8 +67,9 @@ impl ExtensionKind {
             | Self::Status
             | Self::Trim
             | Self::Survey
-            | Self::Fence => Kind::ReplicateRecords,
-            Self::StatusOk | Self::SurveyOk => Kind::ReplicateOk,
+            | Self::Fence
+            | Self::Backup => Kind::ReplicateRecords,
+            Self::StatusOk | Self::SurveyOk | Self::BackupOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
             Self::MultiPublish => Kind::AuthorizedForwardPublish,

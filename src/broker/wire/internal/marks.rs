@@ -129,7 +129,7 @@ impl Marks {
     }
 
     /// The bytes that `count` marks take at the front of `bytes`.
-    pub(super) fn measure(bytes: &[u8], count: usize) -> Result<usize, BodyError> {
+    pub(crate) fn measure(bytes: &[u8], count: usize) -> Result<usize, BodyError> {
         let mut rest = bytes;
         for _ in 0..count {
             Mark::take(&mut rest)?;

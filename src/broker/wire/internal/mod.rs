@@ -14,6 +14,7 @@
 //! * Payloads, text and values are slices of the frame they arrived in, never copies. Whoever
 //!   keeps one for longer than the request should copy it, or it keeps the whole frame alive.
 
+mod backup;
 mod codes;
 mod decode;
 mod encode;
@@ -31,6 +32,8 @@ mod reader;
 mod sides;
 mod text;
 
+#[doc(hidden)]
+pub use backup::{BackupAnswer, BackupOp, BackupRequest};
 pub use codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog, Retry};
 pub use decode::{decode_body, decode_frame};
 pub use encode::{

@@ -20,7 +20,7 @@ use crate::proto::stream::{Produced, Sequenced, StateAt};
 use crate::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
-use crate::wire::internal::{Payloads, RecordRole, ReplicaLog};
+use crate::wire::internal::{BackupAnswer, BackupRequest, Payloads, RecordRole, ReplicaLog};
 
 /// Core to core. A core counts a deprecated variant as an internal fault and drops it.
 pub enum CoreMessage {
@@ -110,6 +110,8 @@ pub enum Work {
     },
     /// A peer says that the stream or cache was removed, up to the request's generation.
     Fence,
+    /// A read for a backup, or a write of a restore.
+    Backup(Box<BackupRequest>),
     /// Nobody waits for the read or poll with this request id any more. Has no reply.
     Cancel,
 }
@@ -127,6 +129,7 @@ impl Work {
             | Self::Group { .. }
             | Self::Replicate { .. }
             | Self::Fence
+            | Self::Backup(_)
             | Self::Cancel => 0,
         }
     }
@@ -240,6 +243,7 @@ pub enum Response {
     Replicated(ReplicateAnswer),
     Stream(StreamReply),
     Inspected(Inspection),
+    Backup(BackupAnswer),
 }
 
 #[derive(Debug)]

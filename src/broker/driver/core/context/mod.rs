@@ -45,7 +45,7 @@ pub(super) use meters::{Admission, Meter, Throttled};
 #[doc(hidden)]
 pub use retention::{follower_bound, key_of_stream, shard_of};
 pub(super) use slots::Slots;
-pub(super) use storage::{clip, log_name, ReadResult, Reader, StreamWrite, Writer};
+pub(super) use storage::{clip, log_name, BackupRead, ReadResult, Reader, StreamWrite, Writer};
 pub(super) use timers::Timer;
 pub(super) use waiter::*;
 

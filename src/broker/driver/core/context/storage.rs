@@ -49,6 +49,8 @@ pub(crate) enum Writer {
     Generation(Generation),
     /// A log that this broker no longer needs is fenced, emptied, or placed for the next use of its name.
     Emptied,
+    /// A block of a restore, or the start of its log.
+    Restore(Ticket),
 }
 
 /// A reply that is due once the log is committed up to `end`.
@@ -93,11 +95,20 @@ pub(crate) enum Reader {
     Leader {
         fetch: u64,
     },
+    Backup(Ticket, BackupRead),
     /// For the age of the last record that a follower lacks.
     BeforeStart {
         led: u64,
         epoch: u64,
     },
+}
+
+/// A backup's read from a shard that this broker led at `generation`, of records below `end`.
+pub(crate) struct BackupRead {
+    pub shard: Arc<ShardId>,
+    pub generation: Generation,
+    pub log: LogRef,
+    pub end: u64,
 }
 
 pub(crate) type ReadResult = Result<ReadBatch, ReadError>;

@@ -4,10 +4,10 @@
 //! answers a stream is not read, and flow control holds the peer back.
 
 mod admission;
-mod fence;
 mod load;
 mod requests;
 mod stream;
+mod unrouted;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::stream::Stream;
+use super::unrouted::shard_id;
 use crate::auth::{Action, Grant, Refused, Resource, Verifier};
 use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::driver::core::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
 use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leader;
-use crate::ids::{
-    CorrelationId, Generation, Namespace, Offset, ShardId, ShardKind, StreamName, TenantId,
-};
+use crate::ids::{CorrelationId, Generation, Offset, ShardKind};
 use crate::limits::Limit;
 use crate::metrics::{self, FrameFault, InternalKind};
 use crate::proto::cache::{CacheReply, CacheRequest};
@@ -255,7 +254,10 @@ impl<H: Host> Stream<'_, H> {
                 self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
                 return self.conn.fault = Some("a frame of several publishes cannot be read");
             }
-            Ok(Extension::Fence { shard, log, .. }) => return self.fence(id, &shard, log),
+            Ok(Extension::Fence { shard, log, .. }) => {
+                return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
+            }
+            Ok(Extension::Backup(request)) => return self.backup(request),
             Ok(Extension::Records(m)) if is_foreign(&m.records) => {
                 self.cx
                     .metrics
@@ -278,17 +280,27 @@ impl<H: Host> Stream<'_, H> {
         self.refuse(kind, id, (PeerCode::Malformed, &detail));
     }
 
-    fn replicate(&mut self, frame: RequestFrame) {
-        let (kind, id) = (Kind::ReplicateRecords, frame.correlation);
+    pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), Refusal> {
         // A leader that keeps shipping would keep a stopping broker alive.
         if self.cx.is_draining {
-            return self.refuse(kind, id, (PeerCode::Unavailable, "this broker is stopping"));
+            return Err((PeerCode::Unavailable, "this broker is stopping"));
         }
         // One batch is taken whatever its size.
-        let (held, bytes) = (self.conn.replication_bytes, frame.body.wire_bytes());
+        let held = self.conn.replication_bytes;
         if held > 0 && held + bytes > self.cx.limits.peer_replication_bytes {
-            let detail = "too many batches of this connection wait";
-            return self.refuse(kind, id, (PeerCode::Overload, detail));
+            return Err((
+                PeerCode::Overload,
+                "too many batches of this connection wait",
+            ));
+        }
+        Ok(())
+    }
+
+    fn replicate(&mut self, frame: RequestFrame) {
+        let (kind, id) = (Kind::ReplicateRecords, frame.correlation);
+        let bytes = frame.body.wire_bytes();
+        if let Err(refusal) = self.check_replication_room(bytes) {
+            return self.refuse(kind, id, refusal);
         }
         let (routes, shard_kind) = (Arc::clone(&self.cx.routes), kind_of(frame.log));
         let work = Work::Replicate {
@@ -312,16 +324,7 @@ impl<H: Host> Stream<'_, H> {
 
     /// A shard the catalog does not name may have been here once: its former leader is told to stop.
     fn refusal_of_unknown(&self, shard: &ShardRef, kind: ShardKind) -> Refusal {
-        let named = || {
-            Some(ShardId {
-                kind,
-                tenant: TenantId::new(shard.tenant.as_str()).ok()?,
-                namespace: Namespace::new(shard.namespace.as_str()).ok()?,
-                name: StreamName::new(shard.stream.as_str()).ok()?,
-                shard: shard.shard,
-            })
-        };
-        match named().and_then(|shard| self.cx.state.accepted(&shard)) {
+        match shard_id(shard, kind).and_then(|shard| self.cx.state.accepted(&shard)) {
             Some(accepted) if shard.generation < accepted => {
                 (PeerCode::FencedEpoch, "a newer generation is known here")
             }
@@ -402,6 +405,7 @@ impl<H: Host> Stream<'_, H> {
             Ok(Response::Replicated(ReplicateAnswer::Ok { durable_offset })) => {
                 self.send(&replicate_ok_frame(correlation, Offset(durable_offset)));
             }
+            Ok(Response::Backup(answer)) => self.answer_backup(correlation, answer),
             Ok(Response::Replicated(answer)) => {
                 if let Some(code) = answer.code() {
                     self.count_refusal(code);
@@ -424,7 +428,7 @@ impl<H: Host> Stream<'_, H> {
                     &detail,
                 ));
             }
-            Err(Failure::NotReady) if is_publish => self.refuse(
+            Err(Failure::NotReady) if is_publish || kind == Kind::ReplicateRecords => self.refuse(
                 kind,
                 correlation,
                 (PeerCode::Unavailable, "shard is opening"),

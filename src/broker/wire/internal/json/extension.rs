@@ -15,8 +15,9 @@ use crate::wire::internal::extension::MAX_GENERATIONS;
 use crate::wire::internal::hex::{from_hex, to_hex};
 use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
 use crate::wire::internal::{
-    Bootstrap, ConditionalOk, Credential, DecodeError, Extension, ExtensionKind, Mark,
-    MarkedRecords, Marks, Message, MultiPublish, RecordRole, ReplicaLog, ReplicaStatus,
+    BackupAnswer, BackupOp, BackupRequest, Bootstrap, ConditionalOk, Credential, DecodeError,
+    Extension, ExtensionKind, Mark, MarkedRecords, Marks, Message, MultiPublish, RecordRole,
+    ReplicaLog, ReplicaStatus,
 };
 
 pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {
@@ -85,6 +86,19 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
         Extension::Fence { shard, log, .. } => {
             json!({"shard": shard_to_json(shard), "log": log.code()})
         }
+        Extension::Backup(m) => json!({
+            "shard": shard_to_json(&m.shard),
+            "log": m.log.code(),
+            "op": m.op.code(),
+            "offset": m.offset.to_string(),
+            "argument": m.argument.to_string(),
+            "data": to_hex(&m.data),
+        }),
+        Extension::BackupOk(_, m) => json!({
+            "base_offset": m.base.to_string(),
+            "log_end": m.end.to_string(),
+            "data": to_hex(&m.data),
+        }),
         Extension::MultiPublishProbe(_) => json!({"publishes": []}),
         Extension::MultiPublish(m) => json!({
             "tenant_id": m.names[0].as_str(),
@@ -201,6 +215,23 @@ pub(super) fn from_json(kind: ExtensionKind, m: &Object<'_>) -> Result<Extension
             shard: m.shard()?,
             log: m.log()?,
         },
+        ExtensionKind::Backup => Extension::Backup(BackupRequest {
+            correlation,
+            shard: m.shard()?,
+            log: m.log()?,
+            op: m.code("op", BackupOp::from_code)?,
+            offset: m.number("offset")?,
+            argument: m.number("argument")?,
+            data: m.bytes("data")?,
+        }),
+        ExtensionKind::BackupOk => Extension::BackupOk(
+            correlation,
+            BackupAnswer {
+                base: m.number("base_offset")?,
+                end: m.number("log_end")?,
+                data: m.bytes("data")?,
+            },
+        ),
         ExtensionKind::MultiPublish => m.multi_publish(correlation)?,
     })
 }

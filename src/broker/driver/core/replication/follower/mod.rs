@@ -127,7 +127,7 @@ impl Follower {
             other => cx.open_log(&key.shard, log_kind(other)).ok(),
         };
         if log.is_none() {
-            tracing::error!(log = %key, "the copy cannot be opened; its leader is told so");
+            tracing::error!(log = %key, "the replica cannot be opened; its leader is told so");
         }
         let mut replica = Replica {
             key: key.clone(),
@@ -369,7 +369,7 @@ impl Replica {
         // accepted it as well.
         let of_shard = cx.state.accepted(&self.key.shard).unwrap_or(Generation(0));
         self.machine.on_broken(found.accepted.max(of_shard));
-        tracing::error!(log = %self.key, damage, "the copy is damaged; it waits until its leader has it made anew");
+        tracing::error!(log = %self.key, damage, "the replica is damaged, and waits for its leader to rebuild it");
     }
 
     /// Passes on the commit offset, and how far retention may trim (INV-10).

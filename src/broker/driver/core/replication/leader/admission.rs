@@ -21,6 +21,7 @@ use crate::proto::cache::Operation;
 use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
 use crate::proto::shares::{Pool, Tenant};
 use crate::proto::MonoTime;
+use crate::wire::internal::BackupOp;
 
 const MAX_HELD: usize = 65_536;
 const MAX_HELD_BYTES: usize = 64 << 20;
@@ -55,12 +56,14 @@ impl Need {
             | Work::Cache(..)
             | Work::Group { .. }
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
+            Work::Backup(it) if it.op == BackupOp::Bounds => Some(Self::Lease),
             Work::GroupWrite(..) => Some(Self::Writable),
             Work::Read(_)
             | Work::Watch(_)
             | Work::Inspect(_)
             | Work::Replicate { .. }
             | Work::Fence
+            | Work::Backup(_)
             | Work::Cancel => None,
         }
     }

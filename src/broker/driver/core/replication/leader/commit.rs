@@ -310,7 +310,7 @@ impl Leader {
     }
 }
 
-pub(super) fn refusal(metrics: &CoreMetrics, error: &AppendError) -> Failure {
+pub(crate) fn refusal(metrics: &CoreMetrics, error: &AppendError) -> Failure {
     match error {
         AppendError::Overloaded => Failure::Overloaded,
         AppendError::DiskFull => Failure::DiskFull,

@@ -42,7 +42,7 @@ use crate::proto::MonoTime;
 use crate::shared::ShardFailure;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 
-pub(crate) use commit::Leading;
+pub(crate) use commit::{refusal, Leading};
 pub(super) use shard_state::state_of;
 pub(crate) use ship::{LinkState, Outgoing};
 

@@ -60,7 +60,7 @@ impl LedShard {
             }
             ShardEvent::RebuildStarted { follower, log } => {
                 metrics.rebuilds_started.inc();
-                tracing::warn!(%shard, log = log_word(log), follower = node(follower), "a replica has discarded its copy and is made anew");
+                tracing::warn!(%shard, log = log_word(log), follower = node(follower), "a follower has discarded its replica and is being rebuilt");
             }
             ShardEvent::RebuildRefused { follower, log } => {
                 metrics.rebuilds_refused.inc();

@@ -1,0 +1,103 @@
+//! Backups and a catalog file. A restore cannot install a file on the brokers' hosts, so it writes the next one for the
+//! operator.
+
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use super::directory::io_error;
+use super::{CommandError, Result};
+use crate::catalog::engine::key::Name;
+use crate::catalog::engine::store::{Change, Entry};
+use crate::catalog::engine::view::View;
+use crate::catalog::engine::{export, import};
+use crate::catalog::{Catalog, CatalogFile};
+use crate::ids::{Generation, NodeId};
+
+/// The catalog as it would be after an import into etcd.
+pub(super) fn view_of(catalog: &Catalog) -> View {
+    let mut view = View::default();
+    for change in import::steps(catalog).into_iter().flat_map(|it| it.changes) {
+        if let Change::Put { key, value, .. } = change {
+            view.apply(&Entry {
+                key,
+                value: Some(value),
+                revision: 1,
+            });
+        }
+    }
+    view
+}
+
+/// The catalog file with the restored tenants and names added.
+pub(super) struct NextFile {
+    path: PathBuf,
+    before: String,
+    text: String,
+    view: View,
+    /// The generation at which logs are written. The names are declared at the one after it.
+    pub generation: Generation,
+}
+
+impl NextFile {
+    /// `added` holds the new declarations, and the cluster's nodes.
+    pub(super) fn plan(path: &Path, added: &View) -> Result<Self> {
+        let current = CatalogFile::load(path).map_err(CommandError::usage)?;
+        let generation = current.catalog.generation().max(Generation(1));
+        let mut tables: Table = export::to_toml(added)
+            .map_err(CommandError::failed)?
+            .parse()
+            .map_err(CommandError::failed)?;
+        tables.retain(|key, _| ["tenant", "stream", "cache"].contains(&key));
+        let names = tables.iter_mut().filter(|(key, _)| *key != "tenant");
+        for table in names
+            .filter_map(|(_, it)| it.as_array_mut())
+            .flatten()
+            .filter_map(Value::as_table_mut)
+        {
+            table.insert(
+                "generation".into(),
+                (generation.0 as i64).saturating_add(1).into(),
+            );
+        }
+        let text = format!("{}\n{tables}", current.text());
+        let next = Catalog::of_text(path, &text).map_err(|errors| {
+            CommandError::usage(format!(
+                "the names cannot be added to the catalog:\n{errors}"
+            ))
+        })?;
+        Ok(Self {
+            path: path.to_owned(),
+            before: current.text().to_owned(),
+            view: view_of(&next),
+            text,
+            generation,
+        })
+    }
+
+    /// The replicas of each shard.
+    pub(super) fn placement(&self, name: &Name) -> Vec<Vec<NodeId>> {
+        self.view
+            .shards_of(name)
+            .map(|(_, state)| state.replicas.clone())
+            .collect()
+    }
+
+    /// Writes the file atomically, so that `to` may be the catalog in force.
+    pub(super) fn write(&self, to: &Path) -> Result<()> {
+        if CatalogFile::load(&self.path)
+            .map_err(CommandError::usage)?
+            .text()
+            != self.before
+        {
+            return Err(CommandError::failed(
+                "the catalog file was edited meanwhile; run the command again",
+            ));
+        }
+        let partial = to.with_added_extension("partial");
+        std::fs::write(&partial, &self.text)
+            .and_then(|()| std::fs::File::open(&partial)?.sync_data())
+            .and_then(|()| std::fs::rename(&partial, to))
+            .map_err(io_error(to))
+    }
+}

@@ -1,0 +1,73 @@
+//! The cluster that a command reads or writes: its catalog in one form, whether it is a file or etcd.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::link::Dialler;
+use super::{catalog_file, now_s, CommandError, Result};
+use crate::catalog::engine::view::View;
+use crate::catalog::CatalogFile;
+use crate::cli::manage::restore::EtcdCatalog;
+use crate::config::{CatalogSource, PeerArgs};
+
+/// Jobs that fail together share one read of the catalog.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) enum Source {
+    File(PathBuf),
+    Etcd(Box<Mutex<EtcdCatalog>>),
+}
+
+pub(super) struct Cluster {
+    pub source: Source,
+    pub dialler: Dialler,
+    latest: Mutex<(Instant, Arc<View>)>,
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Source {
+    fn load(&self) -> Result<Arc<View>> {
+        match self {
+            Self::Etcd(etcd) => locked(etcd).view(),
+            Self::File(path) => CatalogFile::load(path)
+                .map(|it| catalog_file::view_of(&it.catalog))
+                .map_err(CommandError::usage),
+        }
+        .map(Arc::new)
+    }
+}
+
+impl Cluster {
+    pub(super) fn open(args: &PeerArgs) -> Result<Self> {
+        let access = args.load(now_s()).map_err(CommandError::usage)?;
+        let source = match access.catalog {
+            CatalogSource::File(path) => Source::File(path),
+            CatalogSource::Etcd(settings) => {
+                Source::Etcd(Box::new(Mutex::new(EtcdCatalog::connect(settings)?)))
+            }
+        };
+        Ok(Self {
+            dialler: Dialler::start(access.node, &access.tls).map_err(CommandError::failed)?,
+            latest: Mutex::new((Instant::now(), source.load()?)),
+            source,
+        })
+    }
+
+    /// The catalog as it was last read.
+    pub(super) fn view(&self) -> Arc<View> {
+        Arc::clone(&locked(&self.latest).1)
+    }
+
+    /// Reads the catalog again. If that fails the last one stays, as it does for the brokers.
+    pub(super) fn refresh(&self) {
+        let mut latest = locked(&self.latest);
+        if latest.0.elapsed() >= REFRESH_INTERVAL {
+            let view = self.source.load().unwrap_or_else(|_| Arc::clone(&latest.1));
+            *latest = (Instant::now(), view);
+        }
+    }
+}

@@ -1,0 +1,234 @@
+#!/usr/bin/env python3
+"""Runs the code blocks of docs/backup.md, taken from the page, with each kind of catalog.
+
+    tests/acceptance/backup.py [DIRECTORY OF THE BUILT PROGRAMS] [etcd] [file]
+
+A leader is killed during a backup under load. Then all hosts are destroyed, and the published Python client compares a
+restored cluster of another size with what was acknowledged. It needs etcd and rclone on the PATH.
+"""
+
+import json
+import os
+import re
+import sys
+import textwrap
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import felix
+
+sys.dont_write_bytecode = True
+from manual import ROOT, finish, shell, start
+from runbooks import (
+    EVENTS,
+    LOGS,
+    PATIENCE_S,
+    Publisher,
+    connect,
+    install_host,
+    run_isolated,
+)
+
+CACHE, GROUP = ("t1", "default", "primary"), (*EVENTS, 0, "readers")
+NAMES = (("stream", "events", 1), ("stream", "logs", 3), ("cache", "primary", 3))
+DIRECTORY = "/var/lib/felix-backup"
+PAGE = {
+    text.split("\n")[0]: [textwrap.dedent(it) for it in re.findall(r"(?ms)^ *```\w+\n(.*?)^ *```", text)]
+    for text in (ROOT / "docs/backup.md").read_text().split("\n## ")
+}
+UNUSED = {title for title, blocks in PAGE.items() if blocks}
+
+
+def section(title):
+    UNUSED.discard(title)
+    return PAGE[title]
+
+
+def patiently(call, *args, **options):
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            return call(*args, **options)
+        except felix.FelixError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.1)
+
+
+class Site:
+    """Hosts with empty disks. The first one also runs etcd, and the operator's commands."""
+
+    def __init__(self, catalog, hosts, cores, has_names):
+        self.on_etcd, self.numbers, self.has_names = catalog == "etcd", range(1, hosts + 1), has_names
+        for number in self.numbers:
+            install_host(number, None)
+            path = Path(f"host-{number}/etc/felix-uring/broker.toml")
+            source = "etcd://10.0.0.1:2379/prod" if self.on_etcd else "/etc/felix-uring/catalog.toml"
+            text = re.sub(r"(?m)^catalog =.*", f'catalog = "{source}"', path.read_text())
+            path.write_text(re.sub(r"(?m)^cores =.*", f"cores = {cores}\noversubscribe = true", text))
+        if self.on_etcd:
+            self.run("""sed -i 's/,e2=.*//' /etc/default/etcd; systemctl restart etcd
+                felix-uring cluster init --yes""")
+        else:
+            self.install_catalog(generation=1, leader="broker-3")
+        for number in self.numbers:
+            shell(f"ssh broker-{number} systemctl restart felix-uring")
+        shell("felix-uring status --ready --wait " + " ".join(f"10.0.0.{it}:5002" for it in self.numbers))
+        if self.on_etcd and has_names:
+            self.run("felix-uring cluster create tenant/t1 --jwks-file pki/k1.jwks.json --yes")
+            for kind, name, shards in NAMES:
+                options = f"--shards {shards} --replicas 3 --yes --wait"
+                self.run(f"felix-uring cluster create {kind}/t1/default/{name} {options}")
+            self.run("felix-uring cluster move stream/t1/default/events/0 --leader broker-3 --yes --wait")
+
+    def install_catalog(self, generation, leader):
+        text = f"generation = {generation}\n"
+        for it in self.numbers:
+            text += f'[[node]]\nid = "broker-{it}"\nclient = "10.0.0.{it}:5000"\ninternal = "10.0.0.{it}:5001"\n'
+        if self.has_names:
+            text += f'[[tenant]]\nid = "t1"\njwks_file = "{Path.cwd()}/pki/k1.jwks.json"\n'
+            for kind, name, shards in NAMES:
+                names = f'tenant = "t1"\nnamespace = "default"\nname = "{name}"\n'
+                text += f'[[{kind}]]\n{names}shards = {shards}\nreplicas = 3\nconsistency = "quorum"\n'
+                for shard in range(shards):
+                    text += f'[[assignment]]\nkind = "{kind}"\n{names}shard = {shard}\nleader = "{leader}"\n'
+        for it in self.numbers:
+            Path("catalog.new").write_text(text)
+            os.rename("catalog.new", f"host-{it}/etc/felix-uring/catalog.toml")
+
+    def start(self, script):
+        offsite = f"RCLONE_CONFIG_OFFSITE_TYPE=alias RCLONE_CONFIG_OFFSITE_REMOTE={Path.cwd()}/bucket"
+        export = PAGE["Making a backup"][0].splitlines()[0]
+        host = Path("broker-1.enter").read_text().split()
+        return start(f"cd {Path.cwd()}; export {offsite}; {export}\n{script}", host)
+
+    def run(self, script):
+        return finish(self.start(script))
+
+    def fail_over(self):
+        shell("kill -9 $(cat host-3/felix-uring.pid); rm host-3/felix-uring.pid")
+        if not self.on_etcd:
+            logs = "felix-uring log dump host-{}/lib/felix-uring --only stream/t1/default/events/0 --payload none"
+            time.sleep(1)
+            longest = max((1, 2), key=lambda it: shell(logs.format(it)).count("\n"))
+            self.install_catalog(generation=2, leader=f"broker-{longest}")
+
+    def destroy(self):
+        shell("kill -9 $(cat host-*/*.pid etcd.pid); sleep 0.5; rm -rf host-* etcd.*")
+        for number in self.numbers:
+            shell(f"ip link delete h{number}")
+
+
+class Acknowledged:
+    """Writes some of everything, and remembers the answers."""
+
+    def __init__(self, client):
+        self.events, self.logs, self.state, self.values, self.sums = {}, {}, {}, {}, {}
+        self.dead = patiently(client.publish, *EVENTS, b"poison")
+        self.events[self.dead] = b"poison"
+        while not patiently(client.group_dead_letters, *GROUP):
+            for record in client.group_poll(*GROUP, wait=0.3):
+                client.group_nack(*GROUP, record)
+        for number in range(60):
+            key, value = f"key-{number % 20}", b"value %d" % number
+            ops = [felix.CommitOp.publish("events", value), felix.CommitOp.put("events", key, value)]
+            offset = client.commit(*EVENTS[:2], b"", ops).offset
+            self.events[offset], self.state[key] = value, (value, offset)
+            self.logs[value] = patiently(client.publish, *LOGS, value, key=value)
+            patiently(client.cache_put, *CACHE, key, value)
+            self.values[key], self.sums[key] = value, client.counter_add(*CACHE, key, number)
+        client.cache_delete(*CACHE, "key-0")
+        self.values["key-0"] = None
+        for record in client.group_poll(*GROUP, max_records=10, wait=5):
+            client.group_ack(*GROUP, record.offset)
+            self.position = record.offset + 1
+        self.early_end, self.early_s = offset + 1, int(time.time()) + 1
+        time.sleep(1.1)
+        # Enough that a backup at its default rate takes two seconds.
+        for _ in range(128):
+            payload = os.urandom(256 << 10) + bytes(256 << 10)
+            self.events[patiently(client.publish, *EVENTS, payload)] = payload
+
+    def compare(self, client):
+        stored = {}
+        with patiently(client.subscribe, *EVENTS, start="earliest") as events:
+            while max(self.events) not in stored:
+                event = events.next_event(timeout=PATIENCE_S)
+                stored[event.offset] = bytes(event.payload)
+        assert not [offset for offset, payload in self.events.items() if stored.get(offset) != payload]
+        with patiently(client.subscribe_sharded, *LOGS, start="earliest") as events:
+            records = [events.next_event(PATIENCE_S).event for _ in self.logs]
+        assert {bytes(it.payload): it.offset for it in records} == self.logs
+        for key, value in self.values.items():
+            state = patiently(client.state_get, *EVENTS, b"", key)
+            assert (state.value, state.version) == self.state[key]
+            assert patiently(client.cache_get, *CACHE, key) == value
+            assert patiently(client.counter_get, *CACHE, key) == self.sums[key]
+        assert patiently(client.group_dead_letters, *GROUP) == [self.dead]
+        assert client.group_poll(*GROUP, max_records=1, wait=5)[0].offset == self.position
+        assert client.publish(*EVENTS, b"after the restore") > max(self.events)
+        print(f"{len(self.events) + len(self.logs)} records and {3 * len(self.values)} values compared;", end=" ")
+
+
+def back_up(site):
+    with connect() as client:
+        written = Acknowledged(client)
+    publisher = Publisher()
+    for _ in range(10):
+        publisher.wait_progress()
+    written.events.update(publisher.acknowledged[:])
+    backup = site.start(*section("Making a backup"))
+    while not shell("find host-1/lib -name '*.partial' -size +1M 2>/dev/null || true"):
+        assert backup.poll() is None
+    site.fail_over()
+    assert not list(Path("host-1/lib/felix-backup/manifests").iterdir()), "the backup ended before the failover"
+    finish(backup)
+    publisher.is_ending = True
+    publisher.join()
+    # Only the backup that met the failover leaves the site.
+    site.run(*section("Copying to object storage"))
+    service, _, alert = section("Every night")
+    site.run("\n".join([*re.findall(r"ExecStart=(.*)", service), alert]))
+    assert len(json.loads(site.run(f"felix-uring backup list {DIRECTORY} --json"))["backups"]) == 2
+    return written
+
+
+def drill(catalog):
+    shell("ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
+    shell("""felix-uring certs --dir pki --node=broker-{1..4} --name felix.example --signing-key k1
+        felix-uring token --tenant t1 --key-file pki/k1.pem >token
+        mkdir clients bucket; cp pki/ca.pem clients""")
+    site = Site(catalog, hosts=3, cores=1, has_names=True)
+    written = back_up(site)
+    site.destroy()
+    shell("ip neighbour flush all")
+
+    (restore_cluster,), (restore_file,) = section("Restoring a cluster"), section("With a catalog file")
+    same_name, earlier = section("Restoring a stream")
+    assert not UNUSED, f"sections that are not run: {UNUSED}"
+    site = Site(catalog, hosts=4 if catalog == "etcd" else 2, cores=2, has_names=False)
+    site.run(restore_cluster if site.on_etcd else f"{restore_cluster.splitlines()[0]}\n{restore_file}")
+    with patiently(connect, site.numbers) as client:
+        written.compare(client)
+    if not site.on_etcd:
+        return
+
+    site.run("felix-uring cluster remove stream/t1/default/events --now --yes --wait")
+    site.run(same_name)
+    site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
+    with connect() as client:
+        written.compare(client)
+        assert client.publish(*EVENTS[:2], "events-before", b"next") == written.early_end
+
+
+def main(args):
+    if args[:1] == ["--isolated"] and os.getpid() == 1:
+        return drill(args[1])
+    programs, names = Path(args[0] if args else ROOT / "target/release"), args[1:] or ["etcd", "file"]
+    with ThreadPoolExecutor(len(names)) as pool:
+        return not all(list(pool.map(lambda it: run_isolated(it, programs, __file__, f"backup with {it}"), names)))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,194 @@
+//! What a restored stream or cache holds.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use felix_uring::cluster::{ShardedSpec, CACHE};
+use serde_json::{json, Value};
+
+use super::{blob, call, read, Backups};
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::replica_set::{client, LATER};
+use crate::support::within;
+
+fn commit(key: &str, value: &str) -> Value {
+    let changes = [json!({"op": "put", "key": key, "value": blob(value)})];
+    json!({"type": "commit", "entity_key": "", "event": blob("event"), "changes": changes})
+}
+
+fn state_get(key: &str) -> Value {
+    json!({"type": "state_get", "entity_key": "", "key": key})
+}
+
+fn poll() -> Value {
+    json!({"type": "group_poll", "shard": 0, "group": "g", "max_records": 10})
+}
+
+/// Waits for the next whole second, and returns it.
+async fn next_second() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    now.as_secs() + 1
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn times_publishers_producers_state_and_versions_are_restored() {
+    let mut brokers = Brokers::start(1);
+    let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    let batch = |sequence: u64| json!({"type": "publish_idempotent", "producer_id": 7, "sequence": sequence, "payloads": [blob("a"), blob("")]});
+    let put_if = |condition: Value| json!({"type": "cache_put_if", "key": "k", "value": blob("v"), "condition": condition});
+    for request in [commit("k", "v"), batch(0), batch(1)] {
+        call(&mut s, FIRST, request).await;
+    }
+    let before = call(&mut s, FIRST, read(0)).await;
+    assert!(before["records"][4]["publisher"].is_string(), "{before}");
+    call(&mut s, CACHE, put_if(json!("absent"))).await;
+    call(&mut s, CACHE, put_if(json!({"version": 0}))).await;
+    backups.run("create");
+    backups.is_refused("restore @first", 2, "never overwrites");
+    backups.run("restore @first --as @again");
+    backups.run("restore cache/t1/default/primary --as cache/t1/default/again");
+
+    brokers.kill(0);
+    brokers.start_node(0);
+    let (_client, mut s) = client(&brokers, 0).await;
+    assert_eq!(
+        call(&mut s, "again", read(0)).await["records"],
+        before["records"]
+    );
+    assert_eq!(call(&mut s, "again", batch(1)).await["offset"], 3);
+    assert_eq!(call(&mut s, "again", batch(2)).await["offset"], 5);
+    assert_eq!(call(&mut s, "again", state_get("k")).await["version"], 0);
+    assert_eq!(
+        call(&mut s, "again", put_if(json!({"version": 1}))).await["version"],
+        2
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn positions_survive_another_generation_and_go_back_with_a_time_limit() {
+    let brokers = Brokers::start(1);
+    let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    call(&mut s, FIRST, commit("k", "early")).await;
+    let until = next_second().await;
+    call(&mut s, FIRST, commit("k", "late")).await;
+    call(&mut s, FIRST, poll()).await;
+    for offset in 0..2 {
+        call(
+            &mut s,
+            FIRST,
+            json!({"type": "group_ack", "shard": 0, "group": "g", "offset": offset}),
+        )
+        .await;
+    }
+    backups.run("create @first");
+    brokers.edit_catalog(|catalog| catalog["generation"] = 9.into());
+    backups.run("restore @first --as @whole");
+    backups.run(&format!("restore @first --as @cut --until {until}"));
+    for (name, end, value) in [("whole", 2, "late"), ("cut", 1, "early")] {
+        assert_eq!(s.must_publish(name, "new").await, end);
+        assert_eq!(
+            call(&mut s, name, poll()).await["records"][0]["offset"],
+            end
+        );
+        assert_eq!(
+            call(&mut s, name, state_get("k")).await["value"],
+            blob(value)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.streams.push(ShardedSpec {
+            retention_bytes: Some(2 << 20),
+            ..ShardedSpec::new("kept", 1)
+        });
+    });
+    let (backups, (reader, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    call(&mut s, "kept", commit("k", "old")).await;
+    let until = next_second().await;
+    let first = backups.run("create @kept");
+    call(&mut s, "kept", commit("later", "new")).await;
+    let is_trimmed = async |name| {
+        call(
+            &mut reader.stream(&brokers.token()).await,
+            name,
+            json!({"type": "stream_read", "shard": 0, "from": 1, "end": 2}),
+        )
+        .await["reason"]
+            == "too_old"
+    };
+    within(2 * LATER, "a trim", async {
+        while !is_trimmed("kept").await {
+            s.must_publish("kept", vec![0; 1 << 20]).await;
+        }
+    })
+    .await;
+    let last = s.must_publish("kept", "last").await;
+    backups.run("create @kept");
+    backups.run("restore @kept --as @whole");
+    backups.run(&format!(
+        "restore @kept --as @older --backup {}",
+        first["id"].as_str().unwrap()
+    ));
+    backups.is_refused(
+        &format!("restore @kept --as @cut --until {until}"),
+        2,
+        "older --backup",
+    );
+    assert!(is_trimmed("whole").await);
+    assert_eq!(
+        call(&mut s, "whole", read(last)).await["records"][0]["payload"],
+        blob("last")
+    );
+    for name in ["whole", "older"] {
+        assert_eq!(
+            call(&mut s, name, state_get("k")).await["value"],
+            blob("old")
+        );
+    }
+
+    assert_eq!(backups.run("prune --keep 1 --dry-run")["files"], 1);
+    assert_eq!(
+        backups.run("prune --keep 1 --keep-within 1h --yes")["files"],
+        0
+    );
+    assert_eq!(
+        backups.run("prune --keep 1 --yes")["backups"],
+        json!([first["id"]])
+    );
+    assert_eq!(
+        backups.run("verify")["files"],
+        backups.files("blocks").len()
+    );
+    backups.is_refused("list --max-age 0s", 1, "no backup began");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_adds_only_what_is_new_unless_the_log_was_replaced() {
+    let mut brokers = Brokers::start(1);
+    let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    s.must_publish(FIRST, vec![1; 10_000_000]).await;
+    let first = backups.run("create");
+    assert!(first["written_bytes"].as_u64() < Some(100_000), "{first}");
+    s.must_publish(FIRST, "same").await;
+    assert!((1..200).contains(&backups.run("create")["read_bytes"].as_u64().unwrap()));
+    backups.run("restore @first --as @large");
+    assert_eq!(s.must_publish("large", "next").await, 2);
+
+    // On a replaced disk the same offsets hold other records.
+    brokers.kill(0);
+    std::fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
+    brokers.start_node(0);
+    let (_client, mut s) = client(&brokers, 0).await;
+    for payload in ["other", "same", "more"] {
+        s.must_publish(FIRST, payload).await;
+    }
+    backups.run("create");
+    backups.run("restore @first --as @again");
+    assert!(
+        call(&mut s, "again", read(0)).await["records"]
+            == call(&mut s, FIRST, read(0)).await["records"]
+    );
+}

@@ -1,0 +1,153 @@
+//! Damaged files, killed commands, and what brokers refuse.
+
+use std::fs;
+use std::sync::Arc;
+
+use felix_uring::ids::{CorrelationId, NodeId};
+use felix_uring::tls::PeerTls;
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::internal::{BackupOp, BackupRequest, ErrorCode, Extension, ReplicaLog};
+use quinn::crypto::rustls::QuicClientConfig;
+
+use super::{call, read, Backups};
+use crate::etcd::harness::eventually;
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::dialler::{hello, shard, PeerStream};
+use crate::support::replica_set::client;
+
+const RECEIVED: &str = "felix_peer_received_bytes_total";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_truncated_or_missing_file_is_named_and_nothing_is_restored() {
+    let brokers = Brokers::start(1);
+    let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    s.must_publish(FIRST, "record").await;
+    backups.run("create");
+    let catalog = fs::read(&backups.catalog_file).unwrap();
+    let is_named = |path: &std::path::Path| {
+        for line in ["verify", "restore @first --as @again"] {
+            backups.is_refused(line, 5, path.to_str().unwrap());
+        }
+    };
+    let (data, manifest) = (
+        backups.files("blocks").remove(0),
+        backups.files("manifest").remove(0),
+    );
+    for path in [&data, &manifest] {
+        let whole = fs::read(path).unwrap();
+        let mut flipped = whole.clone();
+        flipped[whole.len() - 9] ^= 1;
+        for content in [&flipped[..], &whole[..whole.len() - 1]] {
+            fs::write(path, content).unwrap();
+            is_named(path);
+        }
+        if *path == manifest {
+            backups.is_refused("prune --keep 1 --yes", 5, "nothing was deleted");
+        }
+        fs::write(path, whole).unwrap();
+    }
+    fs::remove_file(&data).unwrap();
+    is_named(&data);
+    assert_eq!(fs::read(&backups.catalog_file).unwrap(), catalog);
+
+    backups.run("create");
+    assert_eq!(backups.run("verify")["backups"], 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killed_commands_leave_nothing_visible_and_go_on_when_repeated() {
+    let mut brokers = Brokers::start(1);
+    let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
+    for byte in 0..24 {
+        s.must_publish(FIRST, vec![byte; 500_000]).await;
+    }
+    let mut create = backups.command("create --rate 100KB").spawn().unwrap();
+    eventually("a partial file", || !backups.files("partial").is_empty());
+    backups.is_refused("create", 1, "another backup command");
+    backups.is_refused("prune --keep 1 --yes", 1, "another backup command");
+    create.kill().and(create.wait()).unwrap();
+    backups.is_refused("verify", 1, "no backup was finished");
+    backups.run("create");
+
+    let mut restore = backups
+        .command("restore @first --as @again --rate 500KB")
+        .spawn()
+        .unwrap();
+    eventually("some blocks", || brokers.metric(0, RECEIVED) > 2.5e6);
+    restore.kill().and(restore.wait()).unwrap();
+    assert_eq!(call(&mut s, "again", read(0)).await["code"], "not_found");
+    brokers.kill(0);
+    brokers.start_node(0);
+    backups.is_refused(
+        "restore @first --as @again --until 2000000000",
+        7,
+        "another restore",
+    );
+    let resumed = backups.run("restore @first --as @again");
+    assert!(
+        resumed["sent_bytes"].as_u64() < Some(11_600_000),
+        "{resumed}"
+    );
+    let (reader, _) = client(&brokers, 0).await;
+    let mut events = reader
+        .subscribe(&brokers.token(), "again", StartAt::Earliest)
+        .await;
+    for (byte, (offset, payload)) in (0u8..).zip(events.take(24).await) {
+        assert!(offset == u64::from(byte) && payload == vec![byte; 500_000]);
+    }
+}
+
+#[test]
+fn a_certificate_of_another_authority_reads_nothing() {
+    let (brokers, other) = (Brokers::start(1), Brokers::prepare_with(1, |_| {}));
+    let mut backups = Backups::of(&other);
+    // The command trusts both authorities, so that it is the broker that refuses.
+    let both = [&brokers, &other].map(|it| fs::read(it.cluster.ca()).unwrap());
+    fs::write(other.cluster.ca(), both.concat()).unwrap();
+    backups
+        .settings
+        .push(("FELIX_CATALOG", brokers.cluster.catalog().to_owned()));
+    backups.is_refused("create", 4, "internal-tls-cert");
+}
+
+#[tokio::test]
+async fn a_broker_without_peer_certificates_refuses_backups() {
+    let mut brokers = Brokers::prepare_with(1, |_| {});
+    brokers
+        .cluster
+        .node_mut(0)
+        .command_mut()
+        .env
+        .retain(|(name, _)| !name.starts_with("FELIX_INTERNAL_TLS"));
+    brokers.start_node(0);
+
+    let tls = PeerTls::unauthenticated(&NodeId::new("anybody").unwrap()).unwrap();
+    let crypto = QuicClientConfig::try_from(Arc::clone(tls.client_config())).unwrap();
+    let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = brokers.cluster.node(0).internal_addr();
+    let connecting = endpoint.connect_with(
+        quinn::ClientConfig::new(Arc::new(crypto)),
+        address,
+        "node-1",
+    );
+    let (send, receive) = connecting.unwrap().await.unwrap().open_bi().await.unwrap();
+    let mut stream = PeerStream::of(send, receive);
+    stream.send(hello(0, "anybody")).await;
+    stream.message().await;
+    let request = BackupRequest {
+        correlation: CorrelationId(1),
+        shard: shard(FIRST, 1),
+        log: ReplicaLog::Stream,
+        op: BackupOp::Read,
+        offset: 0,
+        argument: 1,
+        data: Default::default(),
+    };
+    stream
+        .send(Extension::Backup(request).parts().unwrap().concat())
+        .await;
+    assert_eq!(
+        stream.message().await.error_code(),
+        Some(ErrorCode::Unauthorized)
+    );
+}
