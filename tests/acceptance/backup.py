@@ -101,7 +101,7 @@ class Site:
         offsite = f"RCLONE_CONFIG_OFFSITE_TYPE=alias RCLONE_CONFIG_OFFSITE_REMOTE={Path.cwd()}/bucket"
         export = PAGE["Making a backup"][0].splitlines()[0]
         host = Path("broker-1.enter").read_text().split()
-        return start(f"cd {Path.cwd()}; export {offsite}; {export}\n{script}", host)
+        return start(f"cd {Path.cwd()}; export HOME=$PWD {offsite}; {export}\n{script}", host)
 
     def run(self, script):
         return finish(self.start(script))

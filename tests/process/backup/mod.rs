@@ -2,6 +2,7 @@
 
 mod content;
 mod faults;
+mod format;
 
 use std::path::PathBuf;
 use std::process::Command;
