@@ -7,22 +7,26 @@ DIR needs room for three times the data. The network namespace gets an MTU of 15
 """
 
 import argparse
+import hashlib
 import json
 import os
+import random
 import re
 import shlex
 import shutil
 import statistics
+import struct
 import subprocess
 import tempfile
 import time
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-STREAM = "stream/t1/default/sharded"
+STREAM = "stream/t1/default/orders"
 SHAPES = {"batches": "", "singles": "--payload-bytes 100 --batch 1 --connections 8 --in-flight 64"}
 Figures = dict[str, list[float]]
 
@@ -46,9 +50,9 @@ def measured(line: str) -> tuple[Any, float, float]:
 
 
 @contextmanager
-def cluster(name: str, shards: int) -> Iterator[tuple[str, str]]:
+def cluster(name: str) -> Iterator[tuple[str, str]]:
     """Runs one broker. Yields the flags of a backup command, and a command that publishes."""
-    process = start(f"felix-uring cluster up --dir {name} --shards {shards} --json")
+    process = start(f"felix-uring cluster up --dir {name} --json")
     try:
         assert process.stdout
         facts = json.loads(process.stdout.readline())
@@ -64,21 +68,59 @@ def cluster(name: str, shards: int) -> Iterator[tuple[str, str]]:
         shutil.rmtree(name)
 
 
-def measure_rates(args: argparse.Namespace, access: str, figures: Figures) -> int:
-    """Leaves a backup in `saved`, and returns its size."""
+def fill(args: argparse.Namespace, access: str) -> None:
+    """Restores a made-up backup of 1 KiB records of JSON. The load tool's own records compress too well."""
+
+    def digest(data: bytes) -> str:
+        return hashlib.sha256(data).hexdigest()[:16]
+
+    def record() -> bytes:
+        lines = [{"article": os.urandom(8).hex(), "cents": random.randrange(10**5)} for _ in range(30)]
+        return json.dumps(lines).encode()[:1024]
+
+    records, now = [record() for _ in range(1000)], struct.pack(">Q", time.time_ns() // 1000)
+    block = (
+        struct.pack(">I", 1000) + b"".join(struct.pack(">I", 1024) + it for it in records) + bytes(1000) + now * 1000
+    )
+    lengths, count, crc = struct.pack(">II", len(block), len(block)), args.megabytes // args.shards, 0
+    with open("blocks", "wb") as file:
+        file.write(struct.pack(">4sIQ", b"FLXB", 1, 0))
+        for _ in range(count):
+            crc = zlib.crc32(lengths + block, crc)
+            file.write(lengths + struct.pack(">I", crc) + block)
+        name = f"0-{1000 * count}-{0:016x}-{digest(now + records[-1])}-{file.tell()}-{crc:08x}.blocks"
+    # A backup of the empty stream `events` gives the rest of the manifest.
+    path = Path("seed/manifests", measured(f"create seed stream/t1/default/events {access}")[0]["id"] + ".manifest")
+    text = path.read_text().split("\n")[1].replace("events", "orders")
+    manifest = json.loads(text.replace(r'"shards\":1', rf'"shards\":{args.shards}'))
+    manifest["names"][STREAM][0][0] |= {"end": 1000 * count, "files": [name]}
+    manifest["names"][STREAM] *= args.shards
+    text = json.dumps(manifest)
+    path.write_text(f"felix-uring backup 1 {zlib.crc32(f'1{text}'.encode()):08x}\n{text}")
+    for shard in range(args.shards):
+        log = Path("seed/data", digest(f"{STREAM}/{shard}/1".encode()))
+        log.mkdir()
+        os.link("blocks", log / name)
+    measured(f"restore seed --yes --wait --next-catalog source/catalog.toml {access}")
+    os.remove("blocks")
+    shutil.rmtree("seed")
+
+
+def measure_rates(args: argparse.Namespace, access: str, figures: Figures) -> Any:
+    """Leaves a backup in `saved`, and returns its report."""
     shutil.rmtree("saved", ignore_errors=True)
     catch_up = number("at # MB/s", f"felix-bench replicate --behind {args.megabytes // 5}MB --rounds 1 --data-dir .")
     figures["catch-up, MB/s"].append(catch_up)
     runs = {"backup": measured(f"create saved {STREAM} --rate 0 {access}")}
-    with cluster("target", 1) as (target, _):
-        runs["restore"] = measured(f"restore saved {STREAM} --as {STREAM}-again --yes {target}")
+    with cluster("target") as (target, _):
+        runs["restore"] = measured(f"restore saved {STREAM} --yes {target}")
     (saved,) = measured("list saved")[0]["backups"]
     for name, (_, seconds, mib) in runs.items():
         rate = saved["names"][0]["records"] * 1024 / 1e6 / seconds
         figures[f"{name}, MB/s"].append(rate)
         figures[f"{name} to catch-up"].append(rate / catch_up)
         figures[f"{name}, MiB of memory"].append(mib)
-    return int(saved["bytes"])
+    return runs["backup"][0]
 
 
 def measure_publishers(access: str, publish: str) -> float:
@@ -95,15 +137,15 @@ def measure_publishers(access: str, publish: str) -> float:
 
 def measure(args: argparse.Namespace) -> Figures:
     figures: Figures = defaultdict(list)
-    with cluster("source", args.shards) as (access, publish):
-        # 100 MB a second, and then a hundredth of all that.
-        number("# records/s", f"{publish} --stream sharded --rate 97657 --duration {args.megabytes * 10}ms")
-        size = max(measure_rates(args, access, figures) for _ in range(args.rounds))
-        figures["first backup, MB"].append(size / 1e6)
-        number("# records/s", f"{publish} --stream sharded --rate 9766 --duration {args.megabytes}ms")
+    with cluster("source") as (access, publish):
+        fill(args, access)
+        for _ in range(args.rounds):
+            first = measure_rates(args, access, figures)
+        figures["size of the backup to its records"].append(first["written_bytes"] / first["read_bytes"])
+        number("# records/s", f"{publish} --stream orders --rate 10000 --duration {args.megabytes}ms")
         second = measured(f"create saved {STREAM} {access}")[0]
-        for name in ("read", "written"):
-            figures[f"{name} after 1 % of new records, % of the first"].append(100 * second[f"{name}_bytes"] / size)
+        for name in ("read_bytes", "written_bytes"):
+            figures[f"{name} after 1 % of new records, % of the first"].append(100 * second[name] / first[name])
         shutil.rmtree("saved")
         for _ in range(3 * args.rounds):
             for name, shape in SHAPES.items():

@@ -7,6 +7,7 @@ A leader is killed during a backup under load. Then all hosts are destroyed, and
 restored cluster of another size with what was acknowledged. It needs etcd and rclone on the PATH.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -215,6 +216,14 @@ def drill(catalog):
         return
 
     site.run("felix-uring cluster remove stream/t1/default/events --now --yes --wait")
+    restore = same_name.splitlines()[-1]
+    site.run(f"""{restore} --rate 1MB &
+        until felix-uring cluster list | grep 'being restored'; do sleep 0.1; done
+        sleep 1; kill -9 $!""")
+    with connect() as client, contextlib.suppress(felix.NotFoundError):
+        client.publish(*EVENTS, b"too early")
+        raise AssertionError("a client sees a part of a restore")
+    site.run(f"for delay in 0.{{1..9}}; do timeout -s KILL $delay {restore} || true; done")
     site.run(same_name)
     site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
     with connect() as client:
