@@ -56,7 +56,7 @@ pub(crate) struct AdminClient {
 }
 
 impl AdminClient {
-    pub fn new(args: &AdminArgs) -> Result<Self, String> {
+    pub(crate) fn new(args: &AdminArgs) -> Result<Self, String> {
         let tokens = args
             .admin_token_file
             .as_deref()
@@ -68,12 +68,12 @@ impl AdminClient {
         })
     }
 
-    pub fn has_tls(&self) -> bool {
+    pub(crate) fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
     /// The `host:port` of an address that may be written as a URL.
-    pub fn host_of<'a>(&self, address: &'a str) -> Result<&'a str, String> {
+    pub(crate) fn host_of<'a>(&self, address: &'a str) -> Result<&'a str, String> {
         let address = address.trim();
         let url = match address.strip_prefix("https://") {
             Some(_) if !self.has_tls() => {
@@ -88,7 +88,7 @@ impl AdminClient {
     }
 
     /// `host` is the `host:port` that resolved to `addr`; the certificate must carry its name.
-    pub fn get(
+    pub(crate) fn get(
         &self,
         host: &str,
         addr: SocketAddr,

@@ -28,7 +28,7 @@ pub(super) struct Caller {
 }
 
 impl Guard {
-    pub fn new(tls: Option<Arc<ServerConfig>>, token_file: Option<PathBuf>) -> Self {
+    pub(crate) fn new(tls: Option<Arc<ServerConfig>>, token_file: Option<PathBuf>) -> Self {
         Self {
             tls,
             token_file,

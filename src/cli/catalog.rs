@@ -19,7 +19,7 @@ use crate::driver::identity::{files, inspect};
 use crate::proto::MonoTime;
 
 #[derive(Debug, Args)]
-pub struct CatalogArgs {
+pub(super) struct CatalogArgs {
     #[command(subcommand)]
     command: Command,
 }
@@ -77,7 +77,7 @@ struct Accept {
     yes: bool,
 }
 
-pub fn run(args: &CatalogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &CatalogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let mut lines = Vec::new();
     let result = match &args.command {
         Command::Show { file } => load(file).map(|file| show(&file.catalog, &mut lines)),

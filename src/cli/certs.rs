@@ -20,7 +20,7 @@ use crate::ids::NodeId;
     felix-uring certs --dir pki --signing-key k1 --json\n\n\
     Keys are written with mode 0600. What exists in the directory (authority, signing key) is\n\
     used again; broker certificates are made anew. For development, not for production.")]
-pub struct CertsArgs {
+pub(super) struct CertsArgs {
     /// Directory for everything; made if it does not exist
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -42,7 +42,7 @@ pub struct CertsArgs {
 }
 
 /// Makes what was asked for and prints where it is.
-pub fn run(args: &CertsArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &CertsArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let node_ids = args
         .nodes
         .iter()

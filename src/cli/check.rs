@@ -23,7 +23,7 @@ use crate::preflight;
     It takes every flag and variable of `serve`; without --config none is required.\n\
     A failed check gives exit status 6; `serve` makes the same checks and refuses to start. A\n\
     warning stops nothing.")]
-pub struct CheckArgs {
+pub(super) struct CheckArgs {
     #[command(flatten)]
     settings: HostArgs,
     /// Print one JSON object
@@ -32,7 +32,7 @@ pub struct CheckArgs {
 }
 
 /// Looks at the host and prints every check.
-pub fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     // `serve` raises them too, so what it could raise by itself is not missing.
     preflight::raise_soft_limits();
     let (settings, environment) = (&args.settings.0, Config::process_environment());

@@ -21,7 +21,7 @@ use crate::units::time_flag;
 const WATCH_STEP: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
-pub struct ClusterArgs {
+pub(super) struct ClusterArgs {
     #[command(subcommand)]
     command: ClusterCommand,
 }
@@ -94,7 +94,7 @@ struct UpArgs {
 }
 
 /// Runs until a signal arrives or a broker dies.
-pub fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let args = match &args.command {
         ClusterCommand::Up(args) => args,
         ClusterCommand::Manage(command) => return super::manage::run(command, out),

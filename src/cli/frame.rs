@@ -16,7 +16,7 @@ use crate::wire;
 const MAX_LINE_BYTES: usize = 2 * MAX_INTERNAL_BODY_BYTES as usize + (4 << 20);
 
 #[derive(Debug, Args)]
-pub struct FrameArgs {
+pub(super) struct FrameArgs {
     #[command(subcommand)]
     command: FrameCommand,
 }
@@ -58,7 +58,11 @@ enum Protocol {
 }
 
 /// Handles standard input until it ends.
-pub fn run(args: &FrameArgs, input: impl Read, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(
+    args: &FrameArgs,
+    input: impl Read,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
     let handle: fn(&str) -> String = match &args.command {
         FrameCommand::Decode(p) => match p.protocol {
             Protocol::Internal => |line| wire::internal::json::decode_line(line).to_string(),

@@ -32,7 +32,7 @@ const MAX_THREADS: usize = 16;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
-pub struct LogArgs {
+pub(super) struct LogArgs {
     #[command(subcommand)]
     command: LogCommand,
 }
@@ -150,7 +150,7 @@ impl LogCommand {
 }
 
 /// Runs the subcommand.
-pub fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let acting = ActingAs::owner_of_data(args.command.written_dirs())?;
     match &args.command {
         LogCommand::Inspect(args) => inspect(args, out),

@@ -8,7 +8,7 @@ use crate::driver::{self, ServeError};
 use super::exit::{output_error, CommandError, Exit};
 
 /// Runs a broker until a signal stops it, unless only a check or a print was asked for.
-pub fn run(
+pub(super) fn run(
     args: &ServeArgs,
     log: &super::LogArgs,
     out: &mut dyn Write,

@@ -37,7 +37,7 @@ pub(super) fn await_fresh_reports(timeout: Duration) {
     felix-uring status 127.0.0.1:5002 --wait --timeout 2m\n\n  \
     # Bytes appended by each broker of a cluster\n  \
     felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
-pub struct StatusArgs {
+pub(super) struct StatusArgs {
     /// Admin address of a broker, host:port or a URL; may be repeated
     #[arg(required = true, value_name = "ADDR")]
     addrs: Vec<String>,
@@ -97,7 +97,7 @@ impl Port<'_> {
 
 /// Asks each broker in turn; the first that cannot be asked decides the exit status, after all
 /// have been tried.
-pub fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let client = AdminClient::new(&args.admin).map_err(CommandError::usage)?;
     let timeout = Duration::from_millis(args.timeout_ms);
     let ports = args

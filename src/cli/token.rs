@@ -21,7 +21,7 @@ use crate::ids::TenantId;
         --perm stream.publish:stream:t1/default/events\n\n\
     A permission is ACTION:PATTERN; '*' in a pattern stands for anything, '/' too. The token goes\n\
     to standard output. Brokers accept it when the public half of the key is in their catalog.")]
-pub struct TokenArgs {
+pub(super) struct TokenArgs {
     /// Tenant the token is for
     #[arg(long, value_name = "TENANT", value_parser = parse_tenant)]
     tenant: String,
@@ -46,7 +46,7 @@ pub struct TokenArgs {
 }
 
 /// Mints the token and prints it.
-pub fn run(args: &TokenArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &TokenArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let pem = std::fs::read_to_string(&args.key_file)
         .map_err(|e| CommandError::usage(format!("{}: {e}", args.key_file.display())))?;
     let key = SigningKey::from_pem(&pem)

@@ -25,7 +25,7 @@ pub(super) fn read_admin(reader: &ValueReader) -> AdminSettings {
 }
 
 impl AdminSettings {
-    pub fn load_tls(
+    pub(crate) fn load_tls(
         &self,
         peers: Option<&PeerTls>,
         now_s: u64,

@@ -142,7 +142,7 @@ pub(crate) struct EtcdArgs {
 impl EtcdArgs {
     /// Resolves the etcd settings as a broker does (flag over environment over file), and those for
     /// reaching the admin ports.
-    pub fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
+    pub(crate) fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
         let flags = [
             ("catalog", &self.catalog),
             ("catalog-ca", &self.catalog_ca),

@@ -32,7 +32,7 @@ pub(super) struct Document<'a> {
 }
 
 impl<'a> Document<'a> {
-    pub fn split(text: &'a str, faults: &mut Faults) -> Self {
+    pub(super) fn split(text: &'a str, faults: &mut Faults) -> Self {
         let (mut rest, mut pieces) = (String::new(), Vec::<Piece>::new());
         let (mut at, mut is_cut, mut counts) = (0, false, [0; 3]);
         for (lines_before, line) in (0..).zip(text.split_inclusive('\n')) {
@@ -77,7 +77,7 @@ impl<'a> Document<'a> {
     }
 
     /// Visits the tables of `title` in the order of the file, until no more errors would be shown.
-    pub fn visit(
+    pub(super) fn visit(
         &self,
         root: &mut Section,
         faults: &mut Faults,

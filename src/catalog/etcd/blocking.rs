@@ -22,7 +22,7 @@ pub(crate) struct BlockingClient {
 
 impl BlockingClient {
     /// Connects at the first call.
-    pub fn new(settings: Settings) -> std::io::Result<Self> {
+    pub(crate) fn new(settings: Settings) -> std::io::Result<Self> {
         Self::around(Client::new(settings))
     }
 
@@ -34,7 +34,7 @@ impl BlockingClient {
     }
 
     /// Sends a write once. Other requests are retried on every endpoint, for a few seconds.
-    pub fn call(&self, request: Request) -> Result<Response, StoreError> {
+    pub(crate) fn call(&self, request: Request) -> Result<Response, StoreError> {
         if matches!(request, Request::Write { .. }) {
             if !self.client.is_connected() {
                 self.call(Request::Get(Key::Cluster.to_string()))?;
@@ -61,14 +61,14 @@ impl BlockingClient {
     }
 
     /// All keys at one revision.
-    pub fn load(&self) -> Result<View, StoreError> {
+    pub(crate) fn load(&self) -> Result<View, StoreError> {
         let (mut view, revision) = self.fold(|view: &mut View, entry| _ = view.apply(entry))?;
         view.revision = revision;
         Ok(view)
     }
 
     /// The prefixes of the clusters that lie inside this prefix, or around it.
-    pub fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
+    pub(crate) fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
         let prefix = &self.client.settings.url.prefix;
         let (mut found, _) = self.fold(|found: &mut Vec<String>, entry| {
             found.extend(inner_prefix(entry).map(|rest| format!("{prefix}{rest}")));
@@ -120,7 +120,7 @@ impl BlockingClient {
     }
 
     /// Asks each endpoint once.
-    pub fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
+    pub(crate) fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
         let settings = &self.client.settings;
         let ask = |endpoint| async move {
             let connection = self.client.connect(endpoint)?;

@@ -48,7 +48,7 @@ impl Rotation {
 }
 
 impl Client {
-    pub fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: Settings) -> Self {
         let rotation = Rotation {
             index: 0,
             connection: None,
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Fails before the request's timeout if the member hangs and there is another.
-    pub async fn call(&self, request: &Request) -> Result<Response, StoreError> {
+    pub(crate) async fn call(&self, request: &Request) -> Result<Response, StoreError> {
         let may_probe = self.rotation().may_probe(Instant::now());
         self.call_current(request, may_probe).await
     }
@@ -162,7 +162,7 @@ impl Client {
     }
 
     /// Watches the prefix until that fails. Each message of `progress` asks for a progress event.
-    pub async fn watch(
+    pub(crate) async fn watch(
         &self,
         from: Revision,
         progress: mpsc::Receiver<()>,

@@ -51,7 +51,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Connects at the first call.
-    pub fn new(
+    pub(super) fn new(
         settings: &Arc<Settings>,
         login: &Arc<Login>,
         endpoint: &HostPort,
@@ -141,7 +141,7 @@ impl Connection {
 
     /// Authenticates when etcd asks for it, so that it can be switched on and off while brokers run.
     /// A login does not count towards `limit`.
-    pub async fn call(&self, call: Call, limit: Duration) -> Result<Bytes, StoreError> {
+    pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Bytes, StoreError> {
         let token = self.login.token().clone();
         let mut result = self
             .exchange_within(limit, call.clone(), token.clone())
@@ -160,13 +160,13 @@ impl Connection {
     }
 
     /// Returns when the etcd member hangs. A refused probe also proves it alive, so the probe needs no token.
-    pub async fn monitor(&self, probe: Call) {
+    pub(super) async fn monitor(&self, probe: Call) {
         let send = || self.exchange(probe.clone(), None);
         self.liveness.monitor(send).await;
     }
 
     /// Uses the token of an earlier [`call`](Self::call).
-    pub async fn stream(
+    pub(super) async fn stream(
         &self,
         method: &'static str,
         messages: impl Stream<Item = Bytes> + Send + 'static,
@@ -201,15 +201,15 @@ impl Connection {
         Ok(token)
     }
 
-    pub fn error(&self, status: &Status) -> StoreError {
+    pub(super) fn error(&self, status: &Status) -> StoreError {
         classify(&self.endpoint, status)
     }
 
-    pub fn unavailable(&self, why: &str) -> StoreError {
+    pub(super) fn unavailable(&self, why: &str) -> StoreError {
         self.error(&Status::unavailable(why))
     }
 
-    pub fn answer_error(&self, error: AnswerError) -> StoreError {
+    pub(super) fn answer_error(&self, error: AnswerError) -> StoreError {
         match error {
             AnswerError::Compacted => StoreError::Compacted,
             AnswerError::LeaseExpired => StoreError::LeaseExpired,

@@ -37,7 +37,7 @@ impl Liveness {
 
     /// Updates the round-trip estimate. It falls at once and rises slowly, because calls also wait for disks and
     /// elections.
-    pub fn on_answer(&self, took: Duration) {
+    pub(super) fn on_answer(&self, took: Duration) {
         let mut answers = self.answers();
         let usual = answers.map_or(took, |it| it.round_trip);
         *answers = Some(Answers {
@@ -55,18 +55,18 @@ impl Liveness {
         MIN_PROBE_TIMEOUT.max(round_trip * PROBE_ROUND_TRIPS)
     }
 
-    pub fn is_hung(&self) -> bool {
+    pub(super) fn is_hung(&self) -> bool {
         *self.is_hung.borrow()
     }
 
     /// Ends once a probe has gone unanswered.
-    pub async fn hung(&self) {
+    pub(super) async fn hung(&self) {
         // The sender is a field, so it outlives the wait.
         let _ = self.is_hung.subscribe().wait_for(|it| *it).await;
     }
 
     /// Runs beside a pending call, and ends once a probe has gone unanswered.
-    pub async fn monitor<F: Future>(&self, probe: impl Fn() -> F) {
+    pub(super) async fn monitor<F: Future>(&self, probe: impl Fn() -> F) {
         while !self.is_hung() {
             sleep(PROBE_AFTER).await;
             let _probing = self.probing.lock().await;

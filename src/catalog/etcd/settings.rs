@@ -20,7 +20,7 @@ pub(crate) struct Url {
 
 impl Url {
     /// Returns `None` if `text` has neither scheme. The error names the rule that a malformed URL breaks.
-    pub fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub(crate) fn parse(text: &str) -> Option<Result<Self, String>> {
         match text.trim().split_once("://")? {
             ("etcd", rest) => Some(Self::after_scheme(false, rest)),
             ("etcds", rest) => Some(Self::after_scheme(true, rest)),
@@ -77,7 +77,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub fn user_and_password(&self) -> Result<Option<(String, String)>, String> {
+    pub(crate) fn user_and_password(&self) -> Result<Option<(String, String)>, String> {
         let Some((user, file)) = &self.user_and_password_file else {
             return Ok(None);
         };

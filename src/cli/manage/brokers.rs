@@ -69,19 +69,19 @@ impl Logs {
     }
 
     /// The log end offset: 0 if the broker has no log of the shard, and `None` if it has not answered.
-    pub fn end(&self, node: &NodeId, shard: &ShardId) -> Option<u64> {
+    pub(super) fn end(&self, node: &NodeId, shard: &ShardId) -> Option<u64> {
         Some(self.get(node, shard)?.durable_offset)
     }
 
     /// A line for each broker that has a log of the shard.
-    pub fn describe(&self, shard: &ShardId) -> Vec<String> {
+    pub(super) fn describe(&self, shard: &ShardId) -> Vec<String> {
         let (name, all) = (shard.to_string(), self.0.iter());
         all.filter_map(|(node, logs)| Some(logs.get(&name)?.describe(node.as_str())))
             .collect()
     }
 
     /// Counts each shard once, by its longest replica.
-    pub fn contents(&self, view: &View, name: &Name) -> String {
+    pub(super) fn contents(&self, view: &View, name: &Name) -> String {
         let (mut records, mut bytes, mut unheard) = (0, 0, 0);
         for (id, state) in view.shards_of(name) {
             let replicas = state.replicas.iter().filter_map(|node| self.get(node, id));
@@ -128,7 +128,7 @@ fn ask<T: DeserializeOwned>(
 
 impl Admins {
     /// Asks all at once. Answers name their broker, since an address may reach another one from here.
-    pub fn ask_all<T: DeserializeOwned + Send>(&self, view: &View, path: &str) -> Vec<T> {
+    pub(super) fn ask_all<T: DeserializeOwned + Send>(&self, view: &View, path: &str) -> Vec<T> {
         let known = view.nodes.values().filter_map(|node| node.admin.as_ref());
         in_parallel(known.chain(&self.admin), |address| {
             ask(address, path, TIMEOUT)
@@ -138,7 +138,7 @@ impl Admins {
     }
 
     /// What the brokers that answer store, and could store.
-    pub fn sizes(&self, view: &View) -> Sizes {
+    pub(super) fn sizes(&self, view: &View) -> Sizes {
         let mut sizes = Sizes::default();
         for answer in self.ask_all::<Value>(view, "/sizes") {
             let Ok(node) = NodeId::new(text(&answer["node_id"])) else {
@@ -164,7 +164,7 @@ impl Admins {
     }
 
     /// The replicas of all shards. Brokers of an older release do not answer this.
-    pub fn logs(&self, view: &View) -> Logs {
+    pub(super) fn logs(&self, view: &View) -> Logs {
         #[derive(Deserialize)]
         struct Answer {
             node_id: NodeId,
@@ -175,7 +175,7 @@ impl Admins {
     }
 
     /// The replicas of one shard, from brokers of any release.
-    pub fn replicas_of(&self, view: &View, shard: &ShardId) -> Logs {
+    pub(super) fn replicas_of(&self, view: &View, shard: &ShardId) -> Logs {
         #[derive(Deserialize)]
         struct Answer {
             node_id: NodeId,
@@ -192,7 +192,7 @@ impl Admins {
     }
 
     /// What the brokers that have a log of the shard say of it, as JSON and as lines.
-    pub fn logs_of(&self, view: &View, shard: &ShardId) -> (Vec<Value>, Vec<String>) {
+    pub(super) fn logs_of(&self, view: &View, shard: &ShardId) -> (Vec<Value>, Vec<String>) {
         let mut logs: Vec<Value> = self.ask_all(view, &format!("/shards/{shard}"));
         logs.retain(|log| !log["log"].is_null());
         logs.sort_by(|a, b| text(&a["node_id"]).cmp(text(&b["node_id"])));

@@ -38,7 +38,7 @@ pub(super) enum Subject {
 }
 
 impl Subject {
-    pub fn includes(&self, name: &Name) -> bool {
+    pub(super) fn includes(&self, name: &Name) -> bool {
         match self {
             Self::Cluster => false,
             Self::Tenant(id) => name.tenant == *id,
@@ -102,7 +102,7 @@ pub(in crate::cli) struct Init {
 }
 
 impl Init {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         refuse_nested(&self.consent.access)?;
         let cluster = Cluster::new(Id(rand::random()), self.name.clone(), ClusterState::Running);
         let plan = |view: &View| {
@@ -236,7 +236,7 @@ pub(in crate::cli) struct Create {
 }
 
 impl Create {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let names = match &self.declaration.name {
             Subject::Cluster => vec![],
             Subject::Tenant(id) => vec![id.as_str()],
@@ -384,7 +384,7 @@ pub(in crate::cli) struct Set {
 }
 
 impl Set {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let Declaration {
             name,
             tenant,

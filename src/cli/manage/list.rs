@@ -26,7 +26,7 @@ pub(in crate::cli) struct List {
 }
 
 impl List {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let view = self.access.open()?.load()?;
         cluster_of(&view)?;
         let sizes = self.admins.sizes(&view);

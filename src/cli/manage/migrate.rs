@@ -74,7 +74,7 @@ pub(in crate::cli) struct Import {
 }
 
 impl Import {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         if let Some(file) = &self.file {
             return self.begin(file, out);
         }
@@ -215,7 +215,7 @@ pub(in crate::cli) struct Export {
 }
 
 impl Export {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let store = self.consent.access.open()?;
         let view = store.load()?;
         let is_frozen = cluster_of(&view)?.state == ClusterState::Frozen;

@@ -112,7 +112,7 @@ impl Broker {
         Ok(Plan::new(summary, vec![step]))
     }
 
-    pub fn undrain(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn undrain(&self, out: &mut dyn Write) -> Result<()> {
         let plan = |view: &View| {
             self.intend(
                 view,
@@ -175,7 +175,7 @@ impl Broker {
             .run(out, plan, |view| count(view, |state| has_duty(view, state)))
     }
 
-    pub fn remove(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn remove(&self, out: &mut dyn Write) -> Result<()> {
         let me = &self.node;
         let holds =
             |state: &ShardState| state.holders().chain(state.target()).any(|node| node == me);
@@ -232,7 +232,7 @@ pub(in crate::cli) struct Drain {
 }
 
 impl Drain {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         match self.remove {
             true => self.broker.remove(out),
             false => self.broker.drain(out),
@@ -260,7 +260,7 @@ pub(in crate::cli) struct Move {
 }
 
 impl Move {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let pending = |view: &View| {
             view.shards
                 .get(&self.shard)
@@ -341,7 +341,7 @@ pub(in crate::cli) struct Rebalance {
 }
 
 impl Rebalance {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let sizes = OnceCell::new();
         let plan = |view: &View| {
             expect_state(view, ClusterState::Running)?;

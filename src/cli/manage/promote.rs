@@ -71,7 +71,7 @@ fn is_stuck(view: &View, state: &ShardState) -> bool {
 }
 
 impl Promote {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let pending = |view: &View| {
             let chosen = self.chosen.get().into_iter().flatten();
             chosen

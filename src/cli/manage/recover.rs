@@ -177,7 +177,7 @@ fn obstacle(
 }
 
 impl Recover {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let store = self.consent.access.open()?;
         let view = store.load()?;
         let Recovery {

@@ -46,7 +46,7 @@ fn unknown() -> CommandError {
 }
 
 impl Remove {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         if self.undo {
             return undo::run(
                 &self.name,

@@ -38,7 +38,7 @@ pub(crate) struct EtcdCatalog {
 }
 
 impl EtcdCatalog {
-    pub fn connect(settings: etcd::Settings) -> Result<Self> {
+    pub(crate) fn connect(settings: etcd::Settings) -> Result<Self> {
         Ok(Self {
             store: Store::connect(settings)?,
             reserved: RefCell::default(),
@@ -46,7 +46,7 @@ impl EtcdCatalog {
     }
 
     /// Reads the catalog. Names for which [`View::is_dormant`] holds are not served.
-    pub fn view(&self) -> Result<View> {
+    pub(crate) fn view(&self) -> Result<View> {
         let view = self.store.load()?;
         cluster_of(&view)?;
         Ok(view)
@@ -54,12 +54,12 @@ impl EtcdCatalog {
 
     /// Fails if the name cannot be restored, and changes nothing. A `quorum` name needs active brokers for a majority
     /// of `spec.replicas`.
-    pub fn check(&self, name: &Name, spec: &Spec, id: &str) -> Result<State> {
+    pub(crate) fn check(&self, name: &Name, spec: &Spec, id: &str) -> Result<State> {
         check(&self.view()?, name, spec, id)
     }
 
     /// Creates the tenant unless it exists.
-    pub fn add_tenant(&self, id: &TenantId, keys: &TenantKeys) -> Result<()> {
+    pub(crate) fn add_tenant(&self, id: &TenantId, keys: &TenantKeys) -> Result<()> {
         self.store
             .apply(|view| match view.tenants.contains_key(id) {
                 true => Ok(Vec::new()),
@@ -69,7 +69,7 @@ impl EtcdCatalog {
 
     /// Declares the name as being restored. Returns the generation at which to
     /// write the logs, and each shard's replicas with the leader first. Brokers learn of it a moment later.
-    pub fn reserve(
+    pub(crate) fn reserve(
         &self,
         name: &Name,
         spec: &Spec,
@@ -110,7 +110,7 @@ impl EtcdCatalog {
 
     /// Makes the name visible. Since [`Self::reserve`] returned `placement`, every replica in it must have confirmed
     /// that its logs are whole and durable.
-    pub fn publish(&self, name: &Name, id: &str, placement: &[Vec<NodeId>]) -> Result<()> {
+    pub(crate) fn publish(&self, name: &Name, id: &str, placement: &[Vec<NodeId>]) -> Result<()> {
         self.store.apply(|view| {
             let Some(spec) = self.unpublished(view, name, id)? else {
                 return Ok(Vec::new());

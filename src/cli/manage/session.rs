@@ -152,7 +152,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub fn new(summary: impl Into<String>, steps: Vec<Step>) -> Self {
+    pub(super) fn new(summary: impl Into<String>, steps: Vec<Step>) -> Self {
         Self {
             summary: summary.into(),
             details: Vec::new(),
@@ -200,23 +200,23 @@ fn store_error(error: StoreError) -> CommandError {
 }
 
 impl Store {
-    pub fn connect(settings: etcd::Settings) -> Result<Self> {
+    pub(super) fn connect(settings: etcd::Settings) -> Result<Self> {
         Ok(Self {
             client: etcd::BlockingClient::new(settings).map_err(CommandError::failed)?,
             written_at: Cell::new(0),
         })
     }
 
-    pub fn load(&self) -> Result<View> {
+    pub(super) fn load(&self) -> Result<View> {
         self.client.load().map_err(store_error)
     }
 
-    pub fn nested_clusters(&self) -> Result<Vec<String>> {
+    pub(super) fn nested_clusters(&self) -> Result<Vec<String>> {
         self.client.nested_clusters().map_err(store_error)
     }
 
     /// Returns whether every step was applied.
-    pub fn write(&self, view: &View, mut rest: &[Step]) -> Result<bool> {
+    pub(super) fn write(&self, view: &View, mut rest: &[Step]) -> Result<bool> {
         while !rest.is_empty() {
             let steps;
             (steps, rest) = rest.split_at(Step::fitting(rest));
@@ -238,7 +238,7 @@ impl Store {
     }
 
     /// Plans anew for as long as others write first.
-    pub fn apply(&self, mut steps: impl FnMut(&View) -> Result<Vec<Step>>) -> Result<()> {
+    pub(super) fn apply(&self, mut steps: impl FnMut(&View) -> Result<Vec<Step>>) -> Result<()> {
         for _ in 0..ATTEMPTS {
             let view = self.load()?;
             if self.write(&view, &steps(&view)?)? {
@@ -249,7 +249,7 @@ impl Store {
     }
 
     /// Replaces the whole catalog in the epoch of `cluster`. `content` runs once all other writers are shut out.
-    pub fn rewrite(
+    pub(super) fn rewrite(
         &self,
         before: &View,
         cluster: &Cluster,
@@ -310,7 +310,7 @@ impl Store {
     }
 
     /// Until `pending` counts nothing; etcd may be away meanwhile. Returns the view in which it did.
-    pub fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
+    pub(super) fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
         let (started, timeout) = (Instant::now(), Duration::from_secs(timeout_s));
         loop {
             let began = Instant::now();

@@ -114,7 +114,7 @@ fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
 }
 
 impl Status {
-    pub fn run(&self, out: &mut dyn Write) -> Result<Exit> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<Exit> {
         let store = self.access.open()?;
         let patience_s = match self.wait {
             true => Some(self.timeout),

@@ -74,11 +74,11 @@ fn read_keys(path: &Path) -> Result<Vec<PublicKey>> {
 }
 
 impl TenantSettings {
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    pub fn applied_to(&self, old: &TenantKeys) -> Result<TenantKeys> {
+    pub(super) fn applied_to(&self, old: &TenantKeys) -> Result<TenantKeys> {
         let limit = |given: Option<u64>, old| given.or(old).filter(|limit| *limit > 0);
         Ok(TenantKeys {
             keys: self.keys(&old.keys)?,
@@ -139,7 +139,7 @@ impl TenantSettings {
         }
     }
 
-    pub fn plan(&self, view: &View, id: &TenantId) -> Result<Plan> {
+    pub(super) fn plan(&self, view: &View, id: &TenantId) -> Result<Plan> {
         let old = view.tenants.get(id).map(|old| TenantKeys::clone(old));
         let old = old.unwrap_or_default();
         let new = self.applied_to(&old)?;
@@ -276,7 +276,7 @@ pub(super) fn since_epoch() -> Duration {
 }
 
 impl Revoke {
-    pub fn run(&self, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         // Tokens tell their time in whole seconds, so all of this second is revoked.
         let next_second = Cell::new(0);
         let plan = |view: &View| {

@@ -78,7 +78,7 @@ fn lock(dir: &Path) -> Result<File> {
 
 impl Disks {
     /// Makes the directories ready for a broker of so many cores. The main one is left for its storage to lock.
-    pub fn open(dirs: &[PathBuf], cores: usize) -> Result<Self> {
+    pub(crate) fn open(dirs: &[PathBuf], cores: usize) -> Result<Self> {
         let mut disks = Self::find_locked(dirs)?;
         disks.check_whole()?;
         if !disks.is_single() {
@@ -110,12 +110,12 @@ impl Disks {
         Ok(disks)
     }
 
-    pub fn main(&self) -> &Path {
+    pub(crate) fn main(&self) -> &Path {
         &self.record.paths[&self.record.main]
     }
 
     /// Every directory, the main one first, with those of the first `cores` that write to it.
-    pub fn layout(&self, cores: usize) -> Vec<(PathBuf, Vec<usize>)> {
+    pub(crate) fn layout(&self, cores: usize) -> Vec<(PathBuf, Vec<usize>)> {
         let Record {
             main,
             paths,
@@ -130,7 +130,7 @@ impl Disks {
     }
 
     /// Call it whenever `meta` has changed. The copies are overwritten, which needs no free space.
-    pub fn copy_meta(&self) -> Result<()> {
+    pub(crate) fn copy_meta(&self) -> Result<()> {
         let original = self.main().join("meta");
         for dir in self.record.paths.values().filter(|dir| *dir != self.main()) {
             let (meta, copy) = (

@@ -39,7 +39,7 @@ fn header(body: &str) -> String {
 }
 
 impl Record {
-    pub fn of_one(dir: PathBuf) -> Self {
+    pub(super) fn of_one(dir: PathBuf) -> Self {
         let main = rand::random();
         Self {
             set: rand::random(),
@@ -49,11 +49,11 @@ impl Record {
         }
     }
 
-    pub fn is_in(dir: &Path) -> bool {
+    pub(super) fn is_in(dir: &Path) -> bool {
         dir.join(FILE).is_file()
     }
 
-    pub fn read(dir: &Path) -> Result<Option<(Id, Self)>> {
+    pub(super) fn read(dir: &Path) -> Result<Option<(Id, Self)>> {
         let path = dir.join(FILE);
         let Some(bytes) = read_if_present(&path)? else {
             return Ok(None);
@@ -67,7 +67,7 @@ impl Record {
     }
 
     /// Writes the next serial everywhere, and then that everybody has it.
-    pub fn store(&mut self) -> Result<()> {
+    pub(super) fn store(&mut self) -> Result<()> {
         self.serial += 1;
         for agreed in [self.agreed, self.serial] {
             self.agreed = agreed;
@@ -79,7 +79,7 @@ impl Record {
     }
 
     /// A directory whose own record does not list its id has been removed from the set.
-    pub fn write(&self, id: Id, dir: &Path) -> Result<()> {
+    pub(super) fn write(&self, id: Id, dir: &Path) -> Result<()> {
         let path = dir.join(FILE);
         let body = serde_json::to_string(&(id, self)).map_err(std::io::Error::from);
         body.and_then(|body| replace(&path, format!("{}\n{body}", header(&body)).as_bytes()))
@@ -87,12 +87,12 @@ impl Record {
     }
 
     /// Those of [`Self::ids`] that are not being removed.
-    pub fn staying(&self) -> impl Iterator<Item = Id> + '_ {
+    pub(super) fn staying(&self) -> impl Iterator<Item = Id> + '_ {
         self.ids().filter(|id| !self.leaving.contains(id))
     }
 
     /// The main directory first, the others by path.
-    pub fn ids(&self) -> impl Iterator<Item = Id> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = Id> {
         let mut ids: Vec<Id> = self.paths.keys().copied().collect();
         ids.sort_by_key(|id| (*id != self.main, &self.paths[id]));
         ids.into_iter()
@@ -101,7 +101,7 @@ impl Record {
     /// A directory for at least `cores` cores. With n directories each run of n cores uses them all, so that
     /// any number of cores is spread evenly. Cores stay where they are as far as that allows, or all of
     /// them unless they `may_move`.
-    pub fn placement(&self, cores: usize, may_move: bool) -> Vec<Id> {
+    pub(super) fn placement(&self, cores: usize, may_move: bool) -> Vec<Id> {
         let mut placed: Vec<_> = (0..cores.max(self.cores.len()))
             .map(|core| self.cores.get(core).copied())
             .collect();

@@ -45,7 +45,7 @@ pub(super) enum Answer {
 pub(super) struct Survey(mpsc::Receiver<(NodeId, Answer)>);
 
 impl Survey {
-    pub fn start(
+    pub(super) fn start(
         me: &NodeId,
         from: IpAddr,
         tls: &Arc<rustls::ClientConfig>,
@@ -71,7 +71,7 @@ impl Survey {
         Self(receiver)
     }
 
-    pub fn answers(&self) -> impl Iterator<Item = (NodeId, Answer)> + '_ {
+    pub(super) fn answers(&self) -> impl Iterator<Item = (NodeId, Answer)> + '_ {
         self.0.try_iter()
     }
 }

@@ -54,7 +54,7 @@ pub(in crate::driver) struct CatalogKeeper {
 
 impl CatalogKeeper {
     /// Judges the catalog of a start. `recovered` holds the lock of the directory.
-    pub fn open(
+    pub(crate) fn open(
         config: &Config,
         file: CatalogFile,
         recovered: &RecoveredSet,
@@ -104,17 +104,17 @@ impl CatalogKeeper {
     }
 
     /// The last accepted file.
-    pub fn running(&self) -> &Arc<Catalog> {
+    pub(crate) fn running(&self) -> &Arc<Catalog> {
         self.watch.running()
     }
 
     /// What the cores are to follow.
-    pub fn in_force(&self) -> Arc<Catalog> {
+    pub(crate) fn in_force(&self) -> Arc<Catalog> {
         Arc::new(self.guard.in_force(self.running()))
     }
 
     /// Returns what the cores are to follow, if that has changed.
-    pub fn poll(&mut self, now: Instant) -> Option<Arc<Catalog>> {
+    pub(crate) fn poll(&mut self, now: Instant) -> Option<Arc<Catalog>> {
         // First, so that readiness follows the cores and never precedes them.
         self.report_waiting(now);
         if self.state.take_catalog_request() {

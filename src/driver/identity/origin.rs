@@ -73,7 +73,7 @@ impl Origin {
     }
 
     /// Call it once the catalog has admitted the broker, so that a copy which was turned away still counts as one.
-    pub fn store(&self, dir: &Path) {
+    pub(crate) fn store(&self, dir: &Path) {
         if Self::read(dir).is_ok_and(|known| known.as_ref() == Some(self)) {
             return;
         }

@@ -31,7 +31,7 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub fn new(
+    pub(super) fn new(
         config: &Config,
         remembered: Option<&Remembered>,
         recovered: &RecoveredSet,
@@ -50,7 +50,7 @@ impl Admission {
     }
 
     /// Judges what the member has read, before it writes anything. Returns what it is to register.
-    pub fn admit(&mut self, member: &Member) -> Result<Node, String> {
+    pub(super) fn admit(&mut self, member: &Member) -> Result<Node, String> {
         if !self.is_member {
             let catalog = member.catalog();
             CatalogErrors::unless_empty(self.guard.judge_first_view(&catalog))
@@ -99,7 +99,7 @@ impl Admission {
     }
 
     /// The catalog as the cores are to follow it.
-    pub fn in_force(&mut self, catalog: &Catalog, now: MonoTime) -> Arc<Catalog> {
+    pub(super) fn in_force(&mut self, catalog: &Catalog, now: MonoTime) -> Arc<Catalog> {
         warn_lowered(self.guard.accept(catalog, now), self.config.retention_grace);
         let mut in_force = self.guard.in_force(catalog);
         self.objection = in_force.withhold_below(&self.floor).map(|shard| {
@@ -109,11 +109,11 @@ impl Admission {
     }
 
     /// True when the cores need the catalog again.
-    pub fn tick(&mut self, now: MonoTime) -> bool {
+    pub(super) fn tick(&mut self, now: MonoTime) -> bool {
         tick_retention(&mut self.guard, now)
     }
 
-    pub fn checkpoint(&self, member: &Member) -> Checkpoint {
+    pub(super) fn checkpoint(&self, member: &Member) -> Checkpoint {
         let listeners = [self.config.client_listen, self.config.internal_listen];
         Checkpoint {
             view: member.view().shared(),

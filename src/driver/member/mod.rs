@@ -80,7 +80,7 @@ pub(super) struct Membership {
 
 impl Membership {
     /// Returns once the cores may start, with their first catalog; `None` after a stop signal.
-    pub fn join(
+    pub(super) fn join(
         config: &Config,
         etcd: &etcd::Settings,
         recovered: &RecoveredSet,
@@ -148,17 +148,17 @@ impl Membership {
     }
 
     /// A catalog with the current nodes.
-    pub fn peers(&self) -> &Arc<Catalog> {
+    pub(super) fn peers(&self) -> &Arc<Catalog> {
         &self.peers
     }
 
     /// The cores run.
-    pub fn serve(&self) {
+    pub(super) fn serve(&self) {
         self.stage.send_replace(Stage::Serve);
     }
 
     /// An error ends the broker.
-    pub fn poll(&mut self, now: Instant) -> Result<(), ServeError> {
+    pub(super) fn poll(&mut self, now: Instant) -> Result<(), ServeError> {
         let catalog = latest(&self.reports)?.catalog;
         if let Some(catalog) = catalog.filter(|next| next.nodes() != self.peers.nodes()) {
             self.peers = catalog;
@@ -204,7 +204,7 @@ impl Membership {
     }
 
     /// Waits until the other brokers have taken over what they can.
-    pub fn hand_over(&self, patience: Duration, signals: &Signals) {
+    pub(super) fn hand_over(&self, patience: Duration, signals: &Signals) {
         self.state.hold(HOLD, "handing over before a stop");
         if !self.finish(Stage::HandOver, patience, || signals.received() > 1) {
             tracing::warn!("not every shard was handed over in time; the rest fails over");
@@ -212,7 +212,7 @@ impl Membership {
     }
 
     /// After the cores have stopped. A registration that cannot be ended expires.
-    pub fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         self.finish(Stage::Release, RELEASE_PATIENCE, || false);
         self.save_or_log(Instant::now());
     }

@@ -30,7 +30,7 @@ pub(crate) struct ClusterIdentity {
 
 impl ClusterIdentity {
     /// `authorities` are fingerprints of the peer CAs.
-    pub fn of(catalog: &Catalog, authorities: &BTreeSet<String>) -> Self {
+    pub(super) fn of(catalog: &Catalog, authorities: &BTreeSet<String>) -> Self {
         let keys = catalog.tenants.iter().flat_map(|tenant| &tenant.keys);
         let nodes = catalog.nodes.iter();
         Self {
@@ -41,7 +41,7 @@ impl ClusterIdentity {
         }
     }
 
-    pub fn is_other_than(&self, other: &Self) -> bool {
+    pub(super) fn is_other_than(&self, other: &Self) -> bool {
         if let (Some(ours), Some(theirs)) = (&self.name, &other.name) {
             return ours != theirs;
         }

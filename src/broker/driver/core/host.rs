@@ -147,7 +147,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub fn compaction(&self, log: CacheLog) -> CompactionLimits {
+    pub(crate) fn compaction(&self, log: CacheLog) -> CompactionLimits {
         match log {
             CacheLog::Values => self.value_compaction,
             CacheLog::Counters | CacheLog::Cursors | CacheLog::DeadLetters => {

@@ -38,7 +38,7 @@ impl RequestFrame {
         }
     }
 
-    pub fn of_records(m: Records, commit: Option<u64>) -> Self {
+    pub(crate) fn of_records(m: Records, commit: Option<u64>) -> Self {
         let body = ReplicateBody::Records {
             first_offset: m.first_offset.0,
             checksum: m.checksum,
@@ -47,20 +47,20 @@ impl RequestFrame {
         Self::new(m.correlation, m.shard, m.log, body.with_commit(commit))
     }
 
-    pub fn of_bootstrap(m: Bootstrap) -> Self {
+    pub(crate) fn of_bootstrap(m: Bootstrap) -> Self {
         let base_offset = m.base_offset.0;
         let body = ReplicateBody::Bootstrap { base_offset };
         Self::new(m.correlation, m.shard, m.log, body)
     }
 
-    pub fn of_rebuild(m: Rebuild) -> Self {
+    pub(crate) fn of_rebuild(m: Rebuild) -> Self {
         let base_offset = m.base_offset.0;
         let body = ReplicateBody::Rebuild { base_offset };
         Self::new(m.correlation, m.shard, m.log, body)
     }
 
     /// `None` if the message is not a replication request.
-    pub fn of_extension(extension: Extension) -> Option<Self> {
+    pub(crate) fn of_extension(extension: Extension) -> Option<Self> {
         Some(match extension {
             Extension::Records(m) => Self::of_records(m.records, m.commit),
             Extension::Status {
@@ -88,7 +88,7 @@ impl RequestFrame {
     }
 
     /// The frame in pieces that are sent in order; payloads are not copied.
-    pub fn into_parts(self) -> Result<[Bytes; 3], EncodeError> {
+    pub(crate) fn into_parts(self) -> Result<[Bytes; 3], EncodeError> {
         self.into_parts_in(&mut BytesMut::new())
     }
 

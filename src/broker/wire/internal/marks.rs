@@ -53,7 +53,7 @@ fn number(bytes: &[u8]) -> u64 {
 
 impl<'a> Mark<'a> {
     /// Takes one mark off the front.
-    pub fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
+    pub(crate) fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         let first = take(bytes, 1)?[0];
         let role = match first & !HAS_PUBLISHER {
             0 => RecordRole::Plain,
@@ -76,7 +76,7 @@ impl<'a> Mark<'a> {
     }
 
     /// A publisher that is too long is left out: a shortened name might be somebody else's.
-    pub fn put(&self, out: &mut impl BufMut) {
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
         let publisher = self.publisher.filter(|it| it.len() <= u8::MAX.into());
         let flag = publisher.map_or(0, |_| HAS_PUBLISHER);
         match self.role {
@@ -137,12 +137,12 @@ impl Marks {
         Ok(bytes.len() - rest.len())
     }
 
-    pub fn wire_bytes(&self) -> usize {
+    pub(crate) fn wire_bytes(&self) -> usize {
         self.section.len() + self.times.as_ref().map_or(0, Bytes::len)
     }
 
     /// Each record's mark and time.
-    pub fn iter(&self) -> impl Iterator<Item = (Mark<'_>, Option<u64>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Mark<'_>, Option<u64>)> {
         let mut rest = &self.section[..];
         let mut times = self.times.iter().flat_map(|it| it.chunks_exact(TIME_BYTES));
         std::iter::from_fn(move || {

@@ -78,12 +78,12 @@ pub(crate) struct MultiPublishWriter {
 
 impl MultiPublishWriter {
     /// Whether the frame should be taken before the next publish.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.frame.len() >= FULL_BYTES || self.publishes == MAX_PUBLISHES
     }
 
     /// Adds a publish. The names, of at most `MAX_STR_BYTES` each, and the credential are written with a frame's first.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         (names, credential): ([&str; 3], &Credential),
         correlation: CorrelationId,
@@ -109,7 +109,7 @@ impl MultiPublishWriter {
     }
 
     /// Ends the frame; `None` if it has no publish.
-    pub fn take(&mut self) -> Option<Bytes> {
+    pub(crate) fn take(&mut self) -> Option<Bytes> {
         if std::mem::take(&mut self.publishes) == 0 {
             return None;
         }

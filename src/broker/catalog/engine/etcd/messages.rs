@@ -5,17 +5,17 @@
 use prost::Message;
 
 /// Values of [`Compare::target`]. The comparison is for equality.
-pub const TARGET_MOD_REVISION: i32 = 2;
-pub const TARGET_VALUE: i32 = 3;
+pub(super) const TARGET_MOD_REVISION: i32 = 2;
+pub(super) const TARGET_VALUE: i32 = 3;
 
 #[derive(Clone, Message)]
-pub struct Header {
+pub(super) struct Header {
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
 
 #[derive(Clone, Message)]
-pub struct KeyValue {
+pub(super) struct KeyValue {
     #[prost(bytes, tag = "1")]
     pub key: Vec<u8>,
     #[prost(uint64, tag = "3")]
@@ -25,7 +25,7 @@ pub struct KeyValue {
 }
 
 #[derive(Clone, Message)]
-pub struct RangeRequest {
+pub(super) struct RangeRequest {
     #[prost(bytes, tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes, tag = "2")]
@@ -39,7 +39,7 @@ pub struct RangeRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct RangeResponse {
+pub(super) struct RangeResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
     #[prost(message, repeated, tag = "2")]
@@ -49,7 +49,7 @@ pub struct RangeResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct PutRequest {
+pub(super) struct PutRequest {
     #[prost(bytes, tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes, tag = "2")]
@@ -59,7 +59,7 @@ pub struct PutRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct DeleteRangeRequest {
+pub(super) struct DeleteRangeRequest {
     #[prost(bytes, tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes, tag = "2")]
@@ -67,7 +67,7 @@ pub struct DeleteRangeRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct Compare {
+pub(super) struct Compare {
     #[prost(int32, tag = "2")]
     pub target: i32,
     #[prost(bytes, tag = "3")]
@@ -79,7 +79,7 @@ pub struct Compare {
 }
 
 #[derive(Clone, Message)]
-pub struct RequestOp {
+pub(super) struct RequestOp {
     #[prost(message, optional, tag = "1")]
     pub range: Option<RangeRequest>,
     #[prost(message, optional, tag = "2")]
@@ -91,7 +91,7 @@ pub struct RequestOp {
 }
 
 #[derive(Clone, Message)]
-pub struct ResponseOp {
+pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
     pub range: Option<RangeResponse>,
     #[prost(message, optional, tag = "4")]
@@ -99,7 +99,7 @@ pub struct ResponseOp {
 }
 
 #[derive(Clone, Message)]
-pub struct TxnRequest {
+pub(super) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
     pub compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
@@ -109,7 +109,7 @@ pub struct TxnRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct TxnResponse {
+pub(super) struct TxnResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
     #[prost(bool, tag = "2")]
@@ -119,19 +119,19 @@ pub struct TxnResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct LeaseGrantRequest {
+pub(super) struct LeaseGrantRequest {
     #[prost(uint64, tag = "1")]
     pub ttl: u64,
 }
 
 #[derive(Clone, Message)]
-pub struct LeaseRequest {
+pub(super) struct LeaseRequest {
     #[prost(int64, tag = "1")]
     pub id: i64,
 }
 
 #[derive(Clone, Message)]
-pub struct LeaseResponse {
+pub(super) struct LeaseResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
     #[prost(int64, tag = "2")]
@@ -141,7 +141,7 @@ pub struct LeaseResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct WatchRequest {
+pub(super) struct WatchRequest {
     #[prost(message, optional, tag = "1")]
     pub create: Option<WatchCreateRequest>,
     #[prost(message, optional, tag = "3")]
@@ -149,7 +149,7 @@ pub struct WatchRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct WatchCreateRequest {
+pub(super) struct WatchCreateRequest {
     #[prost(bytes, tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes, tag = "2")]
@@ -159,7 +159,7 @@ pub struct WatchCreateRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct WatchResponse {
+pub(super) struct WatchResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
     #[prost(bool, tag = "3")]
@@ -175,7 +175,7 @@ pub struct WatchResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct Event {
+pub(super) struct Event {
     #[prost(bool, tag = "1")]
     pub is_delete: bool,
     #[prost(message, optional, tag = "2")]
@@ -183,7 +183,7 @@ pub struct Event {
 }
 
 #[derive(Clone, Message)]
-pub struct StatusResponse {
+pub(super) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
     pub header: Option<Header>,
     #[prost(string, tag = "2")]
@@ -197,7 +197,7 @@ pub struct StatusResponse {
 }
 
 #[derive(Clone, Message)]
-pub struct AuthenticateRequest {
+pub(super) struct AuthenticateRequest {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "2")]
@@ -205,7 +205,7 @@ pub struct AuthenticateRequest {
 }
 
 #[derive(Clone, Message)]
-pub struct AuthenticateResponse {
+pub(super) struct AuthenticateResponse {
     #[prost(string, tag = "2")]
     pub token: String,
 }

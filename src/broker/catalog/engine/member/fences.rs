@@ -23,7 +23,7 @@ struct Progress {
 pub(super) struct Fences(BTreeMap<(Name, Generation), Progress>);
 
 impl Fences {
-    pub fn insert(&mut self, fenced: Fenced) {
+    pub(super) fn insert(&mut self, fenced: Fenced) {
         let progress = self.0.entry((fenced.name, fenced.generation)).or_default();
         let missing = progress.missing.entry(fenced.node);
         let missing = missing.or_insert_with(|| (0..fenced.parts).collect());

@@ -61,7 +61,7 @@ pub(super) struct Following {
 }
 
 impl Following {
-    pub fn new(highest: Revision) -> Self {
+    pub(super) fn new(highest: Revision) -> Self {
         Self {
             stage: Stage::Checking,
             highest,

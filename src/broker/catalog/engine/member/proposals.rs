@@ -27,7 +27,7 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    pub fn insert(&mut self, proposal: Proposal) {
+    pub(super) fn insert(&mut self, proposal: Proposal) {
         self.waiting
             .insert(Arc::clone(&proposal.id.shard), proposal);
     }

@@ -39,7 +39,7 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    pub fn new(ttl: Duration) -> Self {
+    pub(super) fn new(ttl: Duration) -> Self {
         Self {
             lease: None,
             ttl,
@@ -51,7 +51,7 @@ impl Registration {
         }
     }
 
-    pub fn on_new_epoch(&mut self) {
+    pub(super) fn on_new_epoch(&mut self) {
         (self.owns_node, self.claimed_at) = (false, None);
     }
 }

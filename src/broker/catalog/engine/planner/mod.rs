@@ -42,7 +42,7 @@ struct Facts<'a> {
 
 impl Planner {
     /// Returns the next writes, at most one for each key. Promotions come first, starting with `quorum` shards.
-    pub fn plan(&mut self, view: &View, presence: &Presence, now: MonoTime) -> Vec<Step> {
+    pub(crate) fn plan(&mut self, view: &View, presence: &Presence, now: MonoTime) -> Vec<Step> {
         let Some(cluster) = view.cluster.as_ref().filter(|_| view.is_running()) else {
             return Vec::new();
         };

@@ -53,7 +53,7 @@ fn is_past(elapsed: Duration, limit_s: u64) -> bool {
 }
 
 impl<'a> Moves<'a> {
-    pub fn new(facts: Facts<'a>, limits: &'a PlannerLimits, timers: &'a mut Timers) -> Self {
+    pub(super) fn new(facts: Facts<'a>, limits: &'a PlannerLimits, timers: &'a mut Timers) -> Self {
         let Facts {
             view,
             presence,
@@ -133,7 +133,12 @@ impl<'a> Moves<'a> {
             .is_some_and(|timers| timers.keys().any(matches))
     }
 
-    pub fn next(&mut self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
+    pub(super) fn next(
+        &mut self,
+        id: &ShardId,
+        state: &ShardState,
+        spec: &Spec,
+    ) -> Option<ShardState> {
         let view = self.facts.view;
         if !state.is_open() {
             return None;

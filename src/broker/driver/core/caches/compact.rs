@@ -54,12 +54,12 @@ impl Caches {
         }
     }
 
-    pub fn is_compaction_due(&self) -> bool {
+    pub(crate) fn is_compaction_due(&self) -> bool {
         self.compaction.as_ref().is_some_and(|pass| pass.is_due)
     }
 
     /// Does what the pass wants, until it waits for something.
-    pub fn compact(&mut self, cx: &mut Leading<impl Host>) {
+    pub(crate) fn compact(&mut self, cx: &mut Leading<impl Host>) {
         while let Some(pass) = &mut self.compaction {
             pass.is_due = false;
             let (log, generation, serial) = (pass.log, pass.generation, self.pass_serial);
@@ -148,14 +148,24 @@ impl Caches {
         });
     }
 
-    pub fn handle_copied(&mut self, cx: &Context<impl Host>, serial: u64, is_committed: bool) {
+    pub(crate) fn handle_copied(
+        &mut self,
+        cx: &Context<impl Host>,
+        serial: u64,
+        is_committed: bool,
+    ) {
         self.feed_pass(serial, |pass| {
             cx.metrics.cache_copied.add(u64::from(is_committed));
             pass.on_written(cx.mono, is_committed);
         });
     }
 
-    pub fn handle_trimmed(&mut self, cx: &Context<impl Host>, serial: u64, is_durable: bool) {
+    pub(crate) fn handle_trimmed(
+        &mut self,
+        cx: &Context<impl Host>,
+        serial: u64,
+        is_durable: bool,
+    ) {
         self.feed_pass(serial, |pass| match is_durable {
             true => pass.on_raised(),
             false if cx.storage.failure().is_some() => pass.on_read_failed(),

@@ -48,7 +48,7 @@ impl Loading {
         now.saturating_duration_since(self.since) >= MAX_WAIT
     }
 
-    pub fn hold(&mut self, now: Instant, admitted: Admitted) -> Result<(), Failure> {
+    pub(super) fn hold(&mut self, now: Instant, admitted: Admitted) -> Result<(), Failure> {
         let bytes = self.waiting_bytes + admitted.request.held_bytes();
         if self.waiting.len() >= MAX_WAITING || bytes > MAX_WAITING_BYTES || self.is_late(now) {
             return Err(Failure::NotReady);
@@ -58,7 +58,7 @@ impl Loading {
         Ok(())
     }
 
-    pub fn refuse_if_late(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn refuse_if_late(&mut self, cx: &mut Context<impl Host>) {
         if self.is_late(cx.now) {
             for Admitted { ticket, .. } in self.waiting.drain(..) {
                 cx.reply(ticket, Err(Failure::NotReady));
@@ -115,11 +115,15 @@ impl Cache {
 
 impl Caches {
     /// Whether an index has caught up with its log. If not, [`Self::poll_loaded`] tells when.
-    pub fn load(&mut self, cx: &mut Context<impl Host>, key: &CacheKey) -> Result<bool, Failure> {
+    pub(crate) fn load(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        key: &CacheKey,
+    ) -> Result<bool, Failure> {
         Ok(self.open(cx, key)?.1.loading.is_none())
     }
 
-    pub fn poll_loaded(&mut self) -> Option<(Arc<ShardId>, Result<(), Failure>)> {
+    pub(crate) fn poll_loaded(&mut self) -> Option<(Arc<ShardId>, Result<(), Failure>)> {
         self.loaded.pop()
     }
 
@@ -174,7 +178,7 @@ impl Caches {
         Ok((log, cache))
     }
 
-    pub fn handle_read(&mut self, cx: &mut Leading<impl Host>, id: u64, read: ReadResult) {
+    pub(crate) fn handle_read(&mut self, cx: &mut Leading<impl Host>, id: u64, read: ReadResult) {
         match self.reads.remove(id) {
             Some((log, Purpose::Load)) => self.handle_chunk(cx, log, read),
             Some((_, Purpose::Compaction(pass))) => self.handle_compaction_read(cx, pass, read),

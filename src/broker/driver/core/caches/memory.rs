@@ -30,7 +30,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub fn replace(&mut self, cache: &mut Cache, new: Memory) {
+    pub(super) fn replace(&mut self, cache: &mut Cache, new: Memory) {
         let (old, tenant) = (std::mem::replace(&mut cache.memory, new), cache.tenant);
         self.keys = self.keys - old.keys + new.keys;
         self.index_bytes
@@ -78,7 +78,7 @@ impl Caches {
         !self.memory.index_bytes.has_room(tenant, cap)
     }
 
-    pub fn has_room_for_group(&self, cx: &Context<impl Host>, tenant: Tenant) -> bool {
+    pub(crate) fn has_room_for_group(&self, cx: &Context<impl Host>, tenant: Tenant) -> bool {
         let cap = cx.cap(MAX_STORED_GROUPS_PER_CORE);
         self.memory.stored_groups.has_room(tenant, cap)
     }

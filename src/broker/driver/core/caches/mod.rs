@@ -99,7 +99,7 @@ impl Cache {
 }
 
 impl Caches {
-    pub fn handle_request(
+    pub(super) fn handle_request(
         &mut self,
         cx: &mut Leading<impl Host>,
         key: &CacheKey,
@@ -190,7 +190,12 @@ impl Caches {
         }
     }
 
-    pub fn handle_written(&mut self, cx: &mut Leading<impl Host>, write: u64, done: &Completion) {
+    pub(super) fn handle_written(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        write: u64,
+        done: &Completion,
+    ) {
         let stored = cx.check_stored(done).map(|()| done.range.start);
         self.finish_write(cx, done.log, write, stored);
     }
@@ -312,7 +317,7 @@ impl Caches {
     }
 
     /// Refuses requests that waited too long for a load, deletes expired keys, starts a compaction.
-    pub fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
+    pub(super) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
         let caches = self.caches.values_mut();
         for loading in caches.filter_map(|cache| cache.loading.as_mut()) {
             loading.refuse_if_late(cx);
@@ -328,7 +333,7 @@ impl Caches {
     }
 
     /// Drops the caches of shards that are led elsewhere, unless they have I/O in flight.
-    pub fn handle_catalog(&mut self, cx: &mut Leading<impl Host>) {
+    pub(super) fn handle_catalog(&mut self, cx: &mut Leading<impl Host>) {
         self.compact(cx);
         let mut moved = Vec::new();
         for (log, cache) in &mut self.caches {
@@ -355,15 +360,15 @@ impl Caches {
         }
     }
 
-    pub fn index(&self, key: &CacheKey) -> Option<&LogIndex> {
+    pub(super) fn index(&self, key: &CacheKey) -> Option<&LogIndex> {
         Some(&self.caches.get(self.by_key.get(key)?)?.index)
     }
 
-    pub fn logs(&self) -> impl Iterator<Item = (&ShardId, LogRef)> {
+    pub(super) fn logs(&self) -> impl Iterator<Item = (&ShardId, LogRef)> {
         self.caches.iter().map(|(log, cache)| (&*cache.shard, *log))
     }
 
-    pub fn pending_reads(&self) -> usize {
+    pub(super) fn pending_reads(&self) -> usize {
         self.reads.len()
     }
 }

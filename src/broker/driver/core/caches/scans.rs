@@ -35,7 +35,7 @@ impl Chores {
         !self.waiting.is_empty() || !self.scanning.is_empty()
     }
 
-    pub fn fail_watches(&mut self, cx: &mut Context<impl Host>, failure: Failure) {
+    pub(super) fn fail_watches(&mut self, cx: &mut Context<impl Host>, failure: Failure) {
         let scanning = std::mem::take(&mut self.scanning).into_values().flatten();
         for ticket in scanning.chain(self.waiting.drain(..).map(|it| it.1)) {
             cx.reply(ticket, Err(failure));
@@ -71,12 +71,12 @@ impl Cache {
 }
 
 impl Caches {
-    pub fn has_chores(&self) -> bool {
+    pub(crate) fn has_chores(&self) -> bool {
         !self.with_chores.is_empty()
     }
 
     /// Once a turn: gives each tenant with such work its slice.
-    pub fn run_chores(&mut self, cx: &mut Leading<impl Host>) {
+    pub(crate) fn run_chores(&mut self, cx: &mut Leading<impl Host>) {
         while let Some(log) = self
             .with_chores
             .pop(|it| cx.start_slice(it, Activity::Scanning))

@@ -52,7 +52,7 @@ impl Fences {
     }
 
     /// Returns whether the catalog has to be put in force again.
-    pub fn handle_peer(
+    pub(super) fn handle_peer(
         &mut self,
         view: &View,
         name: &Name,
@@ -67,11 +67,11 @@ impl Fences {
         Ok(self.raise(name, generation))
     }
 
-    pub fn is_pending(&self, name: &Name) -> bool {
+    pub(super) fn is_pending(&self, name: &Name) -> bool {
         self.0.get(name).is_some_and(|fence| !fence.is_durable)
     }
 
-    pub fn handle_view(&mut self, view: &View, me: &NodeId) {
+    pub(super) fn handle_view(&mut self, view: &View, me: &NodeId) {
         self.0.retain(|name, fence| {
             !shows_removal(view, name, fence.generation) || awaits(view, name, me)
         });
@@ -81,14 +81,14 @@ impl Fences {
     }
 
     /// The names whose removal only a peer has told of. Their records stay until etcd says the same.
-    pub fn ahead_of<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Name> {
+    pub(super) fn ahead_of<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Name> {
         let is_ahead = |name, fence: &Fence| !shows_removal(view, name, fence.generation);
         let ahead = self.0.iter().filter(move |(name, it)| is_ahead(name, it));
         ahead.map(|(name, _)| name)
     }
 
     /// Call it once the routes are gone. True if nothing is left to wait for.
-    pub fn confirm(&mut self, cx: &mut Context<impl Host>, view: &View) -> bool {
+    pub(super) fn confirm(&mut self, cx: &mut Context<impl Host>, view: &View) -> bool {
         for (name, fence) in &mut self.0 {
             fence.is_durable = fence.is_durable || accept(cx, view, name, fence.generation);
             if fence.is_durable && awaits(view, name, &cx.me) {

@@ -59,14 +59,19 @@ struct Closing {
 
 impl ConnectionAccess {
     /// What a client opens on such a connection would end without notice, so it is not read.
-    pub fn is_closing(&self) -> bool {
+    pub(super) fn is_closing(&self) -> bool {
         self.closing.is_some()
     }
 }
 
 impl Schedule {
     /// A stream of the connection has authenticated with a token that expires then.
-    pub fn note_expiry(&mut self, id: ConnId, access: &mut ConnectionAccess, at_s: Option<u64>) {
+    pub(super) fn note_expiry(
+        &mut self,
+        id: ConnId,
+        access: &mut ConnectionAccess,
+        at_s: Option<u64>,
+    ) {
         if let Some(at_s) = at_s.filter(|at_s| access.expiry_s.is_none_or(|known| *at_s < known)) {
             self.forget(id, access);
             access.expiry_s = Some(at_s);
@@ -74,7 +79,7 @@ impl Schedule {
         }
     }
 
-    pub fn forget(&mut self, id: ConnId, access: &mut ConnectionAccess) {
+    pub(super) fn forget(&mut self, id: ConnId, access: &mut ConnectionAccess) {
         if let Some(at_s) = access.expiry_s.take() {
             self.expiries.remove(&(at_s, id));
         }
@@ -120,7 +125,7 @@ enum Holder {
 }
 
 impl Clients {
-    pub fn has_access_work(&self, cx: &Context<impl Host>) -> bool {
+    pub(crate) fn has_access_work(&self, cx: &Context<impl Host>) -> bool {
         let schedule = &self.shared.access;
         schedule.verifier_version != cx.verifier.version()
             || !schedule.unchecked.is_empty()
@@ -128,7 +133,7 @@ impl Clients {
     }
 
     /// Call before streams are read.
-    pub fn check_access(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn check_access(&mut self, cx: &mut Context<impl Host>) {
         let schedule = &mut self.shared.access;
         if schedule.verifier_version != cx.verifier.version() {
             schedule.verifier_version = cx.verifier.version();

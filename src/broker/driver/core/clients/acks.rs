@@ -49,7 +49,7 @@ impl OwnerText {
 
 impl Clients {
     /// The reply of this broker's own log.
-    pub fn handle_appended(
+    pub(crate) fn handle_appended(
         &mut self,
         cx: &mut Context<impl Host>,
         batch: ClientBatch,
@@ -60,7 +60,7 @@ impl Clients {
     }
 
     /// The reply to batches of a producer, each of which has an outcome of its own.
-    pub fn handle_produced(
+    pub(crate) fn handle_produced(
         &mut self,
         cx: &mut Context<impl Host>,
         batch: ClientBatch,

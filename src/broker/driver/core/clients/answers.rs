@@ -53,7 +53,7 @@ impl Parked {
         }
     }
 
-    pub fn ending(mut self) -> Ending {
+    pub(super) fn ending(mut self) -> Ending {
         let (class, bytes) = match &self {
             Self::Cache(it) => (it.class, it.bytes),
             Self::Query(it) => (Requested::OneShotAtLeader, it.bytes),
@@ -246,7 +246,7 @@ impl Clients {
     }
 
     /// Once a turn: sends the answers that have waited for a slice.
-    pub fn send_answers(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn send_answers(&mut self, cx: &mut Context<impl Host>) {
         while let Some((tenant, ending, unsent)) = self
             .shared
             .answers
@@ -258,12 +258,16 @@ impl Clients {
         cx.end_slice();
     }
 
-    pub fn unsent_answers(&self) -> usize {
+    pub(crate) fn unsent_answers(&self) -> usize {
         self.shared.answers.unsent.len()
     }
 
     /// Call after the flush: what has waited for room goes on, a request of each connection in turn. True if one did.
-    pub fn use_room<H: Host>(&mut self, cx: &mut Context<H>, mut router: Router<'_>) -> bool {
+    pub(crate) fn use_room<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        mut router: Router<'_>,
+    ) -> bool {
         let mut served = Vec::new();
         for _ in 0..self.shared.answers.waiting.len() {
             let conn = self.shared.answers.waiting.pop_front();

@@ -113,7 +113,7 @@ fn at_most(asked: u64, most: u64) -> usize {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn at_leader(
+    pub(super) fn at_leader(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
@@ -248,7 +248,7 @@ fn answer(answer: impl Into<Answer>) -> Result<Step, Failure> {
 }
 
 impl Clients {
-    pub fn handle_query_reply(
+    pub(crate) fn handle_query_reply(
         &mut self,
         cx: &mut Context<impl Host>,
         mut request: Box<ClientQuery>,

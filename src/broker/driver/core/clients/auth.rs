@@ -22,7 +22,7 @@ pub(super) struct Identity {
 
 impl Identity {
     /// Comes before any lookup, so that a token learns nothing of what it may not use.
-    pub fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
+    pub(super) fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
         match self.grant.allows(action, &resource) {
             true => Ok(()),
             false => Err(of_route_refusal(RouteRefusal::Forbidden)),
@@ -30,7 +30,7 @@ impl Identity {
     }
 
     /// The same for one key of a cache, or with `is_prefix` for all that begin with `key`.
-    pub fn authorize_key(
+    pub(super) fn authorize_key(
         &self,
         action: Action,
         cache: [&str; 3],
@@ -56,7 +56,7 @@ fn server_offer(publish_window: usize) -> ServerOffer {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn authenticate(&mut self, request: &Request) {
+    pub(super) fn authenticate(&mut self, request: &Request) {
         let Request::Auth(auth) = request else {
             return self.cx.metrics.internal_faults.inc();
         };

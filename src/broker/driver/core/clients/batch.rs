@@ -51,7 +51,7 @@ impl Batch<'_> {
 }
 
 impl<'r> OpenBatches<'r> {
-    pub fn new(routes: &'r RouteTable) -> Self {
+    pub(super) fn new(routes: &'r RouteTable) -> Self {
         Self {
             routes,
             allowed: None,
@@ -62,7 +62,7 @@ impl<'r> OpenBatches<'r> {
 
 impl<H: Host> Stream<'_, H> {
     /// Takes a publish that has passed its checks. Returns its result if that is known at once.
-    pub fn add_to_batch<'r>(
+    pub(super) fn add_to_batch<'r>(
         &mut self,
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'r>,
@@ -117,7 +117,11 @@ impl<H: Host> Stream<'_, H> {
         None
     }
 
-    pub fn submit_batches(&mut self, router: &mut Router<'_>, batches: &mut OpenBatches<'_>) {
+    pub(super) fn submit_batches(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'_>,
+    ) {
         for batch in batches.open.drain(..) {
             self.submit_batch(router, batch);
         }

@@ -32,7 +32,7 @@ use crate::wire::routing::{shard_for_key, Routing};
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
 
 impl<H: Host> Stream<'_, H> {
-    pub fn cache(
+    pub(super) fn cache(
         &mut self,
         router: &mut Router<'_>,
         routes: &RouteTable,
@@ -130,7 +130,7 @@ impl<H: Host> Stream<'_, H> {
 
 impl Clients {
     /// The reply of a cache of this broker.
-    pub fn handle_cache_reply(
+    pub(crate) fn handle_cache_reply(
         &mut self,
         cx: &mut Context<impl Host>,
         request: ClientCache,

@@ -32,7 +32,7 @@ pub(super) struct Share {
 }
 
 impl Share {
-    pub fn new(tenant: Tenant, weight: usize) -> Self {
+    pub(super) fn new(tenant: Tenant, weight: usize) -> Self {
         Self {
             tenant,
             weight,
@@ -59,13 +59,18 @@ impl EventMemory {
             .has_room(tenant, cx.cap(cx.settings.client_queued_bytes))
     }
 
-    pub fn is_held_back(&self, cx: &Context<impl Host>, conn: ConnId, share: &Share) -> bool {
+    pub(super) fn is_held_back(
+        &self,
+        cx: &Context<impl Host>,
+        conn: ConnId,
+        share: &Share,
+    ) -> bool {
         cx.pump.conn_queued_bytes(conn) >= CONNECTION_QUEUED_BYTES
             || !self.has_room(cx, share.tenant)
     }
 
     /// Whether a batch of so many bytes may be sent. If so, they count from now on.
-    pub fn try_reserve(
+    pub(super) fn try_reserve(
         &mut self,
         cx: &Context<impl Host>,
         conn: ConnId,
@@ -87,7 +92,7 @@ impl EventMemory {
         fits
     }
 
-    pub fn reserve(&mut self, share: &mut Share, bytes: usize) {
+    pub(super) fn reserve(&mut self, share: &mut Share, bytes: usize) {
         if let Some(conn) = share.over_limit.take_if(|_| bytes == 0) {
             self.over_limit.remove(&conn);
         }
@@ -96,7 +101,7 @@ impl EventMemory {
     }
 
     /// Returns the bytes queued on the stream.
-    pub fn recount(
+    pub(super) fn recount(
         &mut self,
         cx: &Context<impl Host>,
         (conn, stream): (ConnId, StreamId),
@@ -111,14 +116,19 @@ impl EventMemory {
         queued
     }
 
-    pub fn end(&mut self, cx: &Context<impl Host>, events: (ConnId, StreamId), mut share: Share) {
+    pub(super) fn end(
+        &mut self,
+        cx: &Context<impl Host>,
+        events: (ConnId, StreamId),
+        mut share: Share,
+    ) {
         self.reserve(&mut share, 0);
         if self.recount(cx, events, &mut share) > 0 {
             self.ended.push((events, share));
         }
     }
 
-    pub fn housekeep(&mut self, cx: &Context<impl Host>) {
+    pub(super) fn housekeep(&mut self, cx: &Context<impl Host>) {
         for (events, share) in std::mem::take(&mut self.ended) {
             self.end(cx, events, share);
         }

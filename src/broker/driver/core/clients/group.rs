@@ -128,7 +128,7 @@ fn member(principal: &str, consumer: &str, session: u64) -> Result<Member, Refus
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn group(
+    pub(super) fn group(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
@@ -209,7 +209,7 @@ fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
 }
 
 impl Clients {
-    pub fn handle_group_reply(
+    pub(crate) fn handle_group_reply(
         &mut self,
         cx: &mut Context<impl Host>,
         id: u64,

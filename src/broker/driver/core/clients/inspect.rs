@@ -22,7 +22,7 @@ const USUAL_ROWS: u32 = 100;
 const MAX_ROWS: u32 = 1000;
 
 impl<H: Host> Stream<'_, H> {
-    pub fn inspect_shard(
+    pub(super) fn inspect_shard(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
@@ -59,7 +59,7 @@ impl<H: Host> Stream<'_, H> {
         Ok(())
     }
 
-    pub fn list_subscriptions(
+    pub(super) fn list_subscriptions(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,

@@ -27,7 +27,11 @@ fn can_serve(isolation: &Isolation, routes: &RouteTable, shard: &ShardRoute) -> 
 
 impl Clients {
     /// Closes the connections when shards are lost: only that makes a client look for another broker.
-    pub fn handle_isolation(&mut self, cx: &mut Context<impl Host>, isolation: Option<Isolation>) {
+    pub(crate) fn handle_isolation(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        isolation: Option<Isolation>,
+    ) {
         let before = self.shared.isolated.take();
         let Some(isolation) = isolation else {
             return;
@@ -54,7 +58,7 @@ impl Clients {
 impl<H: Host> Stream<'_, H> {
     /// Refuses a new client if nothing can be served. A former one is let in to be redirected: the published
     /// clients' commits and group requests never try another broker by themselves.
-    pub fn check_takes_clients(&self) -> Result<(), Refusal> {
+    pub(super) fn check_takes_clients(&self) -> Result<(), Refusal> {
         let is_former = || self.cx.agreed.disconnected().contains(&self.conn.remote);
         match &self.shared.isolated {
             Some(it) if !it.takes_clients && !is_former() => Err(client_code::isolated()),
@@ -63,7 +67,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// For a shard that cannot be served here: a replica beyond the partition, which leads it by now or knows who does.
-    pub fn replica_beyond(&self, shard: &ShardRoute) -> Option<ShardOwner> {
+    pub(super) fn replica_beyond(&self, shard: &ShardRoute) -> Option<ShardOwner> {
         let (isolation, routes) = (&self.shared.isolated.as_ref()?.isolation, &self.cx.routes);
         if can_serve(isolation, routes, shard) {
             return None;
@@ -78,7 +82,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Refuses a request that would only wait for brokers beyond the partition.
-    pub fn check_reachable(&self, shard: &ShardRoute) -> Result<(), Refusal> {
+    pub(super) fn check_reachable(&self, shard: &ShardRoute) -> Result<(), Refusal> {
         match &self.shared.isolated {
             Some(it) if !can_serve(&it.isolation, &self.cx.routes, shard) => {
                 Err(client_code::isolated())

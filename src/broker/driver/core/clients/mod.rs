@@ -107,7 +107,7 @@ pub(super) struct Router<'a> {
 }
 
 impl Clients {
-    pub fn handle_connected(
+    pub(super) fn handle_connected(
         &mut self,
         cx: &mut Context<impl Host>,
         conn: ConnId,
@@ -142,7 +142,7 @@ impl Clients {
         cx.metrics.client_connections.set(self.conns.len() as u64);
     }
 
-    pub fn handle_stream_opened(
+    pub(super) fn handle_stream_opened(
         &mut self,
         cx: &Context<impl Host>,
         conn: ConnId,
@@ -154,7 +154,7 @@ impl Clients {
         }
     }
 
-    pub fn handle_readable<H: Host>(
+    pub(super) fn handle_readable<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         mut router: Router<'_>,
@@ -164,7 +164,7 @@ impl Clients {
     }
 
     /// The outcome of a forward.
-    pub fn handle_outcome(
+    pub(super) fn handle_outcome(
         &mut self,
         cx: &mut Context<impl Host>,
         work: ForwardWork,
@@ -177,7 +177,11 @@ impl Clients {
     }
 
     /// The client reads no more of a stream.
-    pub fn handle_stream_stopped(&mut self, cx: &mut Context<impl Host>, id: (ConnId, StreamId)) {
+    pub(super) fn handle_stream_stopped(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: (ConnId, StreamId),
+    ) {
         self.shared.subscriptions.handle_stream_stopped(cx, id);
         cx.recount_unread(id);
         self.respond(cx, id, 0, |stream| {
@@ -193,14 +197,18 @@ impl Clients {
         });
     }
 
-    pub fn handle_stream_timer(&mut self, cx: &mut Context<impl Host>, id: (ConnId, StreamId)) {
+    pub(super) fn handle_stream_timer(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: (ConnId, StreamId),
+    ) {
         self.respond(cx, id, 0, |stream| {
             stream.state.has_timer = false;
             stream.state.session.on_time(stream.cx.mono);
         });
     }
 
-    pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+    pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
         self.handle_access_timer(cx, conn);
         let Some((client, streams)) = self.conns.get_mut(&conn) else {
             return;
@@ -222,7 +230,7 @@ impl Clients {
         cx.pump.close(conn, close.code(), reason.as_bytes(), cx.now);
     }
 
-    pub fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+    pub(super) fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
         if let Some((mut client, streams)) = self.conns.remove(&conn) {
             self.shared.access.forget(conn, &mut client.access);
             cx.metrics.client_connections.set(self.conns.len() as u64);
@@ -236,7 +244,7 @@ impl Clients {
     }
 
     /// From now on no new work is taken; what is owed is answered.
-    pub fn drain(&mut self, cx: &mut Context<impl Host>, patience: Duration) {
+    pub(super) fn drain(&mut self, cx: &mut Context<impl Host>, patience: Duration) {
         self.shared.subscriptions.end_watches(cx);
         for (client, streams) in self.conns.values_mut() {
             client.session.begin_drain(cx.mono, patience);
@@ -244,23 +252,23 @@ impl Clients {
         }
     }
 
-    pub fn subscriptions(&self) -> &Subscriptions {
+    pub(super) fn subscriptions(&self) -> &Subscriptions {
         &self.shared.subscriptions
     }
 
-    pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+    pub(super) fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.shared.subscriptions
     }
 
-    pub fn owns(&self, conn: ConnId) -> bool {
+    pub(super) fn owns(&self, conn: ConnId) -> bool {
         self.conns.contains_key(&conn)
     }
 
-    pub fn connections(&self) -> usize {
+    pub(super) fn connections(&self) -> usize {
         self.conns.len()
     }
 
-    pub fn buffered_bytes(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         self.shared.usage.buffered.total()
     }
 

@@ -89,7 +89,7 @@ pub(super) fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn publish(
+    pub(super) fn publish(
         &mut self,
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,

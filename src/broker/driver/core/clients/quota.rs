@@ -37,7 +37,7 @@ struct Held {
 
 impl<H: Host> Stream<'_, H> {
     /// Call it when a token is good. A connection counts once for each tenant that uses it.
-    pub fn join_tenant(&mut self, tenant: &TenantId) -> Result<(), Refusal> {
+    pub(super) fn join_tenant(&mut self, tenant: &TenantId) -> Result<(), Refusal> {
         let meter = self.cx.meter(tenant);
         let admissions = &mut self.conn.admissions;
         if !admissions.iter().any(|it| Rc::ptr_eq(&it.0, &meter)) {
@@ -54,14 +54,14 @@ impl<H: Host> Stream<'_, H> {
 
     /// Whether [`Self::pass_quota`] has anything to do but [`Self::charge`].
     #[inline]
-    pub fn is_metered_closely(&self) -> bool {
+    pub(super) fn is_metered_closely(&self) -> bool {
         let meter = self.state.quota.meter.as_ref();
         meter.is_some_and(|it| it.is_limited() || self.cx.meters.sample.is_some())
     }
 
     /// Returns the request, unless it has to wait for a rate.
     #[cold]
-    pub fn pass_quota(&mut self, message: ToBroker, frame_bytes: usize) -> Option<ToBroker> {
+    pub(super) fn pass_quota(&mut self, message: ToBroker, frame_bytes: usize) -> Option<ToBroker> {
         let meter = self.state.quota.meter.clone();
         let waits_for = limited_by(&message).zip(meter);
         let waits_for =
@@ -84,19 +84,19 @@ impl<H: Host> Stream<'_, H> {
     }
 
     #[inline]
-    pub fn is_throttled(&self) -> bool {
+    pub(super) fn is_throttled(&self) -> bool {
         self.state.quota.held.is_some()
     }
 
     /// The request that has waited, once its turn has come.
-    pub fn take_released(&mut self) -> Option<ToBroker> {
+    pub(super) fn take_released(&mut self) -> Option<ToBroker> {
         let is_released = self.state.quota.held.as_ref()?.is_released;
         let (message, frame_bytes) = is_released.then(|| self.drop_held())??;
         self.charge_request(&message, frame_bytes);
         Some(message)
     }
 
-    pub fn drop_held(&mut self) -> Option<(ToBroker, usize)> {
+    pub(super) fn drop_held(&mut self) -> Option<(ToBroker, usize)> {
         let held = self.state.quota.held.take()?;
         self.conn.in_flight_bytes -= held.held_bytes;
         self.conn.resume_paused(self.cx, self.id.0);
@@ -112,7 +112,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     #[inline]
-    pub fn charge(&mut self, direction: Direction, bytes: u64) {
+    pub(super) fn charge(&mut self, direction: Direction, bytes: u64) {
         let quota = &self.state.quota;
         if let Some(meter) = quota.meter.as_ref().filter(|_| bytes > 0) {
             meter.charge(direction, bytes, self.cx.mono);
@@ -124,7 +124,7 @@ impl<H: Host> Stream<'_, H> {
 
     /// Refuses a request that would store more for a tenant that has reached its quota.
     #[inline]
-    pub fn check_room(&self, stores_more: impl FnOnce() -> bool) -> Result<(), Refusal> {
+    pub(super) fn check_room(&self, stores_more: impl FnOnce() -> bool) -> Result<(), Refusal> {
         let meter = self.state.quota.meter.as_ref();
         let meter = meter.filter(|it| it.is_limited() && stores_more());
         meter.map_or(Ok(()), |it| it.check_room().map_err(is_full))
@@ -132,7 +132,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 impl Clients {
-    pub fn is_throttled(&self, waiter: Throttled) -> bool {
+    pub(crate) fn is_throttled(&self, waiter: Throttled) -> bool {
         match waiter {
             Throttled::Stream((conn, stream)) => {
                 let streams = self.conns.get(&conn).map(|(_, streams)| streams);
@@ -142,7 +142,7 @@ impl Clients {
         }
     }
 
-    pub fn release(&mut self, cx: &mut Context<impl Host>, waiter: Throttled) {
+    pub(crate) fn release(&mut self, cx: &mut Context<impl Host>, waiter: Throttled) {
         match waiter {
             Throttled::Stream((conn, stream)) => {
                 let state = self.conns.get_mut(&conn);

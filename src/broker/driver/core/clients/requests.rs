@@ -24,7 +24,7 @@ use crate::wire::routing::Routing;
 
 impl<H: Host> Stream<'_, H> {
     /// Any request but a publish.
-    pub fn serve(
+    pub(super) fn serve(
         &mut self,
         router: &mut Router<'_>,
         identity: &Identity,
@@ -105,7 +105,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.
-    pub fn declare(&mut self, identity: &Identity, request: Request) {
+    pub(super) fn declare(&mut self, identity: &Identity, request: Request) {
         let Request::PublishWidth(m) = request else {
             return self.cx.metrics.internal_faults.inc();
         };
@@ -124,14 +124,14 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Whether the catalog shows that this broker hands its shards over in order to stop.
-    pub fn is_stopping(&self) -> bool {
+    pub(super) fn is_stopping(&self) -> bool {
         let view = self.cx.routes.catalog().view();
         view.and_then(|view| view.live.get(&self.cx.me))
             .is_some_and(|live| live.stopping)
     }
 
     /// The broker to forward to; `None` if this one serves the shard.
-    pub fn remote_owner(
+    pub(super) fn remote_owner(
         &self,
         router: &Router<'_>,
         shard: &ShardRoute,
@@ -150,7 +150,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Sends work to the core of this broker that owns the shard.
-    pub fn submit(&mut self, shard: &ShardRoute, work: Work, waiter: Waiter) -> u64 {
+    pub(super) fn submit(&mut self, shard: &ShardRoute, work: Work, waiter: Waiter) -> u64 {
         let request = context::Request {
             shard: Arc::clone(&shard.shard_id),
             generation: shard.generation,
@@ -159,7 +159,7 @@ impl<H: Host> Stream<'_, H> {
         self.cx.request(shard.core.0, request, waiter)
     }
 
-    pub fn forward(
+    pub(super) fn forward(
         &mut self,
         router: &mut Router<'_>,
         identity: &Identity,
@@ -180,7 +180,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Names the owner, for requests that are never forwarded. False if the request is to be served here.
-    pub fn redirect(&mut self, class: Requested, shard: &ShardRoute) -> bool {
+    pub(super) fn redirect(&mut self, class: Requested, shard: &ShardRoute) -> bool {
         let owner = match self.replica_beyond(shard) {
             Some(replica) => replica,
             None if shard.is_local => return false,

@@ -51,7 +51,7 @@ pub(super) struct StreamState {
 }
 
 impl StreamState {
-    pub fn new(cx: &Context<impl Host>, bi: bool) -> Self {
+    pub(super) fn new(cx: &Context<impl Host>, bi: bool) -> Self {
         let direction = match bi {
             true => StreamDirection::Bidirectional,
             false => StreamDirection::FromClient,
@@ -75,7 +75,7 @@ impl StreamState {
     }
 
     /// Bytes that were read from the transport and not yet taken as frames.
-    pub fn unread_bytes(&self) -> usize {
+    pub(super) fn unread_bytes(&self) -> usize {
         self.reader.buffered_bytes()
     }
 }
@@ -90,7 +90,7 @@ pub(super) struct Stream<'a, H: Host> {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn read(&mut self, router: &mut Router<'_>) {
+    pub(super) fn read(&mut self, router: &mut Router<'_>) {
         if self.conn.access.is_closing() || self.state.session.is_withdrawn() {
             return;
         }
@@ -256,7 +256,7 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    pub fn count_buffered(&mut self, bytes: usize) {
+    pub(super) fn count_buffered(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.state.buffered_bytes, bytes);
         self.conn.buffered_bytes = self.conn.buffered_bytes - before + bytes;
         self.shared.usage.recount(self.conn);
@@ -266,7 +266,7 @@ impl<H: Host> Stream<'_, H> {
         self.cx.metrics.frames_refused.inc(fault);
     }
 
-    pub fn run_actions(&mut self) {
+    pub(super) fn run_actions(&mut self) {
         let (cx, (conn, stream)) = (&mut *self.cx, self.id);
         while let Some(action) = self.state.session.poll_action() {
             match action {
@@ -291,11 +291,11 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    pub fn answer(&mut self, answer: impl Into<Answer>) {
+    pub(super) fn answer(&mut self, answer: impl Into<Answer>) {
         self.state.session.answer(answer.into());
     }
 
-    pub fn refuse(&mut self, class: Requested, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, class: Requested, refusal: Refusal) {
         if let Some(code) = client_code(&refusal) {
             self.cx.metrics.requests_refused.inc(code);
         }

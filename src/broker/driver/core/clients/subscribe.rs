@@ -25,7 +25,7 @@ use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass
 const RESUME_RECORDS: u64 = 1024;
 
 impl Clients {
-    pub fn handle_bounds(
+    pub(crate) fn handle_bounds(
         &mut self,
         cx: &mut Context<impl Host>,
         request: ClientSubscribe,
@@ -54,7 +54,7 @@ impl Clients {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn subscribe(
+    pub(super) fn subscribe(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,

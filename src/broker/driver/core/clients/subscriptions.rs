@@ -75,7 +75,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub fn new(filter: WatchFilter, snapshot: Option<Arc<[Held]>>) -> Self {
+    pub(super) fn new(filter: WatchFilter, snapshot: Option<Arc<[Held]>>) -> Self {
         let snapshot = snapshot.filter(|it| !it.is_empty()).map(|it| (it, 0));
         Self { filter, snapshot }
     }
@@ -120,15 +120,15 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.starting + self.running.len()
     }
 
-    pub fn waiting_for_room(&self) -> usize {
+    pub(crate) fn waiting_for_room(&self) -> usize {
         self.waiting.len()
     }
 
-    pub fn cursors(&self, cx: &Context<impl Host>) -> Vec<SubscriberCursor> {
+    pub(crate) fn cursors(&self, cx: &Context<impl Host>) -> Vec<SubscriberCursor> {
         let cursor = |it: &Subscriber| SubscriberCursor {
             shard: Arc::clone(&it.shard),
             grant: it.grant.clone(),
@@ -144,7 +144,7 @@ impl Subscriptions {
     }
 
     /// Adds this core's subscribers to a list for an operator.
-    pub fn list(&self, cx: &Context<impl Host>, listing: &mut Listing) {
+    pub(crate) fn list(&self, cx: &Context<impl Host>, listing: &mut Listing) {
         let mut found: Vec<_> = self
             .of_streams()
             .filter(|it| it.is_wanted(listing))
@@ -194,18 +194,18 @@ impl Subscriptions {
             .fits(tenant, keys, cx.cap(SNAPSHOT_KEYS_PER_CORE))
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.reads.is_empty()
             || self.unchecked > 0
             || self.may_have_room && !self.waiting.is_empty()
             || self.budget.has_credit() && !self.replays.is_empty()
     }
 
-    pub fn next_deadline(&self) -> Option<MonoTime> {
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
         (!self.replays.is_empty()).then(|| self.budget.refill_at())
     }
 
-    pub fn end_turn(&mut self, cx: &Context<impl Host>, took: Duration) {
+    pub(crate) fn end_turn(&mut self, cx: &Context<impl Host>, took: Duration) {
         let received = cx.metrics.client_bytes_in.get() + cx.metrics.peer_bytes_in.get();
         self.budget.on_turn(cx.mono, took, received);
         cx.metrics.replays_waiting.set(self.replays.len() as u64);
@@ -230,7 +230,7 @@ impl Subscriptions {
         self.step(cx, token);
     }
 
-    pub fn handle_read(
+    pub(crate) fn handle_read(
         &mut self,
         cx: &mut Context<impl Host>,
         token: u64,
@@ -262,7 +262,12 @@ impl Subscriptions {
     }
 
     /// What was queued on a stream of any kind has left.
-    pub fn handle_drained(&mut self, cx: &mut Context<impl Host>, conn: ConnId, stream: StreamId) {
+    pub(crate) fn handle_drained(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        conn: ConnId,
+        stream: StreamId,
+    ) {
         self.may_have_room = true;
         if let Some(&token) = self.by_stream.get(&conn).and_then(|it| it.get(&stream)) {
             self.step(cx, token);
@@ -347,13 +352,13 @@ impl Subscriptions {
     }
 
     /// Room can appear without an event, as when a connection closes.
-    pub fn housekeep(&mut self, cx: &Context<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &Context<impl Host>) {
         self.memory.housekeep(cx);
         self.may_have_room = true;
     }
 
     /// Once a turn: sends what was read and starts the next reads.
-    pub fn run(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn run(&mut self, cx: &mut Context<impl Host>) {
         self.recheck_waiting(cx);
         for _ in 0..READS_PER_TURN {
             let Some((token, read)) = self

@@ -49,16 +49,16 @@ pub(super) struct StreamUsage {
 
 impl Usage {
     /// Whether a connection may take further requests, as far as memory goes.
-    pub fn has_room(&self, cx: &Context<impl Host>, conn: ConnId, tenant: Tenant) -> bool {
+    pub(super) fn has_room(&self, cx: &Context<impl Host>, conn: ConnId, tenant: Tenant) -> bool {
         let max = LEAST_IN_FLIGHT_BYTES.max(cx.settings.client_buffered_bytes);
         self.in_flight.has_room(tenant, cx.cap(max)) && cx.has_room_for_answer(conn, tenant)
     }
 
-    pub fn recount(&mut self, conn: &mut Connection) {
+    pub(super) fn recount(&mut self, conn: &mut Connection) {
         self.count(&mut conn.usage, conn.buffered_bytes, conn.in_flight_bytes);
     }
 
-    pub fn release(&mut self, usage: &mut ConnectionUsage) {
+    pub(super) fn release(&mut self, usage: &mut ConnectionUsage) {
         self.count(usage, 0, 0);
     }
 
@@ -160,7 +160,10 @@ impl<H: Host> Stream<'_, H> {
 
 impl Clients {
     /// The next stream that has waited for a slice and may be read now.
-    pub fn poll_deferred(&mut self, cx: &mut Context<impl Host>) -> Option<(ConnId, StreamId)> {
+    pub(crate) fn poll_deferred(
+        &mut self,
+        cx: &mut Context<impl Host>,
+    ) -> Option<(ConnId, StreamId)> {
         loop {
             let id = self
                 .shared
@@ -175,12 +178,12 @@ impl Clients {
     }
 
     /// Whether something waits for nothing but a slice.
-    pub fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         !self.shared.usage.deferred.is_empty() || self.unsent_answers() > 0
     }
 
     /// Call after the flush: streams whose answers have left are read again.
-    pub fn resume(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn resume(&mut self, cx: &mut Context<impl Host>) {
         while let Some(id) = cx.poll_recounted() {
             let backlogged = &mut self.shared.backlogged;
             if backlogged.contains(&id) && !cx.has_unsent_backlog(id) {
@@ -192,7 +195,7 @@ impl Clients {
     }
 
     /// Frees what ended streams and connections have left behind.
-    pub fn release_ended(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn release_ended(&mut self, cx: &mut Context<impl Host>) {
         cx.resume_streams(&mut self.shared.backlogged);
         self.shared.subscriptions.housekeep(cx);
     }

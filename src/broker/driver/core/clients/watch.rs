@@ -25,7 +25,7 @@ use crate::wire::client::Refusal;
 use crate::wire::routing::{shard_for_key, Routing};
 
 impl<H: Host> Stream<'_, H> {
-    pub fn watch(
+    pub(super) fn watch(
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
@@ -135,7 +135,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 impl Clients {
-    pub fn handle_watch_opened(
+    pub(crate) fn handle_watch_opened(
         &mut self,
         cx: &mut Context<impl Host>,
         (request, filter): (ClientSubscribe, WatchFilter),

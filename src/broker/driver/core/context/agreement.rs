@@ -40,16 +40,16 @@ impl Agreed {
         }
     }
 
-    pub fn grace(&self) -> Duration {
+    pub(crate) fn grace(&self) -> Duration {
         self.shared.grace.get().copied().unwrap_or_default()
     }
 
-    pub fn isolation(&self) -> Option<Isolation> {
+    pub(crate) fn isolation(&self) -> Option<Isolation> {
         let isolation = self.shared.isolation.lock();
         isolation.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub fn publish_isolation(&self, latest: Option<Isolation>) {
+    pub(crate) fn publish_isolation(&self, latest: Option<Isolation>) {
         if latest.is_none() {
             self.disconnected().clear();
         }
@@ -57,13 +57,13 @@ impl Agreed {
         *isolation.unwrap_or_else(PoisonError::into_inner) = latest;
     }
 
-    pub fn disconnected(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+    pub(crate) fn disconnected(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
         let disconnected = self.shared.disconnected.lock();
         disconnected.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The steady clock, in microseconds since 1970.
-    pub fn steady_us(&self) -> u64 {
+    pub(crate) fn steady_us(&self) -> u64 {
         self.latest.time.steady_us(self.now)
     }
 }
@@ -80,7 +80,7 @@ impl<H: Host> Context<H> {
         }
     }
 
-    pub fn publish_agreement(&mut self, agreement: Agreement) {
+    pub(crate) fn publish_agreement(&mut self, agreement: Agreement) {
         let shared = &self.agreed.shared;
         *shared.lock() = agreement.clone();
         self.agreed.version = shared.version.fetch_add(1, Ordering::Release) + 1;
@@ -103,7 +103,7 @@ impl<H: Host> Context<H> {
     }
 
     /// The time of a record that is appended in this turn.
-    pub fn stamp_us(&self) -> u64 {
+    pub(crate) fn stamp_us(&self) -> u64 {
         let time = &self.agreed.latest.time;
         time.stamp_us(self.agreed.now, self.wall_us)
     }

@@ -35,14 +35,14 @@ pub(crate) struct Room {
 
 impl Room {
     /// For an answer that may be long in coming, and of which a stream has only one.
-    pub fn unreserved() -> Self {
+    pub(crate) fn unreserved() -> Self {
         Self {
             bytes: USUAL_ANSWER_BYTES,
             ..Self::default()
         }
     }
 
-    pub fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.bytes > USUAL_ANSWER_BYTES
     }
 }
@@ -104,13 +104,13 @@ impl<H: Host> Context<H> {
     }
 
     /// Whether the connection's next request may be taken.
-    pub fn has_room_for_answer(&self, conn: ConnId, tenant: Tenant) -> bool {
+    pub(crate) fn has_room_for_answer(&self, conn: ConnId, tenant: Tenant) -> bool {
         let held = self.answers.of_conn(conn);
         held < ALWAYS_BYTES || held < CONNECTION_BYTES && self.tenant_has_room(tenant)
     }
 
     /// Whether more than [`USUAL_ANSWER_BYTES`] may be reserved.
-    pub fn has_room_for_large_answer(&self, conn: ConnId, tenant: Tenant) -> bool {
+    pub(crate) fn has_room_for_large_answer(&self, conn: ConnId, tenant: Tenant) -> bool {
         let fetching = &self.answers.fetching;
         fetching.has_room(tenant, self.cap(FETCHING_BYTES))
             && !(self.is_contended() && fetching.held_by(tenant) >= CONTENDED_FETCHING_BYTES)
@@ -118,7 +118,7 @@ impl<H: Host> Context<H> {
             && self.answers.of_conn(conn) < CONNECTION_LARGE_BYTES
     }
 
-    pub fn reserve_room(&mut self, conn: ConnId, tenant: Tenant, bytes: usize) -> Room {
+    pub(crate) fn reserve_room(&mut self, conn: ConnId, tenant: Tenant, bytes: usize) -> Room {
         // Base64 takes four bytes for three.
         let charged = bytes + bytes / 3;
         let room = Room {
@@ -133,7 +133,7 @@ impl<H: Host> Context<H> {
         room
     }
 
-    pub fn release_room(&mut self, room: Room) {
+    pub(crate) fn release_room(&mut self, room: Room) {
         if room.charged == 0 {
             return;
         }
@@ -149,7 +149,7 @@ impl<H: Host> Context<H> {
     }
 
     /// So many bytes were written to a stream. With 0 it only has the stream counted after the flush.
-    pub fn count_unread(
+    pub(crate) fn count_unread(
         &mut self,
         id @ (conn, stream): (ConnId, StreamId),
         tenant: Tenant,
@@ -161,7 +161,7 @@ impl<H: Host> Context<H> {
     }
 
     /// What was queued on a stream has left or was dropped.
-    pub fn recount_unread(&mut self, id: (ConnId, StreamId)) {
+    pub(crate) fn recount_unread(&mut self, id: (ConnId, StreamId)) {
         let Answers {
             by_conn, changed, ..
         } = &mut self.answers;
@@ -171,7 +171,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Call after the flush. Returns the next stream that has been counted again.
-    pub fn poll_recounted(&mut self) -> Option<(ConnId, StreamId)> {
+    pub(crate) fn poll_recounted(&mut self) -> Option<(ConnId, StreamId)> {
         let id @ (conn, stream) = self.answers.changed.pop()?;
         let queued = self.pump.queued_bytes(conn, stream);
         self.answers
@@ -183,13 +183,13 @@ impl<H: Host> Context<H> {
     }
 
     /// Drops the entries of connections that hold nothing. Doing so at once would cost allocations in every turn.
-    pub fn prune_answers(&mut self) {
+    pub(crate) fn prune_answers(&mut self) {
         let by_conn = &mut self.answers.by_conn;
         by_conn.retain(|_, it| it.bytes > 0 || !it.unread.is_empty());
     }
 
     /// The connection has ended. Its reservations last until their requests have.
-    pub fn forget_unread(&mut self, conn: ConnId) {
+    pub(crate) fn forget_unread(&mut self, conn: ConnId) {
         let unread = |held: &mut Held| (held.unread.drain().map(|(_, bytes)| bytes).sum(), 0);
         self.answers.replace(conn, unread);
     }

@@ -66,7 +66,7 @@ pub(super) struct DiskReads {
 
 impl<H: Host> Context<H> {
     /// Reads durable records, committed or not.
-    pub fn read_disk(
+    pub(crate) fn read_disk(
         &mut self,
         shard: &Arc<ShardId>,
         log: LogRef,
@@ -110,7 +110,7 @@ impl<H: Host> Context<H> {
         }
     }
 
-    pub fn has_finished_reads(&self) -> bool {
+    pub(crate) fn has_finished_reads(&self) -> bool {
         !self.disk_reads.finished.is_empty()
     }
 
@@ -131,7 +131,7 @@ impl<H: Host> Context<H> {
         next
     }
 
-    pub fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
+    pub(crate) fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
         let (read, result) = self.poll_finished_read()?;
         self.disk_reads.places.release(read.tenant, 1);
         let first = result.as_ref().ok().and_then(|it| it.records.first());

@@ -174,7 +174,7 @@ impl<L> Default for EventRuns<L> {
 
 impl<L: PartialEq> EventRuns<L> {
     /// A run that a read of at most `max_bytes` from `from` has brought.
-    pub fn find(&self, log: L, from: u64, max_bytes: usize) -> Option<Arc<EventRun>> {
+    pub(crate) fn find(&self, log: L, from: u64, max_bytes: usize) -> Option<Arc<EventRun>> {
         let found = self.made.iter().find(|(of, bytes, run)| {
             *of == log && *bytes == max_bytes && run.first_offset() == from
         });
@@ -182,7 +182,7 @@ impl<L: PartialEq> EventRuns<L> {
     }
 
     /// Remembers a run until the turn ends.
-    pub fn keep(&mut self, log: L, max_bytes: usize, run: &Arc<EventRun>) {
+    pub(crate) fn keep(&mut self, log: L, max_bytes: usize, run: &Arc<EventRun>) {
         let entry = (log, max_bytes, Arc::clone(run));
         if self.made.len() < MAX_RUNS {
             self.made.push(entry);
@@ -193,7 +193,7 @@ impl<L: PartialEq> EventRuns<L> {
     }
 
     /// The turn has ended: later readers may find more.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.made.clear();
         self.oldest = 0;
     }

@@ -39,7 +39,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub fn new(cores: u16) -> Self {
+    pub(super) fn new(cores: u16) -> Self {
         Self {
             backlog: (0..cores).map(|_| VecDeque::new()).collect(),
             ..Self::default()
@@ -49,7 +49,7 @@ impl Exchange {
 
 impl<H: Host> Context<H> {
     /// Sends a request to the core that owns its shard and returns the request id.
-    pub fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
+    pub(crate) fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
         let is_read = waiter.is_read();
         let ticket = self.ticket(waiter);
         let tenant = self
@@ -74,7 +74,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Withdraws a read or a poll, unless it has been answered.
-    pub fn cancel(&mut self, core: u16, shard: &Arc<ShardId>, id: u64) {
+    pub(crate) fn cancel(&mut self, core: u16, shard: &Arc<ShardId>, id: u64) {
         match self.take_waiter(id) {
             Some(Waiter::Group(poll)) => self.release_room(poll.room),
             Some(_) => {}
@@ -95,7 +95,7 @@ impl<H: Host> Context<H> {
         }
     }
 
-    pub fn reply(&mut self, Ticket { core, id }: Ticket, reply: Reply) {
+    pub(crate) fn reply(&mut self, Ticket { core, id }: Ticket, reply: Reply) {
         if core == self.index {
             self.exchange.replies.push_back((id, reply));
         } else if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
@@ -104,40 +104,40 @@ impl<H: Host> Context<H> {
     }
 
     /// Enters a waiter in the ticket table.
-    pub fn ticket(&mut self, waiter: Waiter) -> Ticket {
+    pub(crate) fn ticket(&mut self, waiter: Waiter) -> Ticket {
         self.exchange.reads += usize::from(waiter.is_read());
         let (core, id) = (self.index, self.exchange.waiters.insert(waiter));
         Ticket { core, id }
     }
 
-    pub fn waiter(&self, id: u64) -> Option<&Waiter> {
+    pub(crate) fn waiter(&self, id: u64) -> Option<&Waiter> {
         self.exchange.waiters.get(id)
     }
 
-    pub fn take_waiter(&mut self, id: u64) -> Option<Waiter> {
+    pub(crate) fn take_waiter(&mut self, id: u64) -> Option<Waiter> {
         let waiter = self.exchange.waiters.remove(id)?;
         self.exchange.reads -= usize::from(waiter.is_read());
         Some(waiter)
     }
 
-    pub fn poll_request(&mut self) -> Option<(Ticket, Request)> {
+    pub(crate) fn poll_request(&mut self) -> Option<(Ticket, Request)> {
         self.exchange.requests.pop_front()
     }
 
-    pub fn poll_reply(&mut self) -> Option<(u64, Reply)> {
+    pub(crate) fn poll_reply(&mut self) -> Option<(u64, Reply)> {
         self.exchange.replies.pop_front()
     }
 
     /// Requests of this core without a reply, other than reads.
-    pub fn pending_requests(&self) -> usize {
+    pub(crate) fn pending_requests(&self) -> usize {
         self.exchange.waiters.len() - self.exchange.reads
     }
 
-    pub fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         self.exchange.backlog.iter().any(|queue| !queue.is_empty())
     }
 
-    pub fn send_backlog(&mut self) {
+    pub(crate) fn send_backlog(&mut self) {
         for (core, queue) in self.exchange.backlog.iter_mut().enumerate() {
             while let Some((message, tenant)) = queue.pop_front() {
                 if let Err(message) = self.port.try_send(core, message) {

@@ -34,22 +34,22 @@ impl<H: Host> Context<H> {
     }
 
     /// Whose data a log holds. Positions and dead letters are the broker's bookkeeping, and count as nobody's.
-    pub fn tenant_of_log(&self, log: LogRef) -> Option<Tenant> {
+    pub(crate) fn tenant_of_log(&self, log: LogRef) -> Option<Tenant> {
         let (kind, tenant) = self.held.kinds.get(&log)?;
         (!matches!(kind, LogKind::Cursors | LogKind::DeadLetters)).then_some(*tenant)
     }
 
-    pub fn held_shards(&self) -> impl Iterator<Item = (&Arc<ShardId>, &[LogRef])> {
+    pub(crate) fn held_shards(&self) -> impl Iterator<Item = (&Arc<ShardId>, &[LogRef])> {
         let all = self.held.by_shard.iter();
         all.map(|(shard, logs)| (shard, &logs[..]))
     }
 
-    pub fn held_logs(&self, shard: &ShardId) -> &[LogRef] {
+    pub(crate) fn held_logs(&self, shard: &ShardId) -> &[LogRef] {
         self.held.by_shard.get(shard).map_or(&[], |logs| logs)
     }
 
     /// Call it once in each round of housekeeping. Returns whether the disk counts as full.
-    pub fn watch_space(&mut self) -> bool {
+    pub(crate) fn watch_space(&mut self) -> bool {
         let before = self.held.full_rounds;
         let rounds = match self.storage.is_full() {
             true => before.saturating_add(1),

@@ -230,10 +230,10 @@ pub enum ReadRequest {
     Range { from: u64, max_bytes: usize },
 }
 
-pub type Reply = Result<Response, Failure>;
+pub(crate) type Reply = Result<Response, Failure>;
 
 /// Why work of any kind was not done, or why its outcome is unknown. `to_client` and `to_peer` translate it.
-pub type Failure = CacheFailure;
+pub(crate) type Failure = CacheFailure;
 
 pub enum Response {
     Appended(Appended),

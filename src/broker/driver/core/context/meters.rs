@@ -60,7 +60,7 @@ impl Drop for Admission {
 
 impl Meter {
     /// `None` if the tenant has all the connections that its quota allows.
-    pub fn admit(self: &Rc<Self>) -> Option<Admission> {
+    pub(crate) fn admit(self: &Rc<Self>) -> Option<Admission> {
         let before = self.broker_connections.fetch_add(1, Ordering::Relaxed);
         self.connections.update(|count| count + 1);
         let admission = Admission(Rc::clone(self));
@@ -70,37 +70,37 @@ impl Meter {
         (!is_refused).then_some(admission)
     }
 
-    pub fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.is_limited.get()
     }
 
     /// Fails with the quota of stored bytes if the tenant has reached it.
-    pub fn check_room(&self) -> Result<(), u64> {
+    pub(crate) fn check_room(&self) -> Result<(), u64> {
         let full_at = self.allowance.get().full_at;
         self.events.borrow_mut().writes_refused += u64::from(full_at.is_some());
         full_at.map_or(Ok(()), Err)
     }
 
     #[inline]
-    pub fn charge(&self, direction: Direction, bytes: u64, now: MonoTime) {
+    pub(crate) fn charge(&self, direction: Direction, bytes: u64, now: MonoTime) {
         self.bytes[direction as usize].update(|sum| sum + bytes);
         if self.is_limited() {
             self.with_limiter(direction, |it| it.charge(bytes, now));
         }
     }
 
-    pub fn has_credit(&self, direction: Direction, now: MonoTime) -> bool {
+    pub(crate) fn has_credit(&self, direction: Direction, now: MonoTime) -> bool {
         self.with_limiter(direction, |it| it.has_credit(now)) != Some(false)
     }
 
     /// Whether others wait, or one large batch would overdraw the credit.
-    pub fn is_near_limit(&self, direction: Direction, now: MonoTime) -> bool {
+    pub(crate) fn is_near_limit(&self, direction: Direction, now: MonoTime) -> bool {
         let is_near = |it: &mut Limiter<_>| it.is_awaited() || it.credit(now) < LARGE_BATCH_BYTES;
         self.with_limiter(direction, is_near) == Some(true)
     }
 
     /// Forgets the waiters that are gone.
-    pub fn retain(&self, mut still_waits: impl FnMut(&Throttled) -> bool) {
+    pub(crate) fn retain(&self, mut still_waits: impl FnMut(&Throttled) -> bool) {
         for direction in Direction::BOTH {
             self.with_limiter(direction, |it| it.retain(&mut still_waits));
         }
@@ -151,11 +151,11 @@ impl Meter {
 }
 
 impl<H: Host> Context<H> {
-    pub fn quotas(&self, tenant: &TenantId) -> Quotas {
+    pub(crate) fn quotas(&self, tenant: &TenantId) -> Quotas {
         self.routes.quotas(tenant.as_str())
     }
 
-    pub fn meter(&mut self, tenant: &TenantId) -> Rc<Meter> {
+    pub(crate) fn meter(&mut self, tenant: &TenantId) -> Rc<Meter> {
         if let Some(meter) = self.meters.by_tenant.get(tenant) {
             return Rc::clone(meter);
         }
@@ -179,7 +179,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Enters a tenant's use in the broker's ledger. Returns those that need not wait any longer.
-    pub fn renew_allowance(&self, meter: &Meter) -> Vec<Throttled> {
+    pub(crate) fn renew_allowance(&self, meter: &Meter) -> Vec<Throttled> {
         let brokers = self.routes.catalog().nodes().len() as u64;
         let place = (self.index, brokers * u64::from(self.settings.cores));
         let tenant = (&meter.tenant, self.quotas(&meter.tenant));
@@ -188,7 +188,7 @@ impl<H: Host> Context<H> {
         meter.allow(allowance, self.mono)
     }
 
-    pub fn charge_events(&mut self, shard: &ShardId, connection: u64, bytes: u64) {
+    pub(crate) fn charge_events(&mut self, shard: &ShardId, connection: u64, bytes: u64) {
         if let Some(meter) = self.meters.by_tenant.get(&shard.tenant) {
             meter.charge(Direction::Out, bytes, self.mono);
         }
@@ -198,7 +198,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Queues a waiter of a meter that has no credit.
-    pub fn throttle(&mut self, meter: &Meter, direction: Direction, waiter: Throttled) {
+    pub(crate) fn throttle(&mut self, meter: &Meter, direction: Direction, waiter: Throttled) {
         meter.events.borrow_mut().throttled[direction as usize] += 1;
         meter.with_limiter(direction, |it| it.wait(waiter));
         if !meter.has_timer[direction as usize].get() {
@@ -207,7 +207,11 @@ impl<H: Host> Context<H> {
     }
 
     /// The waiters that may go on when the timer of a rate is due.
-    pub fn release_throttled(&mut self, tenant: &TenantId, direction: Direction) -> Vec<Throttled> {
+    pub(crate) fn release_throttled(
+        &mut self,
+        tenant: &TenantId,
+        direction: Direction,
+    ) -> Vec<Throttled> {
         let Some(meter) = self.meters.by_tenant.get(tenant).cloned() else {
             return Vec::new();
         };

@@ -43,7 +43,7 @@ pub(super) use message::{
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 #[doc(hidden)]
-pub use retention::{follower_bound, key_of_stream, shard_of};
+pub(super) use retention::{follower_bound, key_of_stream, shard_of};
 pub(super) use slots::Slots;
 pub(super) use storage::{clip, log_name, BackupRead, ReadResult, Reader, StreamWrite, Writer};
 pub(super) use timers::Timer;
@@ -86,7 +86,7 @@ pub(crate) struct Context<H: Host> {
 }
 
 impl<H: Host> Context<H> {
-    pub fn new(
+    pub(super) fn new(
         setup: Setup,
         host: H,
         pump: H::Network,
@@ -130,14 +130,14 @@ impl<H: Host> Context<H> {
     }
 
     /// Reads the clocks for this turn.
-    pub fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.now = self.host.now();
         self.mono = MonoTime::from_micros(self.elapsed_us(self.started));
         self.wall_us = self.host.wall_us();
         self.tick_agreement();
     }
 
-    pub fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
+    pub(super) fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
         self.routes = Arc::new(RouteTable::build(catalog, &self.me, self.settings.cores));
         self.verifier.replace_keys(catalog);
         self.tenants.add(catalog);
@@ -145,18 +145,18 @@ impl<H: Host> Context<H> {
     }
 
     /// Whether the catalog names this broker as the shard's leader.
-    pub fn is_leader(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_leader(&self, shard: &ShardId) -> bool {
         self.routes.shard(shard).is_some_and(|route| route.is_local)
     }
 
     /// Whether the shard has followers and its writes wait for a majority.
-    pub fn is_quorum(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_quorum(&self, shard: &ShardId) -> bool {
         let route = self.routes.shard(shard);
         route.is_some_and(|route| route.replicas.len() > 1)
             && self.routes.consistency(shard) == Some(Consistency::Quorum)
     }
 
-    pub fn elapsed_us(&self, since: Instant) -> u64 {
+    pub(super) fn elapsed_us(&self, since: Instant) -> u64 {
         self.now.saturating_duration_since(since).as_micros() as u64
     }
 }

@@ -29,7 +29,7 @@ const TRIM_LINES: usize = 20;
 const REPLICAS_OF_TWO_MAX: usize = 3;
 
 /// Where what a follower must keep begins.
-pub fn follower_bound(replicas: usize, matched: Option<u64>) -> u64 {
+pub(crate) fn follower_bound(replicas: usize, matched: Option<u64>) -> u64 {
     match replicas <= REPLICAS_OF_TWO_MAX {
         true => matched.unwrap_or(0),
         false => 0,
@@ -50,7 +50,7 @@ pub fn shard_of(log: &LogName) -> Option<ShardId> {
     })
 }
 
-pub fn key_of_stream(shard: &ShardId) -> u64 {
+pub(crate) fn key_of_stream(shard: &ShardId) -> u64 {
     let (tenant, namespace) = (shard.tenant.as_str(), shard.namespace.as_str());
     stream_key([tenant, namespace, shard.name.as_str()])
 }
@@ -75,27 +75,27 @@ pub(super) struct State {
 }
 
 impl<H: Host> Context<H> {
-    pub fn default_limits(&self) -> Limits {
+    pub(crate) fn default_limits(&self) -> Limits {
         Limits {
             bytes: Some(self.settings.retention.bytes),
             age_us: Some(self.settings.retention.age_us),
         }
     }
 
-    pub fn declared_limits(&self, shard: &ShardId) -> Limits {
+    pub(crate) fn declared_limits(&self, shard: &ShardId) -> Limits {
         let stream = self.routes.stream_of(shard);
         stream.map(|it| it.retention.into()).unwrap_or_default()
     }
 
     /// The limits of a stream in this cluster, whatever the clocks do.
-    pub fn cluster_limits(&self, shard: &ShardId) -> Limits {
+    pub(crate) fn cluster_limits(&self, shard: &ShardId) -> Limits {
         let (own, defaults) = (self.declared_limits(shard), self.default_limits());
         let policy = &self.agreed.latest.policy;
         policy.limits(key_of_stream(shard), own, defaults)
     }
 
     /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
-    pub fn apply_retention(&self, shard: &ShardId, log: LogRef) {
+    pub(crate) fn apply_retention(&self, shard: &ShardId, log: LogRef) {
         let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
         self.set_limits(shard, log, if is_unbounded { u64::MAX } else { 0 });
         // Until `logs/carry.rs` knows which records hold state or producers.
@@ -127,7 +127,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Adds the logs whose base has risen.
-    pub fn poll_raised(&mut self, logs: &mut Vec<LogRef>) {
+    pub(crate) fn poll_raised(&mut self, logs: &mut Vec<LogRef>) {
         let before = logs.len();
         self.storage.poll_raised(logs);
         for &log in &logs[before..] {
@@ -143,7 +143,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Call it in each round of housekeeping.
-    pub fn log_trims(&mut self) {
+    pub(crate) fn log_trims(&mut self) {
         for _ in 0..TRIM_LINES {
             let next = self.retention.order.pop_front();
             let Some((log, trim)) = next.and_then(|it| self.retention.unlogged.remove_entry(&it))
@@ -177,7 +177,7 @@ impl<H: Host> Context<H> {
     }
 
     /// At the start: opens the logs of this core, so that retention looks at them before they are used.
-    pub fn open_kept_streams(&mut self) {
+    pub(crate) fn open_kept_streams(&mut self) {
         let index = self.index;
         // A log that no core has open keeps its segments, and the number of cores may have changed.
         for name in self.storage.recovered_logs() {

@@ -5,7 +5,7 @@
 //! of somebody else's work.
 
 /// Waiting work of one kind. Not thread safe; lives on one core.
-pub struct Slots<T> {
+pub(crate) struct Slots<T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
 }
@@ -26,7 +26,7 @@ impl<T> Default for Slots<T> {
 
 impl<T> Slots<T> {
     /// Stores `value` and returns the token that takes it out again.
-    pub fn insert(&mut self, value: T) -> u64 {
+    pub(crate) fn insert(&mut self, value: T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.entries.push(Entry {
                 generation: 0,
@@ -40,7 +40,7 @@ impl<T> Slots<T> {
     }
 
     /// Takes the work out; `None` when the token was used before.
-    pub fn remove(&mut self, token: u64) -> Option<T> {
+    pub(crate) fn remove(&mut self, token: u64) -> Option<T> {
         let index = token as u32;
         let entry = self.entries.get_mut(index as usize)?;
         if u64::from(entry.generation) != token >> 32 {
@@ -52,7 +52,7 @@ impl<T> Slots<T> {
         Some(value)
     }
 
-    pub fn get(&self, token: u64) -> Option<&T> {
+    pub(crate) fn get(&self, token: u64) -> Option<&T> {
         let entry = self.entries.get(token as u32 as usize)?;
         if u64::from(entry.generation) != token >> 32 {
             return None;
@@ -60,7 +60,7 @@ impl<T> Slots<T> {
         entry.value.as_ref()
     }
 
-    pub fn get_mut(&mut self, token: u64) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, token: u64) -> Option<&mut T> {
         let entry = self.entries.get_mut(token as u32 as usize)?;
         if u64::from(entry.generation) != token >> 32 {
             return None;
@@ -68,16 +68,16 @@ impl<T> Slots<T> {
         entry.value.as_mut()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.entries.len() - self.free.len()
     }
 
-    pub fn values(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.entries.iter().filter_map(|entry| entry.value.as_ref())
     }
 
     /// Tokens of everything that waits, for sweeps on rare events (a lost peer, a drain).
-    pub fn tokens(&self) -> Vec<u64> {
+    pub(crate) fn tokens(&self) -> Vec<u64> {
         self.entries
             .iter()
             .enumerate()

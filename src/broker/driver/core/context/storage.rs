@@ -128,7 +128,7 @@ pub(super) struct LogIo {
 
 impl LogIo {
     /// Whether further writes of the tenant have to wait for the disk on a contended core.
-    pub fn has_write_backlog(&self, tenant: Tenant) -> bool {
+    pub(super) fn has_write_backlog(&self, tenant: Tenant) -> bool {
         self.queued_bytes.held_by(tenant) - self.replicated_bytes.held_by(tenant)
             >= CONTENDED_QUEUED_BYTES
     }
@@ -136,7 +136,7 @@ impl LogIo {
 
 impl<H: Host> Context<H> {
     /// The log of a shard's records or values, opened at first use.
-    pub fn main_log(&mut self, shard: &Arc<ShardId>) -> Result<LogRef, Failure> {
+    pub(crate) fn main_log(&mut self, shard: &Arc<ShardId>) -> Result<LogRef, Failure> {
         if let Some(log) = self.find_main_log(shard) {
             return Ok(log);
         }
@@ -152,27 +152,31 @@ impl<H: Host> Context<H> {
     }
 
     /// A log that cannot be opened fails its shard.
-    pub fn open_log(&mut self, shard: &Arc<ShardId>, kind: LogKind) -> Result<LogRef, Failure> {
+    pub(crate) fn open_log(
+        &mut self,
+        shard: &Arc<ShardId>,
+        kind: LogKind,
+    ) -> Result<LogRef, Failure> {
         let log = self.storage.open_log(&log_name(shard, kind));
         let log = log.map_err(|error| self.fail_shard(shard, &error))?;
         self.note_held(shard, kind, log);
         Ok(log)
     }
 
-    pub fn find_main_log(&self, shard: &ShardId) -> Option<LogRef> {
+    pub(crate) fn find_main_log(&self, shard: &ShardId) -> Option<LogRef> {
         self.io.main_logs.get(shard).copied()
     }
 
-    pub fn main_logs(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
+    pub(crate) fn main_logs(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
         self.io.main_logs.iter().map(|(shard, log)| (shard, *log))
     }
 
     /// The shard whose main log this is.
-    pub fn shard_of(&self, log: LogRef) -> Option<&Arc<ShardId>> {
+    pub(crate) fn shard_of(&self, log: LogRef) -> Option<&Arc<ShardId>> {
         self.io.shards.get(&log)
     }
 
-    pub fn fail_shard(&mut self, shard: &Arc<ShardId>, error: &LogError) -> Failure {
+    pub(crate) fn fail_shard(&mut self, shard: &Arc<ShardId>, error: &LogError) -> Failure {
         tracing::error!(%shard, %error, "a shard cannot be served; the others go on");
         let failure = ShardFailure {
             shard: format!("{shard:#}"),
@@ -183,16 +187,16 @@ impl<H: Host> Context<H> {
         Failure::LogFailed
     }
 
-    pub fn has_failed(&self, shard: &ShardId) -> bool {
+    pub(crate) fn has_failed(&self, shard: &ShardId) -> bool {
         !self.io.failures.is_empty() && self.io.failures.contains_key(shard)
     }
 
-    pub fn shard_failures(&self) -> impl Iterator<Item = &ShardFailure> {
+    pub(crate) fn shard_failures(&self) -> impl Iterator<Item = &ShardFailure> {
         self.io.failures.values()
     }
 
     /// Queues records. Unless they are refused, the writer gets their completion.
-    pub fn write<'a>(
+    pub(crate) fn write<'a>(
         &mut self,
         log: LogRef,
         generation: Generation,
@@ -204,7 +208,7 @@ impl<H: Host> Context<H> {
     }
 
     /// The same for records that have their time.
-    pub fn write_at<'a>(
+    pub(crate) fn write_at<'a>(
         &mut self,
         log: LogRef,
         (Generation(generation), now_us): (Generation, u64),
@@ -258,7 +262,7 @@ impl<H: Host> Context<H> {
     }
 
     /// The same for a control event.
-    pub fn write_event(
+    pub(crate) fn write_event(
         &mut self,
         log: LogRef,
         event: ControlEvent<'_>,
@@ -269,7 +273,7 @@ impl<H: Host> Context<H> {
         queued.inspect_err(|_| _ = self.take_writer(token))
     }
 
-    pub fn take_writer(&mut self, token: u64) -> Option<Writer> {
+    pub(crate) fn take_writer(&mut self, token: u64) -> Option<Writer> {
         let (writer, tenant, bytes) = self.io.writes.remove(token)?;
         self.io.queued_bytes.release(tenant, bytes);
         if matches!(writer, Writer::Replica { .. }) {
@@ -278,7 +282,7 @@ impl<H: Host> Context<H> {
         Some(writer)
     }
 
-    pub fn pending_writes(&self) -> usize {
+    pub(crate) fn pending_writes(&self) -> usize {
         self.io.writes.len()
     }
 }

@@ -14,7 +14,7 @@ const MAX_UNSENT_BYTES: usize = 1 << 20;
 
 impl<H: Host> Context<H> {
     /// Reads one quantum and counts its bytes. A stream with more is read again later.
-    pub fn read_stream(
+    pub(crate) fn read_stream(
         &mut self,
         conn: ConnId,
         stream: StreamId,
@@ -24,7 +24,7 @@ impl<H: Host> Context<H> {
     }
 
     /// The same with a quantum that may be smaller.
-    pub fn read_stream_up_to(
+    pub(crate) fn read_stream_up_to(
         &mut self,
         (conn, stream): (ConnId, StreamId),
         max_bytes: usize,
@@ -42,16 +42,16 @@ impl<H: Host> Context<H> {
         (bytes, end)
     }
 
-    pub fn has_unsent_backlog(&self, (conn, stream): (ConnId, StreamId)) -> bool {
+    pub(crate) fn has_unsent_backlog(&self, (conn, stream): (ConnId, StreamId)) -> bool {
         Self::is_backlog(self.pump.queued_bytes(conn, stream))
     }
 
-    pub fn is_backlog(queued_bytes: usize) -> bool {
+    pub(crate) fn is_backlog(queued_bytes: usize) -> bool {
         queued_bytes >= MAX_UNSENT_BYTES
     }
 
     /// Takes the streams without a backlog out of `paused`, to be read again.
-    pub fn resume_streams(&mut self, paused: &mut NameSet<(ConnId, StreamId)>) {
+    pub(crate) fn resume_streams(&mut self, paused: &mut NameSet<(ConnId, StreamId)>) {
         paused.retain(|&stream| {
             let must_wait = self.has_unsent_backlog(stream);
             if !must_wait {

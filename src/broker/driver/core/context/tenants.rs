@@ -25,13 +25,13 @@ pub(super) struct Tenants {
 }
 
 impl Tenants {
-    pub fn of(catalog: &Catalog) -> Self {
+    pub(super) fn of(catalog: &Catalog) -> Self {
         let mut tenants = Self::default();
         tenants.add(catalog);
         tenants
     }
 
-    pub fn add(&mut self, catalog: &Catalog) {
+    pub(super) fn add(&mut self, catalog: &Catalog) {
         self.are_several = catalog.tenants().len() > 1;
         for tenant in catalog.tenants() {
             self.numbers.entry(tenant.id.clone()).or_insert_with(|| {
@@ -56,7 +56,7 @@ fn waits_for_disk(slices: &Slices, io: &LogIo, tenant: Tenant) -> bool {
 }
 
 impl<H: Host> Context<H> {
-    pub fn tenant(&self, name: &TenantId) -> Tenant {
+    pub(crate) fn tenant(&self, name: &TenantId) -> Tenant {
         let Tenants {
             numbers,
             names,
@@ -72,32 +72,32 @@ impl<H: Host> Context<H> {
         Tenant(last.get() + 1)
     }
 
-    pub fn has_several_tenants(&self) -> bool {
+    pub(crate) fn has_several_tenants(&self) -> bool {
         self.tenants.are_several
     }
 
     /// A limit of this size, as the tenants of the catalog share it.
-    pub fn cap(&self, max: usize) -> Cap {
+    pub(crate) fn cap(&self, max: usize) -> Cap {
         let is_shared = self.tenants.are_several;
         Cap { max, is_shared }
     }
 
     /// Whether several tenants have used this core lately.
-    pub fn is_contended(&self) -> bool {
+    pub(crate) fn is_contended(&self) -> bool {
         self.tenants.slices.is_contended()
     }
 
-    pub fn renew_slices(&mut self) {
+    pub(crate) fn renew_slices(&mut self) {
         self.tenants.slices.on_turn(self.now);
     }
 
     /// Whether the tenant has time left in this turn. If so, what follows is charged to it.
-    pub fn start_slice(&mut self, tenant: Tenant, activity: Activity) -> bool {
+    pub(crate) fn start_slice(&mut self, tenant: Tenant, activity: Activity) -> bool {
         let now = slice_time(self.tenants.are_several, &self.host);
         self.tenants.slices.start(tenant, activity, now)
     }
 
-    pub fn end_slice(&mut self) {
+    pub(crate) fn end_slice(&mut self) {
         if self.tenants.slices.is_running() {
             let now = slice_time(self.tenants.are_several, &self.host);
             self.tenants.slices.stop(now);
@@ -105,7 +105,7 @@ impl<H: Host> Context<H> {
     }
 
     /// Whether a request may be served now. If not, it has to wait behind the others of its tenant.
-    pub fn has_turn(&mut self, request: &Request) -> bool {
+    pub(crate) fn has_turn(&mut self, request: &Request) -> bool {
         let tenant = self.tenant(&request.shard.tenant);
         self.tenants.slices.note_active(tenant, self.now);
         let is_first = !self.tenants.deferred.holds(tenant);
@@ -122,12 +122,12 @@ impl<H: Host> Context<H> {
     }
 
     /// Has a request served when it is its tenant's turn.
-    pub fn defer_request(&mut self, ticket: Ticket, request: Request) {
+    pub(crate) fn defer_request(&mut self, ticket: Ticket, request: Request) {
         let tenant = self.tenant(&request.shard.tenant);
         self.tenants.deferred.push(tenant, (ticket, request));
     }
 
-    pub fn poll_deferred(&mut self) -> Option<(Ticket, Request)> {
+    pub(crate) fn poll_deferred(&mut self) -> Option<(Ticket, Request)> {
         let (
             Tenants {
                 slices,
@@ -144,12 +144,12 @@ impl<H: Host> Context<H> {
     }
 
     /// Whether a deferred request waits for nothing but a slice.
-    pub fn has_requests_to_resume(&self) -> bool {
+    pub(crate) fn has_requests_to_resume(&self) -> bool {
         let mut waiting = self.tenants.deferred.tenants();
         waiting.any(|it| !waits_for_disk(&self.tenants.slices, &self.io, it))
     }
 
-    pub fn deferred_requests(&self) -> usize {
+    pub(crate) fn deferred_requests(&self) -> usize {
         self.tenants.deferred.len()
     }
 }

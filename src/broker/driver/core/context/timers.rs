@@ -53,44 +53,44 @@ pub(crate) struct Timers {
 }
 
 impl<H: Host> Context<H> {
-    pub fn tick_leases(&mut self) {
+    pub(crate) fn tick_leases(&mut self) {
         if self.is_on_etcd() {
             self.timers.suspended = self.host.suspended().max(self.timers.suspended);
         }
     }
 
-    pub fn is_on_etcd(&self) -> bool {
+    pub(crate) fn is_on_etcd(&self) -> bool {
         self.routes.catalog().view().is_some()
     }
 
     /// The time of this turn on the clock of leases, which runs on while the host is suspended.
-    pub fn lease_time(&self) -> MonoTime {
+    pub(crate) fn lease_time(&self) -> MonoTime {
         self.mono + self.timers.suspended
     }
 
     /// Reads the clock: the process may have stood still since the turn began.
-    pub fn exact_mono(&self) -> MonoTime {
+    pub(crate) fn exact_mono(&self) -> MonoTime {
         MonoTime::ZERO + self.host.now().saturating_duration_since(self.started)
     }
 
-    pub fn exact_lease_time(&self) -> MonoTime {
+    pub(crate) fn exact_lease_time(&self) -> MonoTime {
         self.exact_mono() + self.timers.suspended
     }
 }
 
 impl Timers {
     /// Timers not due yet, those of work that is over included.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.due.len()
     }
 
-    pub fn push(&mut self, at: MonoTime, timer: Timer) {
+    pub(crate) fn push(&mut self, at: MonoTime, timer: Timer) {
         self.sequence += 1;
         self.due.insert((at, self.sequence), timer);
     }
 
     /// Sets a timer for the deadline, unless the one in `armed` fires no later.
-    pub fn arm(
+    pub(crate) fn arm(
         &mut self,
         armed: &mut Option<MonoTime>,
         deadline: Option<MonoTime>,
@@ -103,12 +103,12 @@ impl Timers {
     }
 
     /// The next timer that is due.
-    pub fn pop_due(&mut self, now: MonoTime) -> Option<Timer> {
+    pub(crate) fn pop_due(&mut self, now: MonoTime) -> Option<Timer> {
         let first = self.due.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    pub fn next(&self) -> Option<MonoTime> {
+    pub(crate) fn next(&self) -> Option<MonoTime> {
         self.due.first_key_value().map(|((at, _), _)| *at)
     }
 }

@@ -75,7 +75,7 @@ pub(crate) struct ClientBatch {
 
 impl ClientBatch {
     /// In the order of their records.
-    pub fn publishes(&self) -> impl Iterator<Item = &ClientPublish> {
+    pub(crate) fn publishes(&self) -> impl Iterator<Item = &ClientPublish> {
         std::iter::once(&self.first).chain(&self.rest)
     }
 }

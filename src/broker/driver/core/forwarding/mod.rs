@@ -67,7 +67,7 @@ pub(super) struct Forwards {
 }
 
 impl Forwards {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             scratch: BytesMut::with_capacity(64 << 10),
             ..Self::default()
@@ -75,11 +75,11 @@ impl Forwards {
     }
 
     /// Forwards whose outcome has not been polled.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.pending.len() + self.finished.len()
     }
 
-    pub fn start<H: Host>(
+    pub(super) fn start<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         links: &mut Links,
@@ -112,7 +112,7 @@ impl Forwards {
 
     /// This broker as the target of a publish to its own shard, if the publish must queue behind
     /// forwards from before the shard moved here.
-    pub fn local_target(
+    pub(super) fn local_target(
         &mut self,
         me: &NodeId,
         (conn, stream): (ConnId, StreamId),
@@ -127,12 +127,17 @@ impl Forwards {
     }
 
     /// Whether requests for this broker's own shard should be forwards too, which are tried again.
-    pub fn is_unsettled(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_unsettled(&self, shard: &ShardId) -> bool {
         !self.unsettled.is_empty() && self.unsettled.contains_key(shard)
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.
-    pub fn run<H: Host>(&mut self, cx: &mut Context<H>, links: &mut Links, leader: &mut Leader) {
+    pub(super) fn run<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+    ) {
         loop {
             while let Some((id, event)) = links.poll_forward(cx, leader) {
                 self.handle_link_event(cx, links, id, event);
@@ -146,7 +151,7 @@ impl Forwards {
         }
     }
 
-    pub fn poll_outcome(&mut self) -> Option<(ForwardWork, Outcome<PeerReply>)> {
+    pub(super) fn poll_outcome(&mut self) -> Option<(ForwardWork, Outcome<PeerReply>)> {
         self.finished.pop_front()
     }
 
@@ -255,7 +260,7 @@ impl Forwards {
     }
 
     /// The reply to an attempt at this broker, which is treated like a peer's.
-    pub fn handle_reply(
+    pub(super) fn handle_reply(
         &mut self,
         cx: &mut Context<impl Host>,
         links: &mut Links,
@@ -355,7 +360,7 @@ impl Forwards {
         self.finished.push_back((pending.body.work, outcome));
     }
 
-    pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
+    pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
         if let Some(pending) = self.pending.get_mut(id) {
             let owner = pending.current_owner(cx);
             let step = pending.machine.on_time(cx.mono, owner.as_ref());
@@ -364,7 +369,7 @@ impl Forwards {
     }
 
     /// Forwards that wait learn of a newer owner at once.
-    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
+    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
         if let Some(view) = cx.routes.catalog().view() {
             self.unsettled.clear();
             for (id, state) in view
@@ -387,7 +392,7 @@ impl Forwards {
         }
     }
 
-    pub fn housekeep(&mut self) {
+    pub(super) fn housekeep(&mut self) {
         self.unversioned.clear();
         self.unsettled.retain(|_, rounds| {
             *rounds = rounds.map(|left| left - 1);

@@ -39,7 +39,7 @@ pub(super) struct ForwardOrders {
 
 impl ForwardOrders {
     /// The chain of a client stream and shard.
-    pub fn chain(&mut self, key: OrderKey) -> ChainId {
+    pub(super) fn chain(&mut self, key: OrderKey) -> ChainId {
         let (chains, free) = (&mut self.chains, &mut self.free);
         *self.by_key.entry(key).or_insert_with_key(|key| {
             let chain = free.pop().unwrap_or_else(|| {
@@ -52,18 +52,18 @@ impl ForwardOrders {
     }
 
     /// A new forward at the end of a chain.
-    pub fn begin(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
+    pub(super) fn begin(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
         self.chains[chain.0].order.begin(token, way(to))
     }
 
     /// See [`OrderChain::try_bypass`].
-    pub fn try_bypass(&mut self, key: &OrderKey, to: &NodeId) -> bool {
+    pub(super) fn try_bypass(&mut self, key: &OrderKey, to: &NodeId) -> bool {
         let chain = self.by_key.get(key);
         chain.is_none_or(|chain| self.chains[chain.0].order.try_bypass(way(to)))
     }
 
     /// The peer stream a forward has to travel on, because others of its chain are in flight there.
-    pub fn pin(&mut self, chain: ChainId, token: u64) -> Option<StreamSlot> {
+    pub(super) fn pin(&mut self, chain: ChainId, token: u64) -> Option<StreamSlot> {
         let of = &mut self.chains[chain.0];
         if !of.order.follows_another(token) {
             // What is known is of requests that are over, maybe on another connection.
@@ -73,18 +73,18 @@ impl ForwardOrders {
     }
 
     /// The peer stream a forward of the chain is written on, or will be once there is a connection.
-    pub fn note_slot(&mut self, chain: ChainId, slot: StreamSlot) {
+    pub(super) fn note_slot(&mut self, chain: ChainId, slot: StreamSlot) {
         self.chains[chain.0].slot = Some(slot);
     }
 
     /// An attempt was surely not applied.
-    pub fn on_refused(&mut self, chain: ChainId, token: u64) {
+    pub(super) fn on_refused(&mut self, chain: ChainId, token: u64) {
         self.chains[chain.0].order.on_refused(token);
         self.changed.push(chain);
     }
 
     /// A refused forward is to be sent again.
-    pub fn on_retry(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
+    pub(super) fn on_retry(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
         let of = &mut self.chains[chain.0].order;
         let turn = of.on_retry(token, way(to));
         // What waited for it to be sent again need not wait for its answer.
@@ -95,7 +95,7 @@ impl ForwardOrders {
     }
 
     /// A forward is over.
-    pub fn on_finished(&mut self, chain: ChainId, token: u64, may_be_applied: bool) {
+    pub(super) fn on_finished(&mut self, chain: ChainId, token: u64, may_be_applied: bool) {
         let Chain { key, order, .. } = &mut self.chains[chain.0];
         order.on_finished(token, may_be_applied);
         if order.has_unsent() {
@@ -107,7 +107,7 @@ impl ForwardOrders {
     }
 
     /// The next held forward that need not wait any longer.
-    pub fn next_release(&mut self) -> Option<(u64, Turn)> {
+    pub(super) fn next_release(&mut self) -> Option<(u64, Turn)> {
         while let Some(&chain) = self.changed.last() {
             if let Some(release) = self.chains[chain.0].order.next_release() {
                 return Some(release);

@@ -78,7 +78,7 @@ pub(crate) struct GroupRequest {
 }
 
 impl Groups {
-    pub fn handle_request(
+    pub(super) fn handle_request(
         &mut self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
@@ -193,7 +193,7 @@ impl Groups {
     }
 
     /// What a cancelled poll would have claimed is left to the others.
-    pub fn handle_cancel(&mut self, cx: &mut Context<impl Host>, ticket: Ticket) {
+    pub(super) fn handle_cancel(&mut self, cx: &mut Context<impl Host>, ticket: Ticket) {
         self.waiting.retain(|request| request.ticket != ticket);
         if let Some((key, number)) = self.polls.remove(&ticket) {
             self.requests.remove(number);
@@ -202,13 +202,13 @@ impl Groups {
     }
 
     /// Tries the requests that waited for a load again.
-    pub fn retry_waiting(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+    pub(super) fn retry_waiting(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
         for request in std::mem::take(&mut self.waiting) {
             self.handle_request(cx, caches, request);
         }
     }
 
-    pub fn refuse_waiting(
+    pub(super) fn refuse_waiting(
         &mut self,
         cx: &mut Context<impl Host>,
         failure: Failure,
@@ -223,7 +223,7 @@ impl Groups {
     }
 
     /// Refuses requests that waited too long for a load, and drops idle groups.
-    pub fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.shards.retain(|_, groups| {
@@ -242,7 +242,7 @@ impl Groups {
     }
 
     /// The broker stops: polls no longer wait for records, nor acks for their write.
-    pub fn drain(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn drain(&mut self, cx: &mut Context<impl Host>) {
         for key in self.all() {
             self.drive(cx, &key, |group, _| group.end_waits());
             self.drive(cx, &key, |group, _| group.save());
@@ -251,7 +251,7 @@ impl Groups {
 
     /// Starts the last writes of the groups whose shards are about to be handed over, which waits for
     /// them. True if there may be requests to dispatch.
-    pub fn save_for_hand_over(&mut self, cx: &mut Leading<impl Host>) -> bool {
+    pub(super) fn save_for_hand_over(&mut self, cx: &mut Leading<impl Host>) -> bool {
         let mut keys = Vec::new();
         for shard in cx.handing_over() {
             let groups = self.shards.get(shard).into_iter().flat_map(BTreeMap::keys);
@@ -263,7 +263,7 @@ impl Groups {
         !keys.is_empty()
     }
 
-    pub fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+    pub(super) fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
         for key in self.all() {
             let route = cx.routes.shard(&key.0).filter(|route| route.is_local);
             let led = route.map(|it| it.generation).zip(cx.find_main_log(&key.0));
@@ -297,7 +297,7 @@ impl Groups {
         }
     }
 
-    pub fn pending_requests(&self) -> usize {
+    pub(super) fn pending_requests(&self) -> usize {
         self.requests.len() + self.waiting.len()
     }
 

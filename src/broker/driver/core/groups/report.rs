@@ -21,7 +21,7 @@ const LAG_PERIOD: Duration = Duration::from_secs(5);
 
 impl Groups {
     /// Keeps the gauge of the largest lag current. Call it for each report.
-    pub fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+    pub(crate) fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
         if cx.mono < self.lag_due {
             return;
         }
@@ -35,7 +35,12 @@ impl Groups {
     }
 
     /// Adds the groups and the ends of the streams that this core serves.
-    pub fn list_lag(&self, cx: &mut Leading<impl Host>, caches: &mut Caches, lag: &mut CoreLag) {
+    pub(crate) fn list_lag(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        lag: &mut CoreLag,
+    ) {
         let mut groups = Vec::new();
         self.each_lag(cx, caches, lag, |shard, group, offset, lag_records| {
             groups.push(GroupLag {

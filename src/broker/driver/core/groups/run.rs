@@ -94,7 +94,7 @@ impl Groups {
         }
     }
 
-    pub fn handle_read(
+    pub(crate) fn handle_read(
         &mut self,
         cx: &mut Context<impl Host>,
         key: &GroupKey,
@@ -119,7 +119,7 @@ impl Groups {
         });
     }
 
-    pub fn handle_written(
+    pub(crate) fn handle_written(
         &mut self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
@@ -146,7 +146,7 @@ impl Groups {
     }
 
     /// More of a log may be readable, or less of it kept: polls that wait for records go on.
-    pub fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+    pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
         let shard = cx.shard_of(log);
         let Some((shard, groups)) = shard.and_then(|it| self.shards.get_key_value(it)) else {
             return;
@@ -160,7 +160,7 @@ impl Groups {
         }
     }
 
-    pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, key: &GroupKey) {
+    pub(crate) fn handle_timer(&mut self, cx: &mut Context<impl Host>, key: &GroupKey) {
         // A timer that an earlier one replaced finds a later one armed, or none.
         let running = self.get_mut(key);
         if running.is_some_and(|it| it.timer_at.take_if(|at| *at <= cx.mono).is_some()) {

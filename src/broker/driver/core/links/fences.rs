@@ -42,7 +42,7 @@ pub(super) struct Fences {
 }
 
 impl Fences {
-    pub fn encode(&self, id: u64, correlation: CorrelationId) -> Option<[Bytes; 3]> {
+    pub(super) fn encode(&self, id: u64, correlation: CorrelationId) -> Option<[Bytes; 3]> {
         let round = self.rounds.get(id)?;
         let shard = ShardRef {
             tenant: Text::from(&round.name.tenant),

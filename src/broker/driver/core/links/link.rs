@@ -43,7 +43,11 @@ pub(super) struct Connection {
 }
 
 impl Link {
-    pub fn new(cx: &mut Context<impl Host>, node: &NodeId, addr: Option<SocketAddr>) -> Self {
+    pub(super) fn new(
+        cx: &mut Context<impl Host>,
+        node: &NodeId,
+        addr: Option<SocketAddr>,
+    ) -> Self {
         Self {
             machine: PeerLink::new(
                 node.clone(),
@@ -59,11 +63,11 @@ impl Link {
         }
     }
 
-    pub fn conn_id(&self) -> Option<ConnId> {
+    pub(super) fn conn_id(&self) -> Option<ConnId> {
         self.conn.as_ref().map(|conn| conn.id)
     }
 
-    pub fn streams(&self) -> usize {
+    pub(super) fn streams(&self) -> usize {
         self.conn
             .iter()
             .flat_map(|it| &it.streams)
@@ -72,7 +76,7 @@ impl Link {
     }
 
     /// Keeps the address in use if it is still one of these.
-    pub fn set_addresses(&mut self, addrs: &[SocketAddr]) {
+    pub(super) fn set_addresses(&mut self, addrs: &[SocketAddr]) {
         let first = addrs.first().copied();
         if self.addr != first && !self.addr.is_some_and(|in_use| addrs.contains(&in_use)) {
             self.addr = first;
@@ -81,7 +85,7 @@ impl Link {
     }
 
     /// After a failed dial of a peer given by name: its next address, and a new lookup.
-    pub fn try_next_address(&mut self, cx: &Context<impl Host>, addrs: &[SocketAddr]) {
+    pub(super) fn try_next_address(&mut self, cx: &Context<impl Host>, addrs: &[SocketAddr]) {
         let node = cx.routes.node_by_id(self.machine.peer().as_str());
         if node.is_some_and(|it| cx.routes.node(it).internal_addr.as_socket_addr().is_none()) {
             cx.state.request_lookup();
@@ -91,7 +95,11 @@ impl Link {
         }
     }
 
-    pub fn dial(&mut self, cx: &mut Context<impl Host>, epoch: ConnectionEpoch) -> Option<ConnId> {
+    pub(super) fn dial(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        epoch: ConnectionEpoch,
+    ) -> Option<ConnId> {
         let dialled = match self.addr {
             Some(addr) => cx.pump.dial(addr, self.machine.peer(), cx.now),
             None => Err("its address has not been resolved yet".to_owned()),
@@ -113,7 +121,7 @@ impl Link {
         Some(id)
     }
 
-    pub fn handle_connected(&mut self, cx: &Context<impl Host>) {
+    pub(super) fn handle_connected(&mut self, cx: &Context<impl Host>) {
         if let Some(conn) = &mut self.conn {
             cx.metrics
                 .connections_opened
@@ -123,7 +131,7 @@ impl Link {
         }
     }
 
-    pub fn greet(&mut self, cx: &mut Context<impl Host>, correlation: CorrelationId) {
+    pub(super) fn greet(&mut self, cx: &mut Context<impl Host>, correlation: CorrelationId) {
         let hello = Hello {
             correlation,
             node_id: Text::shortened(cx.me.as_str()),
@@ -135,7 +143,7 @@ impl Link {
     }
 
     /// Writes a frame behind the publishes that wait for company on its stream.
-    pub fn write(
+    pub(super) fn write(
         &mut self,
         cx: &mut Context<impl Host>,
         slot: StreamSlot,
@@ -145,7 +153,7 @@ impl Link {
         self.send(cx, slot, parts);
     }
 
-    pub fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
         (0..MAX_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
     }
 
@@ -156,7 +164,7 @@ impl Link {
         }
     }
 
-    pub fn send(
+    pub(super) fn send(
         &mut self,
         cx: &mut Context<impl Host>,
         slot: StreamSlot,
@@ -181,13 +189,13 @@ impl Link {
         cx.metrics.peer_bytes_out.add(bytes);
     }
 
-    pub fn handle_unwritten(&mut self, cx: &Context<impl Host>, correlation: CorrelationId) {
+    pub(super) fn handle_unwritten(&mut self, cx: &Context<impl Host>, correlation: CorrelationId) {
         if let Some(conn) = &self.conn {
             self.machine.on_unwritten(conn.epoch, cx.mono, correlation);
         }
     }
 
-    pub fn read(&mut self, cx: &mut Context<impl Host>, stream: StreamId) {
+    pub(super) fn read(&mut self, cx: &mut Context<impl Host>, stream: StreamId) {
         let Some(conn) = &mut self.conn else {
             return;
         };
@@ -217,13 +225,13 @@ impl Link {
         }
     }
 
-    pub fn handle_broken(&mut self, cx: &Context<impl Host>) {
+    pub(super) fn handle_broken(&mut self, cx: &Context<impl Host>) {
         if let Some(conn) = &self.conn {
             self.machine.on_unreadable(conn.epoch, cx.mono);
         }
     }
 
-    pub fn close(
+    pub(super) fn close(
         &mut self,
         cx: &mut Context<impl Host>,
         epoch: ConnectionEpoch,
@@ -238,7 +246,7 @@ impl Link {
     }
 
     /// Returns whether the connection had been established.
-    pub fn handle_closed(&mut self, cx: &Context<impl Host>, reason: &CloseReason) -> bool {
+    pub(super) fn handle_closed(&mut self, cx: &Context<impl Host>, reason: &CloseReason) -> bool {
         let Some(conn) = self.conn.take() else {
             return false;
         };
@@ -250,7 +258,7 @@ impl Link {
         conn.is_open
     }
 
-    pub fn arm_timer(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn arm_timer(&mut self, cx: &mut Context<impl Host>) {
         let timer = || Timer::Link {
             node: self.machine.peer().clone(),
         };

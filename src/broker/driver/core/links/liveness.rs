@@ -25,7 +25,7 @@ pub(super) struct Liveness {
 
 impl Links {
     /// Call it once at the start; it sets its own timer.
-    pub fn ping<H: Host>(&mut self, cx: &mut Context<H>, leader: &mut Leader) {
+    pub(crate) fn ping<H: Host>(&mut self, cx: &mut Context<H>, leader: &mut Leader) {
         let routes = Arc::clone(&cx.routes);
         let Some(view) = routes.catalog().view() else {
             return;
@@ -49,7 +49,7 @@ impl Links {
     }
 
     /// A request to such a peer would only end with an unknown outcome.
-    pub fn is_silent(&self, id: super::LinkId) -> bool {
+    pub(crate) fn is_silent(&self, id: super::LinkId) -> bool {
         self.links
             .get(id.0)
             .is_some_and(|link| link.liveness.heartbeat.is_silent())

@@ -82,7 +82,7 @@ pub(super) struct Links {
 
 impl Links {
     /// The link to a broker of the catalog, at its current address.
-    pub fn open(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
+    pub(super) fn open(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
         let literal = cx
             .routes
             .node(cx.routes.node_by_id(node.as_str())?)
@@ -104,21 +104,26 @@ impl Links {
         Some(id)
     }
 
-    pub fn is_up(&self, id: LinkId) -> bool {
+    pub(super) fn is_up(&self, id: LinkId) -> bool {
         self.links
             .get(id.0)
             .is_some_and(|link| link.machine.phase() == LinkPhase::Up)
     }
 
     /// Queues a request. A refusal comes back as its result.
-    pub fn request(&mut self, cx: &Context<impl Host>, id: LinkId, request: Request<Requester>) {
+    pub(super) fn request(
+        &mut self,
+        cx: &Context<impl Host>,
+        id: LinkId,
+        request: Request<Requester>,
+    ) {
         if let Some(link) = self.wake(id) {
             link.machine.request(cx.mono, request);
         }
     }
 
     /// The state of the link to a follower, which is dialled if that is due.
-    pub fn connect(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> LinkState {
+    pub(super) fn connect(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> LinkState {
         let Some(Link { machine, .. }) = self.open(cx, node).and_then(|id| self.wake(id)) else {
             return LinkState::Pending;
         };
@@ -133,7 +138,7 @@ impl Links {
     }
 
     /// Replication has streams of its own, so that neither forwards nor other tenants' batches delay it.
-    pub fn replicate<H: Host>(
+    pub(super) fn replicate<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         leader: &mut Leader,
@@ -156,7 +161,7 @@ impl Links {
     }
 
     /// Writes the frame of a request; `None` says that there is none.
-    pub fn write(
+    pub(super) fn write(
         &mut self,
         cx: &mut Context<impl Host>,
         id: LinkId,
@@ -172,7 +177,7 @@ impl Links {
     }
 
     /// Carries out what the links have decided, up to the next event for a forward.
-    pub fn poll_forward<H: Host>(
+    pub(super) fn poll_forward<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         leader: &mut Leader,
@@ -285,27 +290,32 @@ impl Links {
         }
     }
 
-    pub fn handle_connected(&mut self, cx: &Context<impl Host>, conn: ConnId) {
+    pub(super) fn handle_connected(&mut self, cx: &Context<impl Host>, conn: ConnId) {
         if let Some(link) = self.wake_conn(conn) {
             link.handle_connected(cx);
         }
     }
 
-    pub fn handle_readable(&mut self, cx: &mut Context<impl Host>, conn: ConnId, stream: StreamId) {
+    pub(super) fn handle_readable(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        conn: ConnId,
+        stream: StreamId,
+    ) {
         if let Some(link) = self.wake_conn(conn) {
             link.read(cx, stream);
         }
     }
 
     /// The peer refuses to read a request stream.
-    pub fn handle_stream_stopped(&mut self, cx: &Context<impl Host>, conn: ConnId) {
+    pub(super) fn handle_stream_stopped(&mut self, cx: &Context<impl Host>, conn: ConnId) {
         if let Some(link) = self.wake_conn(conn) {
             link.handle_broken(cx);
         }
     }
 
     /// A connection or a dial has ended. Returns whether it had been established.
-    pub fn handle_closed(
+    pub(super) fn handle_closed(
         &mut self,
         cx: &Context<impl Host>,
         conn: ConnId,
@@ -317,19 +327,19 @@ impl Links {
         was_open
     }
 
-    pub fn handle_timer(&mut self, cx: &Context<impl Host>, node: &NodeId) {
+    pub(super) fn handle_timer(&mut self, cx: &Context<impl Host>, node: &NodeId) {
         if let Some(link) = self.by_node.get(node).copied().and_then(|id| self.wake(id)) {
             link.timer_at = None;
             link.machine.on_time(cx.mono);
         }
     }
 
-    pub fn handle_resolved(&mut self, node: NodeId, addrs: Vec<SocketAddr>) {
+    pub(super) fn handle_resolved(&mut self, node: NodeId, addrs: Vec<SocketAddr>) {
         self.resolved.insert(node, addrs);
     }
 
     /// Links to brokers that left the catalog close once their requests in flight have ended.
-    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         for (node, &id) in &self.by_node {
             let Some(link) = self.links.get_mut(id.0) else {
                 continue;
@@ -347,19 +357,19 @@ impl Links {
         self.survey(cx);
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.woken.is_empty()
     }
 
-    pub fn connections(&self) -> usize {
+    pub(super) fn connections(&self) -> usize {
         self.by_conn.len()
     }
 
-    pub fn streams(&self) -> usize {
+    pub(super) fn streams(&self) -> usize {
         self.iter().map(Link::streams).sum()
     }
 
-    pub fn snapshot(&self, cx: &Context<impl Host>) -> Vec<PeerSnapshot> {
+    pub(super) fn snapshot(&self, cx: &Context<impl Host>) -> Vec<PeerSnapshot> {
         self.iter().map(|link| link.snapshot(cx)).collect()
     }
 

@@ -79,14 +79,14 @@ impl OpenFrame {
         ended
     }
 
-    pub fn end(&mut self) -> Option<Bytes> {
+    pub(super) fn end(&mut self) -> Option<Bytes> {
         self.head.take().and_then(|_| self.writer.take())
     }
 }
 
 impl Links {
     /// Writes a publish into the shared frame of its stream. False if it needs a frame of its own.
-    pub fn write_shared(
+    pub(crate) fn write_shared(
         &mut self,
         cx: &mut Context<impl Host>,
         id: LinkId,
@@ -129,7 +129,7 @@ impl Links {
     }
 
     /// Ends the shared frames. Call it before the packets of a turn are sent.
-    pub fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
         for id in self.with_open_frames.drain(..) {
             if let Some(link) = self.links.get_mut(id.0) {
                 link.end_shared_frames(cx);

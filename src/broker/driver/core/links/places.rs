@@ -34,7 +34,7 @@ pub(super) fn with_own_requests(limits: LinkLimits) -> LinkLimits {
 
 impl Links {
     /// `None` if the tenant holds its share. Its first forward may have any size.
-    pub fn take_place(
+    pub(crate) fn take_place(
         &mut self,
         cx: &Context<impl Host>,
         link: LinkId,
@@ -62,7 +62,7 @@ impl Links {
         })
     }
 
-    pub fn release_place(
+    pub(crate) fn release_place(
         &mut self,
         LinkPlace {
             link,

@@ -37,7 +37,7 @@ pub(super) struct LinkErrors {
 }
 
 impl super::Links {
-    pub fn reaches(&self, node: &crate::ids::NodeId) -> bool {
+    pub(crate) fn reaches(&self, node: &crate::ids::NodeId) -> bool {
         let id = self.by_node.get(node).filter(|id| !self.is_silent(**id));
         id.and_then(|id| self.links.get(id.0))
             .is_some_and(|link| link.errors.is_sound)
@@ -45,7 +45,7 @@ impl super::Links {
 }
 
 impl Link {
-    pub fn report(&mut self, cx: &Context<impl Host>, report: &LinkReport) {
+    pub(super) fn report(&mut self, cx: &Context<impl Host>, report: &LinkReport) {
         let (node, errors) = (self.machine.peer(), &mut self.errors);
         errors.is_sound = false;
         match report {
@@ -87,7 +87,7 @@ impl Link {
         }
     }
 
-    pub fn snapshot(&self, cx: &Context<impl Host>) -> PeerSnapshot {
+    pub(super) fn snapshot(&self, cx: &Context<impl Host>) -> PeerSnapshot {
         let state = match self.machine.phase() {
             LinkPhase::Greeting => "connecting",
             LinkPhase::Backoff if self.errors.is_refused => "refused",

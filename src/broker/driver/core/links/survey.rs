@@ -29,7 +29,7 @@ pub(super) struct Surveyor {
 
 impl Links {
     /// Call it in each round of housekeeping, and after a new catalog.
-    pub fn survey(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn survey(&mut self, cx: &mut Context<impl Host>) {
         if cx.index != 0 {
             return;
         }
@@ -93,7 +93,7 @@ fn peers(cx: &Context<impl Host>) -> Vec<NodeId> {
 }
 
 impl Surveyor {
-    pub fn encode(
+    pub(super) fn encode(
         &mut self,
         cx: &Context<impl Host>,
         node: &NodeId,
@@ -103,7 +103,7 @@ impl Surveyor {
         Extension::Survey { correlation, known }.parts().ok()
     }
 
-    pub fn handle_answer(
+    pub(super) fn handle_answer(
         &mut self,
         cx: &mut Context<impl Host>,
         node: &NodeId,

@@ -22,7 +22,7 @@ use crate::wire::internal::Extension;
 pub(super) struct UsageQuestions(BTreeSet<NodeId>);
 
 impl Links {
-    pub fn ask_for_usage(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn ask_for_usage(&mut self, cx: &mut Context<impl Host>) {
         if cx.is_draining || cx.routes.tenants_with_quotas().next().is_none() {
             return;
         }
@@ -38,13 +38,16 @@ impl Links {
 }
 
 impl UsageQuestions {
-    pub fn encode(cx: &Context<impl Host>, correlation: CorrelationId) -> Option<[Bytes; 3]> {
+    pub(super) fn encode(
+        cx: &Context<impl Host>,
+        correlation: CorrelationId,
+    ) -> Option<[Bytes; 3]> {
         // A peer with the same retention limits leaves them out of its answer.
         let known = cx.agreed.latest.policy.own.digest;
         Extension::Survey { correlation, known }.parts().ok()
     }
 
-    pub fn handle_answer(
+    pub(super) fn handle_answer(
         &mut self,
         cx: &Context<impl Host>,
         node: &NodeId,

@@ -57,7 +57,7 @@ pub(super) struct BulkQueue<W> {
 }
 
 impl<W> BulkQueue<W> {
-    pub fn new(piece_bytes: usize) -> Self {
+    pub(super) fn new(piece_bytes: usize) -> Self {
         Self {
             piece_bytes,
             queues: NameMap::default(),
@@ -79,24 +79,24 @@ struct Piece {
 
 impl<W> BulkQueue<W> {
     /// Batches that wait, or of which pieces are missing.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.queues.values().map(VecDeque::len).sum()
     }
 
     /// Whether a batch for the shard has to wait here: it is large, or others of its shard wait.
-    pub fn must_wait(&self, shard: &ShardId, payloads: &Payloads) -> bool {
+    pub(super) fn must_wait(&self, shard: &ShardId, payloads: &Payloads) -> bool {
         let is_large = payloads.total_payload_bytes() > self.piece_bytes && payloads.len() > 1;
         is_large || (!self.turns.is_empty() && self.queues.contains_key(shard))
     }
 
     /// Whether nothing else may be appended to the shard now (BULK-1).
-    pub fn is_partly_appended(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_partly_appended(&self, shard: &ShardId) -> bool {
         let first = self.queues.get(shard).and_then(VecDeque::front);
         first.is_some_and(|batch| batch.first.is_some())
     }
 
     /// Puts a batch behind those of its shard.
-    pub fn push(
+    pub(super) fn push(
         &mut self,
         shard: &Arc<ShardId>,
         generation: Generation,
@@ -150,7 +150,7 @@ impl<W> BulkQueue<W> {
     }
 
     /// A piece of this batch failed after it was queued: no more of it is appended.
-    pub fn note_failed(&mut self, shard: &ShardId, id: u64) {
+    pub(super) fn note_failed(&mut self, shard: &ShardId, id: u64) {
         if let Some(batch) = self.front(shard).filter(|batch| batch.id == id) {
             batch.has_failed = true;
         }
@@ -233,7 +233,7 @@ impl BulkAppend<(Ticket, Arc<Grant>)> {
 
 impl Logs {
     /// Appends the next piece of a large batch, if one is due.
-    pub fn append_piece(&mut self, cx: &mut Leading<impl Host>) {
+    pub(crate) fn append_piece(&mut self, cx: &mut Leading<impl Host>) {
         let Some(shard) = self.due_shard(cx) else {
             return;
         };
@@ -256,7 +256,7 @@ impl Logs {
         }
     }
 
-    pub fn is_piece_due(&self, cx: &Context<impl Host>) -> bool {
+    pub(crate) fn is_piece_due(&self, cx: &Context<impl Host>) -> bool {
         self.due_shard(cx).is_some()
     }
 
@@ -268,17 +268,17 @@ impl Logs {
     }
 
     /// The completion of any piece but the last.
-    pub fn handle_piece(&mut self, cx: &Context<impl Host>, batch: u64, done: &Completion) {
+    pub(crate) fn handle_piece(&mut self, cx: &Context<impl Host>, batch: u64, done: &Completion) {
         if let (Err(_), Some(shard)) = (&done.result, cx.shard_of(done.log)) {
             self.bulk.note_failed(shard, batch);
         }
     }
 
-    pub fn has_batches(&self, shard: &ShardId) -> bool {
+    pub(crate) fn has_batches(&self, shard: &ShardId) -> bool {
         self.bulk.queues.contains_key(shard)
     }
 
-    pub fn pending_batches(&self) -> usize {
+    pub(crate) fn pending_batches(&self) -> usize {
         self.bulk.len()
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Written(Vec<u64>);
 
 impl Written {
     #[inline]
-    pub fn add(&mut self, log: LogRef, bytes: usize) {
+    pub(super) fn add(&mut self, log: LogRef, bytes: usize) {
         if self.0.len() <= log.index() {
             self.0.resize(log.index() + 1, 0);
         }

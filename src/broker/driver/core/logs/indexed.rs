@@ -108,7 +108,7 @@ impl Indexed {
     }
 
     /// It may know of records that a full disk has taken back.
-    pub fn forget_undone(&mut self, cx: &Context<impl Host>, log: LogRef) {
+    pub(super) fn forget_undone(&mut self, cx: &Context<impl Host>, log: LogRef) {
         if self.undos != cx.storage.undos() {
             self.reset(cx, log);
         }
@@ -311,7 +311,11 @@ pub(crate) fn handle_stream_write(
 }
 
 impl Logs {
-    pub fn handle_stream_request(&mut self, cx: &mut Leading<impl Host>, request: StreamRequest) {
+    pub(crate) fn handle_stream_request(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        request: StreamRequest,
+    ) {
         let ticket = request.ticket;
         if let Err(failure) = self.try_stream_request(cx, request) {
             cx.reply(ticket, Err(failure));
@@ -365,7 +369,7 @@ impl Logs {
         }
     }
 
-    pub fn handle_index_read(
+    pub(crate) fn handle_index_read(
         &mut self,
         cx: &mut Leading<impl Host>,
         log: LogRef,
@@ -405,7 +409,7 @@ impl Logs {
         self.retry_stream_requests(cx, log);
     }
 
-    pub fn waiting_stream_requests(&self) -> usize {
+    pub(crate) fn waiting_stream_requests(&self) -> usize {
         self.indexes
             .by_log
             .values()
@@ -414,7 +418,7 @@ impl Logs {
     }
 
     /// Refuses requests that have waited too long, frees deleted keys if memory is short, and lets retention go on.
-    pub fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
         let Indexes { by_log, memory, .. } = &mut self.indexes;
         for (log, indexed) in by_log {
             // All together, so that no batch overtakes a refused one.
@@ -447,7 +451,7 @@ impl Logs {
 
 impl Indexes {
     /// The index of a log that this broker leads, made at first use.
-    pub fn open(
+    pub(super) fn open(
         &mut self,
         cx: &mut Leading<impl Host>,
         log: LogRef,
@@ -470,7 +474,7 @@ impl Indexes {
     }
 
     /// Starts the next read, unless one is in flight or the log below is not durable yet.
-    pub fn read_on(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
+    pub(super) fn read_on(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
         let (Some(indexed), Some(shard)) = (self.by_log.get_mut(&log), cx.shard_of(log).cloned())
         else {
             return;
@@ -492,7 +496,7 @@ impl Indexes {
     }
 
     /// Updates the totals. Past the bound, the largest shard of the tenant with the most producers forgets some.
-    pub fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
+    pub(super) fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
         if let Some(indexed) = self.by_log.get_mut(&log) {
             indexed.recount(&mut self.memory);
         }
@@ -517,7 +521,7 @@ impl Indexes {
 
     /// Drops the indexes of shards that are led elsewhere: their logs may be rewritten. The others
     /// keep their holds, which a catalog resets.
-    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         self.by_log.retain(|log, indexed| {
             let is_led = cx.shard_of(*log).is_some_and(|shard| cx.is_leader(shard));
             if is_led {

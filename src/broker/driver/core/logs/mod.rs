@@ -47,7 +47,7 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    pub fn new(cx: &Context<impl Host>) -> Self {
+    pub(super) fn new(cx: &Context<impl Host>) -> Self {
         Self {
             bulk: bulk::BulkQueue::new(cx.limits.bulk_piece_bytes),
             waiting: NameMap::default(),
@@ -60,7 +60,7 @@ impl Logs {
         }
     }
 
-    pub fn handle_append(
+    pub(super) fn handle_append(
         &mut self,
         cx: &mut Leading<impl Host>,
         ticket: Ticket,

@@ -18,7 +18,7 @@ use crate::ids::ShardId;
 use crate::proto::replication::leader::Readable;
 
 impl Logs {
-    pub fn handle_read(
+    pub(crate) fn handle_read(
         &mut self,
         cx: &mut Leading<impl Host>,
         ticket: Ticket,
@@ -90,7 +90,7 @@ impl Logs {
     }
 
     /// More of a log may be readable: its waiting reads are tried again.
-    pub fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+    pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
         self.retry_stream_requests(cx, log);
         self.wake_watchers(cx, log);
         let Some(reads) = self.waiting.remove(&log) else {
@@ -103,7 +103,12 @@ impl Logs {
         }
     }
 
-    pub fn handle_cancel(&mut self, cx: &Context<impl Host>, ticket: Ticket, shard: &ShardId) {
+    pub(crate) fn handle_cancel(
+        &mut self,
+        cx: &Context<impl Host>,
+        ticket: Ticket,
+        shard: &ShardId,
+    ) {
         let log = cx.find_main_log(shard);
         if let Some(reads) = log.and_then(|log| self.waiting.get_mut(&log)) {
             reads.remove(&ticket);
@@ -114,7 +119,7 @@ impl Logs {
     }
 
     /// Fails the reads that wait at shards this broker no longer leads.
-    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         self.indexes.handle_catalog(cx);
         for (log, watchers) in std::mem::take(&mut self.watchers) {
             match cx.shard_of(log).is_some_and(|shard| cx.is_leader(shard)) {
@@ -132,7 +137,7 @@ impl Logs {
     }
 
     /// Subscribers share a read only within a turn: later ones may find more.
-    pub fn end_turn(&mut self) {
+    pub(crate) fn end_turn(&mut self) {
         self.runs.forget();
         self.changes.forget();
     }

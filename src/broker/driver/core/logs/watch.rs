@@ -49,7 +49,7 @@ impl Watchers {
         self.by_ticket.insert(ticket, (filter, from));
     }
 
-    pub fn remove(&mut self, ticket: Ticket) -> Option<(WatchFilter, u64)> {
+    pub(super) fn remove(&mut self, ticket: Ticket) -> Option<(WatchFilter, u64)> {
         let (filter, from) = self.by_ticket.remove(&ticket)?;
         let by_key = &mut self.by_filter[usize::from(filter.is_prefix)];
         let tickets = by_key.get_mut(&filter.key)?;
@@ -86,7 +86,7 @@ impl Watchers {
     }
 
     /// Fails them all. One that has waited long first learns how far it has come, so that it resumes there.
-    pub fn end(self, cx: &mut Context<impl Host>, failure: Failure) {
+    pub(super) fn end(self, cx: &mut Context<impl Host>, failure: Failure) {
         for (ticket, (_, from)) in self.by_ticket {
             let passed = EventRun::of_changes(from..self.next, Vec::new());
             cx.reply(
@@ -156,7 +156,7 @@ pub(crate) fn watch_reply(request: &WatchRead, read: ReadResult, end: u64) -> Re
 }
 
 impl Logs {
-    pub fn handle_watch_read(
+    pub(crate) fn handle_watch_read(
         &mut self,
         cx: &mut Leading<impl Host>,
         ticket: Ticket,
@@ -262,7 +262,7 @@ impl Logs {
     }
 
     /// The disk has answered [`Self::wake_watchers`].
-    pub fn handle_watchers_read(
+    pub(crate) fn handle_watchers_read(
         &mut self,
         cx: &mut Leading<impl Host>,
         log: LogRef,

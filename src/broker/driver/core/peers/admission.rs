@@ -19,7 +19,7 @@ pub(super) struct PeerAdmission {
 
 impl PeerAdmission {
     /// `most_of_one` connections of one holder.
-    pub fn new(most_of_one: usize) -> Self {
+    pub(super) fn new(most_of_one: usize) -> Self {
         Self {
             most_of_one,
             open: HashMap::new(),
@@ -27,7 +27,7 @@ impl PeerAdmission {
     }
 
     /// Counts a connection of the holder of these names in; `None` when it has too many.
-    pub fn admit(&mut self, names: &[String]) -> Option<Holder> {
+    pub(super) fn admit(&mut self, names: &[String]) -> Option<Holder> {
         let names = names.join(",");
         let (holder, open) = match self.open.get_key_value(names.as_str()) {
             Some((holder, open)) => (Arc::clone(holder), *open),
@@ -41,7 +41,7 @@ impl PeerAdmission {
     }
 
     /// One of its connections is over.
-    pub fn leave(&mut self, holder: &Holder) {
+    pub(super) fn leave(&mut self, holder: &Holder) {
         if let Some(open) = self.open.get_mut(holder) {
             *open -= 1;
             if *open == 0 {
@@ -51,7 +51,7 @@ impl PeerAdmission {
     }
 
     /// The holders with most connections first, `most` of them at most.
-    pub fn largest(&self, most: usize) -> Vec<(Holder, usize)> {
+    pub(super) fn largest(&self, most: usize) -> Vec<(Holder, usize)> {
         let mut all: Vec<_> = self.open.iter().map(|(h, n)| (Arc::clone(h), *n)).collect();
         all.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
         all.truncate(most);

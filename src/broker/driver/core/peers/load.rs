@@ -22,12 +22,12 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub fn in_flight(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.forwards.total() + self.replication
     }
 
     /// Whether a stream that carries replication, or one that does not, must not be read.
-    pub fn is_full(&self, cx: &Context<impl Host>, is_replication: bool) -> bool {
+    pub(super) fn is_full(&self, cx: &Context<impl Host>, is_replication: bool) -> bool {
         let max = cx.settings.peer_inbound_in_flight;
         match (is_replication, cx.has_several_tenants()) {
             (true, _) => self.replication >= max,
@@ -37,7 +37,7 @@ impl Load {
     }
 
     /// Counts a forward of a tenant, or replication as that of none. False if it must be refused.
-    pub fn take(
+    pub(super) fn take(
         &mut self,
         cx: &Context<impl Host>,
         stream: &mut StreamState,
@@ -56,7 +56,7 @@ impl Load {
         true
     }
 
-    pub fn release(&mut self, tenant: Tenant) {
+    pub(super) fn release(&mut self, tenant: Tenant) {
         match tenant {
             Tenant::NONE => self.replication -= 1,
             tenant => self.forwards.release(tenant, 1),

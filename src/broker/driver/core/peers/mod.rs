@@ -67,7 +67,7 @@ impl Connection {
 }
 
 impl Peers {
-    pub fn new(connections_per_node: usize) -> Self {
+    pub(super) fn new(connections_per_node: usize) -> Self {
         Self {
             conns: NameMap::default(),
             admission: PeerAdmission::new(connections_per_node),
@@ -76,7 +76,7 @@ impl Peers {
         }
     }
 
-    pub fn handle_connected(
+    pub(super) fn handle_connected(
         &mut self,
         cx: &mut Context<impl Host>,
         conn: ConnId,
@@ -112,7 +112,7 @@ impl Peers {
         self.conns.insert(conn, (peer, StreamMap::default()));
     }
 
-    pub fn handle_stream_opened(
+    pub(super) fn handle_stream_opened(
         &mut self,
         cx: &mut Context<impl Host>,
         conn: ConnId,
@@ -130,7 +130,7 @@ impl Peers {
         }
     }
 
-    pub fn handle_readable<H: Host>(
+    pub(super) fn handle_readable<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         leader: &Leader,
@@ -140,7 +140,7 @@ impl Peers {
         self.with_stream(cx, (conn, stream), |stream| stream.read(leader));
     }
 
-    pub fn handle_reply(
+    pub(super) fn handle_reply(
         &mut self,
         cx: &mut Context<impl Host>,
         request: PeerRequest,
@@ -178,7 +178,7 @@ impl Peers {
     }
 
     /// Call after the flush: paused streams are read again as soon as there is room.
-    pub fn resume(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn resume(&mut self, cx: &mut Context<impl Host>) {
         let is_full = [false, true].map(|it| self.load.is_full(cx, it));
         self.load.paused.retain(|&id| {
             let state = self.conns.get(&id.0).and_then(|it| it.1.get(&id.1));
@@ -191,19 +191,19 @@ impl Peers {
         });
     }
 
-    pub fn handle_closed(&mut self, conn: ConnId, reason: &CloseReason) {
+    pub(super) fn handle_closed(&mut self, conn: ConnId, reason: &CloseReason) {
         if let Some(peer) = self.remove(conn) {
             tracing::info!(remote = %peer.remote, %reason, "peer connection closed");
         }
     }
 
     /// Closes a connection whose refusal has had time to leave.
-    pub fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId, reason: &str) {
+    pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId, reason: &str) {
         self.close(cx, conn, CLOSE_REFUSED, reason);
     }
 
     /// Closes the connections that did not greet in time.
-    pub fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+    pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         let mut late = Vec::new();
         for (conn, (peer, _)) in &mut self.conns {
             if let Some(ListenerAction::Close { reason }) = peer.handshake.on_time(cx.mono) {
@@ -236,23 +236,23 @@ impl Peers {
         Some(peer)
     }
 
-    pub fn owns(&self, conn: ConnId) -> bool {
+    pub(super) fn owns(&self, conn: ConnId) -> bool {
         self.conns.contains_key(&conn)
     }
 
-    pub fn connections(&self) -> usize {
+    pub(super) fn connections(&self) -> usize {
         self.conns.len()
     }
 
-    pub fn streams(&self) -> usize {
+    pub(super) fn streams(&self) -> usize {
         self.conns.values().map(|(_, streams)| streams.len()).sum()
     }
 
-    pub fn in_flight(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.load.in_flight()
     }
 
-    pub fn snapshot(&self, cx: &Context<impl Host>) -> AcceptedPeersSnapshot {
+    pub(super) fn snapshot(&self, cx: &Context<impl Host>) -> AcceptedPeersSnapshot {
         let largest = self.admission.largest(MAX_LISTED_CERTIFICATES);
         AcceptedPeersSnapshot {
             connections: self.conns.len() as u64,

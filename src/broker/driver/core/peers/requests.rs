@@ -55,7 +55,7 @@ struct Arrival {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn handle_request(&mut self, leader: &Leader, message: Message) {
+    pub(super) fn handle_request(&mut self, leader: &Leader, message: Message) {
         let kind = message.kind();
         self.count_request(kind);
         match message {
@@ -127,7 +127,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Serves the publishes of a shared frame as long as the stream may be read.
-    pub fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
+    pub(super) fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
         let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
         let names = frame.names.each_ref().map(Text::as_str);
         let stream = find_stream(&routes, ShardKind::Stream, names);
@@ -215,7 +215,12 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// A request of a kind above 24.
-    pub fn handle_extension(&mut self, leader: &Leader, kind: ExtensionKind, body: bytes::Bytes) {
+    pub(super) fn handle_extension(
+        &mut self,
+        leader: &Leader,
+        kind: ExtensionKind,
+        body: bytes::Bytes,
+    ) {
         let id = correlation_of(&body).unwrap_or_default();
         let extension = Extension::decode(kind, body);
         let kind = kind.base();
@@ -369,7 +374,7 @@ impl<H: Host> Stream<'_, H> {
         self.cx.request(route.core.0, request, Waiter::Peer(waiter));
     }
 
-    pub fn handle_reply(&mut self, request: &PeerRequest, reply: Reply) {
+    pub(super) fn handle_reply(&mut self, request: &PeerRequest, reply: Reply) {
         self.state.in_flight -= 1;
         self.conn.replication_bytes -= request.replication_bytes;
         let (kind, correlation) = (request.kind, request.correlation);

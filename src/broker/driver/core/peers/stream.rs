@@ -37,7 +37,7 @@ pub(super) struct StreamState {
 }
 
 impl StreamState {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             reader: FrameReader::new(),
             held: None,
@@ -60,7 +60,7 @@ pub(super) struct Stream<'a, H: Host> {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub fn read(&mut self, leader: &Leader) {
+    pub(super) fn read(&mut self, leader: &Leader) {
         let awaits_greeting = self.state.held.is_some() && self.conn.handshake.peer().is_none();
         // Buffered frames first, or more would be read than is worked on.
         if awaits_greeting || !self.take_frames(leader) {
@@ -103,7 +103,7 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.load.is_full(self.cx, self.state.is_replication) || self.cx.has_unsent_backlog(self.id)
     }
 
@@ -198,16 +198,21 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Answers with an error in the shape that requests of this kind expect.
-    pub fn refuse(&mut self, kind: Kind, id: CorrelationId, (code, detail): (PeerCode, &str)) {
+    pub(super) fn refuse(
+        &mut self,
+        kind: Kind,
+        id: CorrelationId,
+        (code, detail): (PeerCode, &str),
+    ) {
         self.count_refusal(code);
         self.answer(&refusal(kind, id, code, Offset(0), detail));
     }
 
-    pub fn count_refusal(&self, code: PeerCode) {
+    pub(super) fn count_refusal(&self, code: PeerCode) {
         self.cx.metrics.peer_requests_refused.inc(peer_code(code));
     }
 
-    pub fn answer(&mut self, answer: &Message) {
+    pub(super) fn answer(&mut self, answer: &Message) {
         match encode(answer) {
             Ok(frame) => self.send(&frame),
             Err(error) => {
@@ -218,7 +223,7 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    pub fn send(&mut self, frame: &[u8]) {
+    pub(super) fn send(&mut self, frame: &[u8]) {
         self.cx.metrics.peer_bytes_out.add(frame.len() as u64);
         if self.cx.pump.send_copy(self.id.0, self.id.1, frame).is_err() {
             self.cx.metrics.peer_answers_dropped.inc();
@@ -226,7 +231,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Finishes this side once the peer has finished and everything is answered.
-    pub fn try_finish(&mut self) -> bool {
+    pub(super) fn try_finish(&mut self) -> bool {
         if !self.state.peer_finished || self.state.in_flight > 0 || self.state.has_unread {
             return false;
         }

@@ -19,7 +19,7 @@ pub(super) struct SharedCpu {
 }
 
 impl SharedCpu {
-    pub fn of_this_thread(now: Instant) -> Self {
+    pub(super) fn of_this_thread(now: Instant) -> Self {
         Self::new(File::open("/proc/thread-self/schedstat").ok(), now)
     }
 
@@ -33,7 +33,7 @@ impl SharedCpu {
     }
 
     /// Whether the CPU was shared in the last period.
-    pub fn is_shared(&mut self, now: Instant) -> bool {
+    pub(super) fn is_shared(&mut self, now: Instant) -> bool {
         if now >= self.next_reading {
             self.next_reading = now + PERIOD;
             let totals = self.read().unwrap_or(self.totals);

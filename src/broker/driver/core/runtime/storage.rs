@@ -26,7 +26,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub fn new(logs: storage_uring::Storage) -> Self {
+    pub(super) fn new(logs: storage_uring::Storage) -> Self {
         Self {
             logs,
             finished_reads: Rc::default(),

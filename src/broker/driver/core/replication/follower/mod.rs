@@ -56,7 +56,7 @@ struct Replica {
 }
 
 impl Follower {
-    pub fn handle_request(
+    pub(crate) fn handle_request(
         &mut self,
         cx: &mut Context<impl Host>,
         ticket: Ticket,
@@ -192,7 +192,7 @@ impl Follower {
         }
     }
 
-    pub fn handle_written(
+    pub(crate) fn handle_written(
         &mut self,
         cx: &mut Context<impl Host>,
         id: u64,
@@ -211,7 +211,7 @@ impl Follower {
         }
     }
 
-    pub fn handle_read(
+    pub(crate) fn handle_read(
         &mut self,
         cx: &mut Context<impl Host>,
         id: u64,
@@ -225,7 +225,7 @@ impl Follower {
     }
 
     /// Before [`Self::handle_catalog`]: the shards it will close, and when each was last asked.
-    pub fn leaving<'a>(
+    pub(crate) fn leaving<'a>(
         &'a self,
         routes: &'a RouteTable,
     ) -> impl Iterator<Item = (Arc<ShardId>, MonoTime)> + 'a {
@@ -234,7 +234,7 @@ impl Follower {
             .map(|it| (Arc::clone(&it.key.shard), it.asked_at))
     }
 
-    pub fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
         for id in self.replicas.tokens() {
             let Some(replica) = self.replicas.get_mut(id) else {
                 continue;
@@ -252,7 +252,7 @@ impl Follower {
     }
 
     /// A leader may have turned out to be of an older release, or have been upgraded.
-    pub fn housekeep(&mut self, cx: &Context<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &Context<impl Host>) {
         let policy = &cx.agreed.latest.policy;
         let before = std::mem::replace(&mut self.policy, Arc::clone(policy));
         if !Arc::ptr_eq(&before, policy) && (before.has_older() || policy.has_older()) {
@@ -265,12 +265,12 @@ impl Follower {
     }
 
     /// Whether a replica of the shard is being closed.
-    pub fn is_closing(&self, shard: &Arc<ShardId>) -> bool {
+    pub(crate) fn is_closing(&self, shard: &Arc<ShardId>) -> bool {
         let has_closing = self.replicas.len() > self.by_key.len();
         has_closing && self.replicas.values().any(|it| it.key.shard == *shard)
     }
 
-    pub fn pending_requests(&self) -> usize {
+    pub(crate) fn pending_requests(&self) -> usize {
         self.requests.len()
     }
 }

@@ -15,7 +15,7 @@ use crate::shared::ShardSnapshot;
 
 impl Follower {
     /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.
-    pub fn lists(&self, shard: &Arc<ShardId>) -> bool {
+    pub(crate) fn lists(&self, shard: &Arc<ShardId>) -> bool {
         let key = ReplicaLogKey {
             shard: Arc::clone(shard),
             log: logs_of(shard.kind)[0],
@@ -26,7 +26,7 @@ impl Follower {
             .is_some_and(|replica| !replica.is_closing)
     }
 
-    pub fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
+    pub(crate) fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
         let streams = self
             .replicas
             .values()
@@ -34,7 +34,7 @@ impl Follower {
         streams.filter_map(|it| Some((&it.key.shard, it.log?)))
     }
 
-    pub fn snapshots<'a>(
+    pub(crate) fn snapshots<'a>(
         &'a self,
         storage: &'a impl Storage,
     ) -> impl Iterator<Item = ShardSnapshot> + 'a {

@@ -200,7 +200,7 @@ impl Held {
     }
 
     /// The requests start over, at the shard's present generation.
-    pub fn release(&mut self, cx: &Context<impl Host>, queue: &mut HeldQueue) {
+    pub(super) fn release(&mut self, cx: &Context<impl Host>, queue: &mut HeldQueue) {
         for (ticket, mut request) in self.take(queue) {
             if let Some(route) = cx.routes.shard(&request.shard) {
                 request.generation = route.generation;
@@ -252,7 +252,7 @@ impl LedShard {
 
 impl Leader {
     /// Returns the request if it may be served now. Otherwise it is held, or has been refused.
-    pub fn admit<H: Host>(
+    pub(crate) fn admit<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         ticket: Ticket,
@@ -369,16 +369,16 @@ impl Leader {
     }
 
     /// The next request that was held and starts over.
-    pub fn poll_released(&mut self) -> Option<(Ticket, Request)> {
+    pub(crate) fn poll_released(&mut self) -> Option<(Ticket, Request)> {
         self.held.released.pop_front()
     }
 
-    pub fn held_requests(&self) -> usize {
+    pub(crate) fn held_requests(&self) -> usize {
         self.held.count.total()
     }
 
     /// Shards this broker no longer follows, and when it last heard from their leaders.
-    pub fn note_followed(&mut self, shards: impl Iterator<Item = (Arc<ShardId>, MonoTime)>) {
+    pub(crate) fn note_followed(&mut self, shards: impl Iterator<Item = (Arc<ShardId>, MonoTime)>) {
         self.followed_at.extend(shards);
     }
 

@@ -44,7 +44,7 @@ impl Assignment {
 impl Leader {
     /// Shards are lost, gained, or led on at another generation. `other_logs` are those besides the
     /// main logs that may have writes in flight.
-    pub fn handle_catalog<'a, H: Host>(
+    pub(crate) fn handle_catalog<'a, H: Host>(
         &mut self,
         cx: &mut Context<H>,
         other_logs: impl Iterator<Item = (&'a ShardId, LogRef)>,
@@ -67,7 +67,7 @@ impl Leader {
     }
 
     /// Takes up every replicated shard the catalog gives this core.
-    pub fn lead_assigned<H: Host>(&mut self, cx: &mut Context<H>) {
+    pub(crate) fn lead_assigned<H: Host>(&mut self, cx: &mut Context<H>) {
         self.note_older_releases(cx);
         self.has_quorum_shards = false;
         for route in Arc::clone(&cx.routes).shards() {
@@ -281,7 +281,7 @@ impl Leader {
     }
 
     /// Every completion that the storage had has been handled.
-    pub fn handle_completions_done<H: Host>(&mut self, cx: &mut Context<H>) {
+    pub(crate) fn handle_completions_done<H: Host>(&mut self, cx: &mut Context<H>) {
         // Not "durable to its tail": a new leader may have truncated records that are in flight.
         let is_settled = |log| cx.storage.is_settled(log);
         self.lost.on_completions_looked_at(is_settled);
@@ -298,7 +298,7 @@ impl Leader {
 
     /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
     /// a new connection shows that the follower of an idle shard came back with less than it had.
-    pub fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+    pub(crate) fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
         let is_full = cx.watch_space();
         if cx.is_on_etcd() {
             self.check_storage(cx, is_full);

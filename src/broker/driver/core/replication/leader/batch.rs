@@ -22,7 +22,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub fn of(log: ReplicaLog, read: &ReadBatch) -> Result<Self, EncodeError> {
+    pub(super) fn of(log: ReplicaLog, read: &ReadBatch) -> Result<Self, EncodeError> {
         let marks = is_main(log).then(|| marks_of(read));
         let payloads = Payloads::from_records(&read.records)?.with_marks(marks);
         let needs_marks = match log {
@@ -40,7 +40,7 @@ impl Batch {
     }
 
     /// As it goes to a follower that takes no marks: without publishers and times, if that is all it loses.
-    pub fn for_older_follower(mut self) -> Self {
+    pub(super) fn for_older_follower(mut self) -> Self {
         if self.payloads.marks().is_some() && !self.needs_marks {
             self.payloads = self.payloads.with_marks(None);
             self.checksum = self.payloads.batch_checksum();
@@ -57,7 +57,7 @@ pub(super) struct RecentBatches {
 }
 
 impl RecentBatches {
-    pub fn get(&self, log: LogRef, first: u64) -> Option<Batch> {
+    pub(super) fn get(&self, log: LogRef, first: u64) -> Option<Batch> {
         let found = self
             .kept
             .iter()
@@ -65,7 +65,7 @@ impl RecentBatches {
         found.map(|(_, _, batch)| batch.clone())
     }
 
-    pub fn keep(&mut self, log: LogRef, first: u64, batch: &Batch) {
+    pub(super) fn keep(&mut self, log: LogRef, first: u64, batch: &Batch) {
         if self.kept.len() >= RECENT_BATCHES {
             self.kept.pop_front();
         }
@@ -73,7 +73,7 @@ impl RecentBatches {
     }
 
     /// A log was truncated or rebuilt: what its offsets named may have changed.
-    pub fn forget(&mut self, log: LogRef) {
+    pub(super) fn forget(&mut self, log: LogRef) {
         self.kept.retain(|(of, _, _)| *of != log);
     }
 }

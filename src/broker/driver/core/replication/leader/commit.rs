@@ -51,7 +51,11 @@ impl Uncommitted {
 }
 
 impl<H: Host> Leading<'_, H> {
-    pub fn check_leads(&self, shard: &ShardId, generation: Generation) -> Result<(), Failure> {
+    pub(crate) fn check_leads(
+        &self,
+        shard: &ShardId,
+        generation: Generation,
+    ) -> Result<(), Failure> {
         if self.leader.takes_writes(shard, generation) {
             return Ok(());
         }
@@ -64,13 +68,13 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// The generation at which the shard takes writes here, if it does.
-    pub fn open_generation(&self, shard: &ShardId) -> Option<Generation> {
+    pub(crate) fn open_generation(&self, shard: &ShardId) -> Option<Generation> {
         let route = self.routes.shard(shard)?;
         (route.is_local && self.leader.is_open(route)).then_some(route.generation)
     }
 
     /// Queues records at a generation that one of the two calls above has confirmed.
-    pub fn append<'a>(
+    pub(crate) fn append<'a>(
         &mut self,
         log: LogRef,
         generation: Generation,
@@ -85,7 +89,7 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// A shard that was regained waits for its earlier writes: with new ones it would never settle.
-    pub fn check_settled(&self, log: LogRef) -> Result<(), Failure> {
+    pub(crate) fn check_settled(&self, log: LogRef) -> Result<(), Failure> {
         match self.leader.lost.contains(log) {
             true => Err(Failure::NotReady),
             false => Ok(()),
@@ -93,14 +97,14 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// An offset from which on this process has appended all records itself. Asked again, it is the tail.
-    pub fn take_inherited_end(&mut self, log: LogRef, generation: Generation) -> u64 {
+    pub(crate) fn take_inherited_end(&mut self, log: LogRef, generation: Generation) -> u64 {
         let begun = self.leader.begun_at(log, generation);
         let begun = begun.map_or(u64::MAX, |at| std::mem::replace(at, u64::MAX));
         begun.min(self.storage.tail(log))
     }
 
     /// Whether a follower of the log is known to be unable to store marks.
-    pub fn has_old_follower(&self, log: LogRef) -> bool {
+    pub(crate) fn has_old_follower(&self, log: LogRef) -> bool {
         let led = self
             .leader
             .by_log
@@ -111,7 +115,7 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// Whether a completed append is durable, and in a log that is still led here.
-    pub fn check_stored(&self, done: &Completion) -> Result<(), Failure> {
+    pub(crate) fn check_stored(&self, done: &Completion) -> Result<(), Failure> {
         match done.result {
             Ok(()) if self.leader.lost.contains(done.log) => Err(Failure::LeadershipLost),
             Ok(()) => Ok(()),
@@ -122,7 +126,7 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// Replies once the log, which is durable here up to `end`, is committed that far.
-    pub fn acknowledge(
+    pub(crate) fn acknowledge(
         &mut self,
         log: LogRef,
         end: u64,
@@ -137,7 +141,7 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// [`Self::acknowledge`] for a reply that rests on the conditional writes below `conditional_end`.
-    pub fn acknowledge_conditional(
+    pub(crate) fn acknowledge_conditional(
         &mut self,
         log: LogRef,
         (end, conditional_end): (u64, u64),
@@ -189,28 +193,28 @@ impl<H: Host> Leading<'_, H> {
     }
 
     /// The shards that are handed over in this turn if nothing more is written to them.
-    pub fn handing_over(&self) -> impl Iterator<Item = &Arc<ShardId>> {
+    pub(crate) fn handing_over(&self) -> impl Iterator<Item = &Arc<ShardId>> {
         let ids = self.leader.draining.iter();
         ids.filter_map(|id| Some(&self.leader.shards.get(*id)?.shard))
     }
 
-    pub fn readable(&self, log: LogRef) -> Readable {
+    pub(crate) fn readable(&self, log: LogRef) -> Readable {
         self.leader.readable(self.cx, log)
     }
 
-    pub fn needs_quorum(&self, log: LogRef) -> bool {
+    pub(crate) fn needs_quorum(&self, log: LogRef) -> bool {
         self.leader.quorum_shard(log).is_some()
     }
 
     /// Whether the log can have no commit offset until something is written under this generation.
-    pub fn lacks_own_record(&self, log: LogRef) -> bool {
+    pub(crate) fn lacks_own_record(&self, log: LogRef) -> bool {
         let led = self.leader.quorum_shard(log).filter(|_| !self.is_on_etcd());
         let machine = led.and_then(|led| led.machine.as_ref());
         machine.is_some_and(|machine| machine.floor() == self.storage.tail(log))
     }
 
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.
-    pub fn replicated_end(&self, log: LogRef) -> u64 {
+    pub(crate) fn replicated_end(&self, log: LogRef) -> u64 {
         let Some(&(id, kind)) = self.leader.by_log.get(&log) else {
             return self.storage.durable_tail(log);
         };
@@ -288,12 +292,12 @@ impl LedShard {
 }
 
 impl Leader {
-    pub fn with<'a, H: Host>(&'a mut self, cx: &'a mut Context<H>) -> Leading<'a, H> {
+    pub(crate) fn with<'a, H: Host>(&'a mut self, cx: &'a mut Context<H>) -> Leading<'a, H> {
         Leading { cx, leader: self }
     }
 
     /// What readers of a log may see.
-    pub fn readable<H: Host>(&self, cx: &Context<H>, log: LogRef) -> Readable {
+    pub(crate) fn readable<H: Host>(&self, cx: &Context<H>, log: LogRef) -> Readable {
         let is_quorum = || cx.shard_of(log).is_some_and(|shard| cx.is_quorum(shard));
         let held_back = match self.quorum_shard(log) {
             Some(led) => HeldBackBy::Mark(led.shown),

@@ -41,7 +41,7 @@ impl Leader {
     }
 
     /// The leader has read the last record that a follower lacks.
-    pub fn handle_before_start<H: Host>(
+    pub(crate) fn handle_before_start<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         led: (u64, u64),

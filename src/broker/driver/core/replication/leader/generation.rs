@@ -38,7 +38,7 @@ impl Leader {
     }
 
     /// The completion of [`Self::record_generation`].
-    pub fn handle_recorded<H: Host>(
+    pub(crate) fn handle_recorded<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         id: u64,
@@ -102,7 +102,7 @@ impl Leader {
     }
 
     /// The completion of [`Self::begin`].
-    pub fn handle_begun<H: Host>(
+    pub(crate) fn handle_begun<H: Host>(
         &mut self,
         cx: &Context<H>,
         log: LogRef,

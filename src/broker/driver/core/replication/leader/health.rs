@@ -11,7 +11,7 @@ use crate::shared::lag::{FollowerLag, FollowerState};
 
 impl Leader {
     /// Sets the gauges and lists every follower. Call it once for each report.
-    pub fn check_followers<H: Host>(
+    pub(crate) fn check_followers<H: Host>(
         &self,
         cx: &Context<H>,
         is_reachable: impl Fn(&NodeId) -> bool,

@@ -10,7 +10,12 @@ use crate::wire::client::messages::{InspectedAssignment, InspectedReplica, Shard
 
 impl Leader {
     /// Fills in all but what the log itself says, which is there already.
-    pub fn inspect<H: Host>(&self, cx: &Context<H>, shard: &ShardId, view: &mut ShardInspection) {
+    pub(crate) fn inspect<H: Host>(
+        &self,
+        cx: &Context<H>,
+        shard: &ShardId,
+        view: &mut ShardInspection,
+    ) {
         let Some(route) = cx.routes.shard(shard) else {
             return;
         };

@@ -24,24 +24,24 @@ impl<L> Default for Losses<L> {
 
 impl<L: Copy + Eq + Hash> Losses<L> {
     /// A new catalog is in force; each open log with whether this broker leads its shard by it.
-    pub fn after_catalog(&mut self, logs: impl Iterator<Item = (L, bool)>) {
+    pub(super) fn after_catalog(&mut self, logs: impl Iterator<Item = (L, bool)>) {
         let lost = logs.filter(|(_, is_led)| !is_led);
         self.lost.extend(lost.map(|(log, _)| log));
     }
 
     /// Whether a write to the log that has become durable may not be acknowledged for it.
-    pub fn contains(&self, log: L) -> bool {
+    pub(super) fn contains(&self, log: L) -> bool {
         !self.lost.is_empty() && self.lost.contains(&log)
     }
 
     /// The shard is led again, on from what the log holds.
-    pub fn remove(&mut self, log: L) {
+    pub(super) fn remove(&mut self, log: L) {
         self.lost.remove(&log);
     }
 
     /// Every completion that was there has been looked at: a log without anything in flight is done with.
     /// Not sooner, because several writes become durable together.
-    pub fn on_completions_looked_at(&mut self, is_settled: impl Fn(L) -> bool) {
+    pub(super) fn on_completions_looked_at(&mut self, is_settled: impl Fn(L) -> bool) {
         self.lost.retain(|log| !is_settled(*log));
     }
 }

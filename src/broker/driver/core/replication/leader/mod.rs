@@ -155,7 +155,7 @@ impl LedShard {
 }
 
 impl Leader {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             shards: Slots::default(),
             by_shard: NameMap::default(),
@@ -181,7 +181,7 @@ impl Leader {
     }
 
     /// Who owns a shard and whether it can be served, for the admission of a request.
-    pub fn view<'r, H: Host>(
+    pub(crate) fn view<'r, H: Host>(
         &self,
         cx: &Context<H>,
         routes: &'r RouteTable,
@@ -227,7 +227,7 @@ impl Leader {
         self.shards.get(*self.by_shard.get(shard)?)
     }
 
-    pub fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader> {
+    pub(crate) fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader> {
         self.find(shard)?.machine.as_ref()
     }
 
@@ -237,7 +237,7 @@ impl Leader {
     }
 
     /// Replies that wait for a majority.
-    pub fn uncommitted(&self) -> usize {
+    pub(crate) fn uncommitted(&self) -> usize {
         self.shards
             .values()
             .flat_map(|led| &led.waits)
@@ -246,12 +246,12 @@ impl Leader {
     }
 
     /// The next log of which readers may see more.
-    pub fn poll_readable(&mut self) -> Option<LogRef> {
+    pub(crate) fn poll_readable(&mut self) -> Option<LogRef> {
         self.readable.pop()
     }
 
     /// The start or the durable tail of a log moved.
-    pub fn handle_log_moved<H: Host>(&mut self, cx: &mut Context<H>, log: LogRef) {
+    pub(crate) fn handle_log_moved<H: Host>(&mut self, cx: &mut Context<H>, log: LogRef) {
         if let Some(&(id, kind)) = self.by_log.get(&log) {
             let (base, durable_tail) = (cx.storage.base(log), cx.storage.durable_tail(log));
             self.drive(cx, id, |machine| machine.on_log(kind, base, durable_tail));
@@ -259,7 +259,7 @@ impl Leader {
         self.readable.push(log);
     }
 
-    pub fn handle_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+    pub(crate) fn handle_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         if let Some(led) = self.shards.get_mut(id) {
             led.timer_at = None;
             led.expire_waits(cx);
@@ -268,7 +268,7 @@ impl Leader {
         }
     }
 
-    pub fn handle_link_up<H: Host>(&mut self, cx: &mut Context<H>, node: &NodeId) {
+    pub(crate) fn handle_link_up<H: Host>(&mut self, cx: &mut Context<H>, node: &NodeId) {
         let place = |led: &LedShard| led.assignment.followers.iter().position(|it| it == node);
         for id in self.shards.tokens() {
             if let Some(at) = self.shards.get(id).and_then(place) {

@@ -34,23 +34,23 @@ impl<P> Default for ReplicationQueue<P> {
 
 impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     /// Whether anything waits for room.
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.waiting_reads.is_empty()
     }
 
-    pub fn contains(&self, place: P) -> bool {
+    pub(super) fn contains(&self, place: P) -> bool {
         self.queued.contains(&place)
     }
 
     /// An entry that is queued already keeps its place.
-    pub fn push(&mut self, tenant: Tenant, place: P) {
+    pub(super) fn push(&mut self, tenant: Tenant, place: P) {
         if self.queued.insert(place) {
             self.ready.push(tenant, place);
         }
     }
 
     /// The first entry of the next tenant with room for a request. `is_shared` says whether there are several tenants.
-    pub fn pop(&mut self, is_shared: bool) -> Option<P> {
+    pub(super) fn pop(&mut self, is_shared: bool) -> Option<P> {
         let place = self
             .ready
             .pop(|it| self.in_flight.has_room(it, is_shared))?;
@@ -58,18 +58,18 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         Some(place)
     }
 
-    pub fn retain(&mut self, keep: impl Fn(&P) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&P) -> bool) {
         self.ready.retain(&keep);
         self.queued.retain(&keep);
     }
 
     /// A fetch has to go to the disk.
-    pub fn push_read(&mut self, tenant: Tenant, token: u64) {
+    pub(super) fn push_read(&mut self, tenant: Tenant, token: u64) {
         self.waiting_reads.push(tenant, token);
     }
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
-    pub fn pop_read(&mut self, is_shared: bool) -> Option<u64> {
+    pub(super) fn pop_read(&mut self, is_shared: bool) -> Option<u64> {
         let may_read = self.disk_reads < SHIP_LANE_DISK_READS;
         let token = self
             .waiting_reads
@@ -78,18 +78,18 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         Some(token)
     }
 
-    pub fn read_ended(&mut self) {
+    pub(super) fn read_ended(&mut self) {
         self.disk_reads = self.disk_reads.saturating_sub(1);
     }
 
     /// A request is in flight.
-    pub fn sent(&mut self, tenant: Tenant, bytes: u64) {
+    pub(super) fn sent(&mut self, tenant: Tenant, bytes: u64) {
         self.in_flight.requests.take(tenant, 1);
         self.in_flight.bytes.take(tenant, bytes as usize);
     }
 
     /// A request has ended.
-    pub fn ended(&mut self, tenant: Tenant, bytes: u64) {
+    pub(super) fn ended(&mut self, tenant: Tenant, bytes: u64) {
         self.in_flight.requests.release(tenant, 1);
         self.in_flight.bytes.release(tenant, bytes as usize);
     }

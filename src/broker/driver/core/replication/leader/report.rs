@@ -95,7 +95,7 @@ impl Leader {
     }
 
     /// Sets the gauges and lists the halted replicas.
-    pub fn snapshot<H: Host>(&self, cx: &Context<H>) -> ReplicationSnapshot {
+    pub(crate) fn snapshot<H: Host>(&self, cx: &Context<H>) -> ReplicationSnapshot {
         let m = &cx.metrics;
         let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
         let mut halted = Vec::new();
@@ -148,12 +148,12 @@ impl Leader {
         }
     }
 
-    pub fn in_sync(&self, shard: &ShardId) -> Option<Vec<String>> {
+    pub(crate) fn in_sync(&self, shard: &ShardId) -> Option<Vec<String>> {
         let nodes = self.machine_of(shard)?.in_sync_replicas()?;
         Some(nodes.map(ToString::to_string).collect())
     }
 
-    pub fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
+    pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
         let disputed = self.shards.values().filter_map(|led| {
             let dispute = led.dispute()?;
             Some(ShardFailure {
@@ -169,7 +169,7 @@ impl Leader {
     }
 
     /// The commit offset and the state of a led shard, for its line in the status.
-    pub fn status(&self, shard: &ShardId) -> Option<(Option<u64>, &'static str)> {
+    pub(crate) fn status(&self, shard: &ShardId) -> Option<(Option<u64>, &'static str)> {
         let led = self.find(shard)?;
         Some(match &led.machine {
             Some(machine) if machine.dispute().is_some() => (machine.mark(), "halted"),

@@ -66,7 +66,7 @@ pub(super) struct ProposalNumbers(u64);
 
 impl ProposalNumbers {
     /// The start of a range above all earlier ones.
-    pub fn next_range(&mut self) -> u64 {
+    pub(super) fn next_range(&mut self) -> u64 {
         self.0 += 1 << 32;
         self.0
     }
@@ -118,14 +118,14 @@ impl Leader {
         }
     }
 
-    pub fn handle_stored<H: Host>(&mut self, cx: &mut Context<H>, proposal: &ProposalId) {
+    pub(crate) fn handle_stored<H: Host>(&mut self, cx: &mut Context<H>, proposal: &ProposalId) {
         if let Some(&id) = self.by_shard.get(&proposal.shard) {
             self.drive(cx, id, |machine| machine.on_stored(proposal.number));
         }
     }
 
     /// Whether a broker answers pings.
-    pub fn handle_reachable<H: Host>(
+    pub(crate) fn handle_reachable<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         node: &NodeId,
@@ -237,7 +237,7 @@ impl Leader {
     }
 
     /// Hands over the shards that have drained. `has_batches` tells of large batches in progress.
-    pub fn hand_over<H: Host>(
+    pub(crate) fn hand_over<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         has_batches: impl Fn(&ShardId) -> bool,

@@ -95,7 +95,7 @@ struct Fetch {
 
 impl Shipping {
     /// Queues a shard's follower at its broker, if there is something to send.
-    pub fn enqueue(
+    pub(super) fn enqueue(
         &mut self,
         node: &NodeId,
         tenant: Tenant,
@@ -114,13 +114,13 @@ impl Shipping {
         }
     }
 
-    pub fn heard_at(&self, node: &NodeId) -> MonoTime {
+    pub(super) fn heard_at(&self, node: &NodeId) -> MonoTime {
         self.brokers
             .get(node)
             .map_or(MonoTime::ZERO, |it| it.heard_at)
     }
 
-    pub fn retain(&mut self, is_led: impl Fn(u64) -> bool) {
+    pub(super) fn retain(&mut self, is_led: impl Fn(u64) -> bool) {
         for broker in self.brokers.values_mut() {
             broker.queue.retain(|(id, _)| is_led(*id));
         }
@@ -141,22 +141,22 @@ impl Shipping {
 
 impl Leader {
     /// The state of the link to a broker changed.
-    pub fn wake_queue(&mut self, node: &NodeId) {
+    pub(crate) fn wake_queue(&mut self, node: &NodeId) {
         self.shipping.wake(node);
     }
 
-    pub fn handle_queue_timer(&mut self, node: &NodeId) {
+    pub(crate) fn handle_queue_timer(&mut self, node: &NodeId) {
         if let Some(broker) = self.shipping.wake(node) {
             broker.has_timer = false;
         }
     }
 
-    pub fn has_woken_queue(&self) -> bool {
+    pub(crate) fn has_woken_queue(&self) -> bool {
         !self.shipping.woken.is_empty()
     }
 
     /// The next broker there is something to send to.
-    pub fn poll_queue(&mut self) -> Option<NodeId> {
+    pub(crate) fn poll_queue(&mut self) -> Option<NodeId> {
         loop {
             let node = self.shipping.woken.pop()?;
             let broker = self.shipping.brokers.get_mut(&node)?;
@@ -168,7 +168,7 @@ impl Leader {
     }
 
     /// The broker cannot be dialled before `at`.
-    pub fn retry_queue<H: Host>(&mut self, cx: &mut Context<H>, node: NodeId, at: MonoTime) {
+    pub(crate) fn retry_queue<H: Host>(&mut self, cx: &mut Context<H>, node: NodeId, at: MonoTime) {
         let broker = self.shipping.brokers.get_mut(&node);
         if broker.is_some_and(|broker| !std::mem::replace(&mut broker.has_timer, true)) {
             cx.timers.push(at, Timer::ReplicationQueue { node });
@@ -176,7 +176,7 @@ impl Leader {
     }
 
     /// The next request to a broker whose link is up, as long as its queue has room.
-    pub fn poll_request<H: Host>(
+    pub(crate) fn poll_request<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         node: &NodeId,
@@ -287,7 +287,7 @@ impl Leader {
     }
 
     /// The disk answered a fetch. Returns the request that carries its records.
-    pub fn handle_fetched<H: Host>(
+    pub(crate) fn handle_fetched<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         id: u64,
@@ -392,7 +392,7 @@ impl Leader {
     }
 
     /// The frame of a request; `None` when it may not be sent any more (INV-8).
-    pub fn encode<H: Host>(
+    pub(crate) fn encode<H: Host>(
         &mut self,
         cx: &Context<H>,
         id: u64,
@@ -421,7 +421,7 @@ impl Leader {
     }
 
     /// A follower's response, or the reason why there is none.
-    pub fn handle_response<H: Host>(
+    pub(crate) fn handle_response<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         id: u64,
