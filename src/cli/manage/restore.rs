@@ -309,7 +309,8 @@ mod tests {
             });
             let spec = &serde_json::from_value(spec).unwrap();
             assert_eq!(first.check(name, spec, "x").unwrap(), State::Free);
-            let (generation, placement) = first.reserve(name, spec, keys, "x").unwrap();
+            first.add_tenant(&name.tenant, keys).unwrap();
+            let (generation, placement) = first.reserve(name, spec, "x").unwrap();
             assert_eq!(
                 first.view().unwrap().restoring(name),
                 Some(("x", Generation(1002)))
@@ -322,7 +323,7 @@ mod tests {
             let refusal = || first.publish(name, "x", &placement).unwrap_err().message;
             assert!(refusal().contains("was replaced"));
             assert_eq!(
-                second.reserve(name, spec, keys, "x").unwrap(),
+                second.reserve(name, spec, "x").unwrap(),
                 (generation, placement.clone())
             );
             assert!(refusal().contains("another command"));
