@@ -490,11 +490,13 @@ fn a_deposed_leader_serves_no_stale_value(w: &mut World) {
     w.update(0, "k");
     w.env.cut_off(0, FOR_EVER_US);
     w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
-    w.until(|w| w.leader(CACHE) != 0);
-    for _ in 0..16 {
+    // The planner takes about as long to promote as a leader's lease lasts, so promote at once.
+    w.env
+        .edit_state(CACHE, |it| *it = it.led_by(it.in_sync[0].clone(), false));
+    for _ in 0..40 {
         w.update(w.leader(CACHE), "k");
         w.cache_op(0, "k", Operation::Get);
-        w.pass(500);
+        w.pass(200);
     }
     w.pass(10_000);
     let refused = w.env.judge.refused;
