@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use felix_uring::cluster::KEY_ID;
 use serde_json::Value;
 
 use super::undo::{assert_holds, publish};
@@ -55,7 +56,7 @@ fn detached_copies_keep_a_stream_that_their_cluster_has_removed() {
     for (from, to) in original.cluster.nodes().iter().zip(drill.cluster.nodes()) {
         copy(from.data_dir(), to.data_dir());
     }
-    copy(original.cluster.signing_key(), drill.cluster.signing_key());
+
     let node = original.cluster.node_mut(0);
     node.set_flag("--if-copied", "detach");
     assert!(refused_start(node.command_mut()).contains("not a copy"));
@@ -82,6 +83,8 @@ fn detached_copies_keep_a_stream_that_their_cluster_has_removed() {
         node.set_flag("--if-copied", "detach");
     }
     assert!(recover(&mut drill).contains("5 shards keep their last leader"));
+    let keys = drill.cluster.dir().join(format!("{KEY_ID}.jwks.json"));
+    Operator::of(&drill).change(&format!("set tenant/t1 --jwks-file {}", keys.display()));
     assert_holds(&drill, "s0", &["a"]);
     drill.cluster.kill();
     drill.start_all();
