@@ -13,7 +13,6 @@ use clap::{value_parser, Arg, ArgMatches, Command};
 
 use crate::sys::os_result;
 
-/// The MTU of Ethernet.
 pub(crate) const ETHERNET_MTU: u16 = 1500;
 
 /// The commands that use no network.

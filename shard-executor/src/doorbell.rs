@@ -51,7 +51,6 @@ impl Doorbell {
         self.parked.store(false, Ordering::Relaxed);
     }
 
-    /// Wakes sent.
     pub(crate) fn wakes(&self) -> u64 {
         self.wakes.load(Ordering::Relaxed)
     }

@@ -70,7 +70,6 @@ fn report(info: &PanicHookInfo<'_>) -> String {
     format!("fatal: panic on {place} at {location}: {message}; the process ends\n{trace}")
 }
 
-/// The text of a panic payload.
 fn message(payload: &(dyn std::any::Any + Send)) -> &str {
     payload
         .downcast_ref::<&str>()

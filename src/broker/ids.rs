@@ -159,6 +159,15 @@ pub enum ShardKind {
     Cache,
 }
 
+impl ShardKind {
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Self::Stream => "stream",
+            Self::Cache => "cache",
+        }
+    }
+}
+
 /// One shard of one stream or cache.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ShardId {
@@ -181,10 +190,7 @@ pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.'
 /// `stream:t1/default/orders#17`.
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.kind {
-            ShardKind::Stream => "stream",
-            ShardKind::Cache => "cache",
-        };
+        let kind = self.kind.word();
         let parts = [
             self.tenant.as_str(),
             self.namespace.as_str(),

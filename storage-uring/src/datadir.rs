@@ -510,9 +510,7 @@ impl DataDir {
         }
         Ok(())
     }
-}
 
-impl DataDir {
     /// Records in `meta` that a core has a directory and an end marker, once both are durable. This only helps to
     /// detect a loss, so a failure is just logged and a start on a full disk still succeeds.
     pub(crate) fn note_core(&self, core: u16) {

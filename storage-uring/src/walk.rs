@@ -40,6 +40,17 @@ pub struct WantedRead {
     pub len: u64,
 }
 
+impl WantedRead {
+    fn in_segment_of(place: Place, position: u64, len: u64) -> Self {
+        Self {
+            core: place.core,
+            segment: place.segment,
+            position,
+            len,
+        }
+    }
+}
+
 /// The result of one step of a walk.
 #[derive(Debug)]
 pub enum WalkStep {
@@ -110,13 +121,9 @@ impl ReadWalk {
                 u64::from(stretch.interval.newest.position) + longest
             }
         };
+        let whole = WantedRead::in_segment_of(stretch.first, position, align_up(end) - position);
         Self {
-            at_once: Some(WantedRead {
-                core: stretch.first.core,
-                segment: stretch.first.segment,
-                position,
-                len: align_up(end) - position,
-            }),
+            at_once: Some(whole),
             ..Self::new(log, from, max_bytes, stretch.interval)
         }
     }
@@ -247,12 +254,7 @@ impl ReadWalk {
         let position =
             u64::from(place.position).saturating_sub(before) / ALIGN as u64 * ALIGN as u64;
         let end = align_up(u64::from(place.position) + len.min(WINDOW));
-        Some(WantedRead {
-            core: place.core,
-            segment: place.segment,
-            position,
-            len: end - position,
-        })
+        Some(WantedRead::in_segment_of(place, position, end - position))
     }
 
     /// The index of `place` in the last read's bytes, if they hold at least `len` bytes from there.
@@ -346,21 +348,11 @@ fn damaged(place: Place, detail: &'static str) -> ReadError {
 
 fn header_window(place: Place) -> WantedRead {
     let block = u64::from(place.position) / ALIGN as u64 * ALIGN as u64;
-    WantedRead {
-        core: place.core,
-        segment: place.segment,
-        position: block.saturating_sub(BEHIND),
-        len: WINDOW,
-    }
+    WantedRead::in_segment_of(place, block.saturating_sub(BEHIND), WINDOW)
 }
 
 fn whole_extent(found: &Found) -> WantedRead {
     let position = u64::from(found.place.position) / ALIGN as u64 * ALIGN as u64;
     let end = align_up(u64::from(found.place.position) + found.header.total_len() as u64);
-    WantedRead {
-        core: found.place.core,
-        segment: found.place.segment,
-        position,
-        len: end - position,
-    }
+    WantedRead::in_segment_of(found.place, position, end - position)
 }

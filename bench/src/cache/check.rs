@@ -35,7 +35,6 @@ impl CacheVerify {
     }
 }
 
-/// What is known of one key.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct KeyState {
     /// Writes sent.
@@ -50,7 +49,6 @@ pub(crate) struct KeyState {
     pub is_tainted: bool,
 }
 
-/// The value of a key's write.
 pub(super) fn value_of(key: u64, number: u64, bytes: usize) -> Bytes {
     let mut out = BytesMut::with_capacity(bytes.max(VALUE_HEAD_BYTES));
     out.put_u64(key);

@@ -270,7 +270,6 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Deletes the keys of a run.
 pub(super) async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
     let (_endpoint, connection) = connect(plan).await?;
     let mut workers = tokio::task::JoinSet::new();

@@ -17,7 +17,6 @@ use shard_executor::rt;
 
 /// The node id of the relay's owner, which its certificate carries.
 pub(crate) const OWNER_ID: &str = "relay-owner";
-/// The node id of the relay's ingress.
 pub(crate) const INGRESS_ID: &str = "relay-ingress";
 
 /// The other processes of the relay must be reachable within this time.

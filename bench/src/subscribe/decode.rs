@@ -19,7 +19,6 @@ pub(super) enum Delivery {
     Records {
         /// The first record's offset, if the server sent it.
         offset: Option<u64>,
-        /// The records.
         payloads: Vec<Bytes>,
     },
 }

@@ -55,7 +55,6 @@ pub(super) struct Figure {
     pub ratio: Spread,
 }
 
-/// The report of `quic`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct QuicReport {
     /// The name and version of the report's format.

@@ -23,7 +23,6 @@ use slab::Slab;
 use super::reactor::Reactor;
 use crate::doorbell::Doorbell;
 
-/// The tasks of one core.
 pub(super) struct Tasks {
     /// glommio's waker of every unfinished task; `None` once the core has ended.
     schedulers: RefCell<Option<Slab<Waker>>>,

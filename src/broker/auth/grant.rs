@@ -42,6 +42,16 @@ pub enum Resource<'a> {
     Cluster,
 }
 
+impl<'a> Resource<'a> {
+    pub(crate) fn stream(tenant: &'a str, namespace: &'a str, stream: &'a str) -> Self {
+        Self::Stream {
+            tenant,
+            namespace,
+            stream,
+        }
+    }
+}
+
 /// The one spelling of a grant on the cluster.
 const CLUSTER: &str = "cluster:*";
 

@@ -12,10 +12,8 @@ use super::names::plain;
 use super::section::{Located, Section};
 
 /// Most shards of one stream or cache.
-#[doc(hidden)]
 pub const MAX_SHARDS: u64 = 16_384;
 /// Most nodes that hold one shard.
-#[doc(hidden)]
 pub const MAX_REPLICAS: u64 = 9;
 /// TOML's own largest whole number.
 pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
@@ -49,10 +47,7 @@ impl Declared {
 }
 
 pub(super) fn title((kind, tenant, namespace, name): &FullName) -> String {
-    let kind = match kind {
-        ShardKind::Stream => "stream",
-        ShardKind::Cache => "cache",
-    };
+    let kind = kind.word();
     format!("{kind} {tenant}/{namespace}/{name}")
 }
 
@@ -88,10 +83,7 @@ pub(super) fn read_sharded(
     let replicas = section.number(faults, "replicas", 1..=MAX_REPLICAS);
     let generation = section.number(faults, "generation", 0..=MAX_GENERATION);
     let text = section.text(faults, "consistency");
-    let levels = [
-        ("leader", Consistency::Leader),
-        ("quorum", Consistency::Quorum),
-    ];
+    let levels = [Consistency::Leader, Consistency::Quorum].map(|it| (it.as_str(), it));
     let consistency = choice(faults, "consistency", text, &levels);
     let mut routing = None;
     let mut retention = StreamRetention::default();

@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::units::{parse_duration, parse_size};
 
 /// Errors shown at once.
-#[doc(hidden)]
 pub const MAX_ERRORS: usize = 50;
-#[doc(hidden)]
 pub const MORE_ERRORS: &str = "only the first 50 errors are shown";
 
 /// One mistake in one file.

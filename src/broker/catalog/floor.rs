@@ -5,7 +5,7 @@
 
 use crate::ids::{Generation, ShardId};
 
-use super::fault::{CatalogError, CatalogErrors};
+use super::fault::CatalogErrors;
 use super::model::Catalog;
 
 /// Refuses a catalog that assigns a shard at a generation below the one `accepted` names for it.
@@ -21,19 +21,16 @@ pub fn check_accepted(
             else {
                 continue;
             };
-            errors.push(CatalogError {
-                file: next.source.clone(),
-                line: Some(spec.line),
-                cause: format!(
-                    "shard {number} of {} is at generation {}, but this broker has accepted {known}",
-                    spec.title(),
-                    assignment.generation
-                ),
-                remedy: format!(
-                    "put the newest file in place, or assign the shard at generation {} or more",
-                    known.0.saturating_add(1)
-                ),
-            });
+            let cause = format!(
+                "shard {number} of {} is at generation {}, but this broker has accepted {known}",
+                spec.title(),
+                assignment.generation
+            );
+            let remedy = format!(
+                "put the newest file in place, or assign the shard at generation {} or more",
+                known.0.saturating_add(1)
+            );
+            errors.push(next.error(Some(spec.line), cause, remedy));
         }
     }
     CatalogErrors::unless_empty(errors)

@@ -132,24 +132,18 @@ pub struct Tenant {
     pub keys: Vec<TenantKey>,
 }
 
-/// When an acknowledged write counts as done.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Consistency {
-    /// The leader has it on disk.
-    Leader,
-    /// A majority of the replicas has it on disk.
-    Quorum,
-}
-
-impl Consistency {
-    /// The name used in the catalog file.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Quorum => "quorum",
-        }
+named_enum! {
+    /// When an acknowledged write counts as done.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Consistency {
+        /// The leader has it on disk.
+        Leader = "leader",
+        /// A majority of the replicas has it on disk.
+        Quorum = "quorum",
     }
+    /// The name used in the catalog file.
+    pub const fn as_str;
 }
 
 /// How long the shards of a stream keep records. Both limits are lower bounds, since records are trimmed in blocks.
@@ -222,10 +216,7 @@ impl ShardedSpec {
 
     /// `stream t1/ns/orders`, for messages.
     pub fn title(&self) -> String {
-        let kind = match self.kind {
-            ShardKind::Stream => "stream",
-            ShardKind::Cache => "cache",
-        };
+        let kind = self.kind.word();
         format!("{kind} {}/{}/{}", self.tenant, self.namespace, self.name)
     }
 }

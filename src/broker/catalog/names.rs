@@ -27,7 +27,6 @@ pub(super) fn named<T>(
 }
 
 /// Whether the name is free of the separators and wildcards of permission strings.
-#[doc(hidden)]
 pub fn is_plain(name: &str) -> bool {
     !name.contains(|c: char| c == '/' || c == '*' || c.is_control())
 }
@@ -54,7 +53,6 @@ pub(super) fn plain<T>(
 }
 
 /// A warning for a name with surrounding whitespace, which is valid but rarely intended.
-#[doc(hidden)]
 pub fn padding_warning(name: &str) -> Option<String> {
     (name != name.trim()).then(|| {
         format!("the name {name:?} begins or ends with a space, which clients must then send too")

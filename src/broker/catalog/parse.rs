@@ -20,7 +20,6 @@ use super::section::{Located, Section};
 /// Most nodes of one cluster.
 pub(super) const MAX_NODES: usize = 1024;
 /// The most keys of one tenant. A token without a matching key id costs a signature check for each.
-#[doc(hidden)]
 pub const MAX_KEYS_PER_TENANT: usize = 16;
 /// Most shards of the whole catalog.
 pub(super) const MAX_SHARDS_IN_ALL: u64 = 1_000_000;

@@ -6,7 +6,6 @@ use toml::Value;
 
 use super::layout::{Layout, Pinned, ShardChange};
 use super::model::Catalog;
-use crate::ids::ShardKind;
 
 /// Adds assignments to `text`, which parses to `next`, for the shards that would otherwise move from their nodes in
 /// `before`. Lines are only added, so comments and order stay. A shard with a replica on a removed node is left
@@ -41,10 +40,7 @@ pub fn pin(before: &Layout, next: &Catalog, text: &str) -> String {
 
 fn assignment(change: &ShardChange) -> String {
     let spec = change.spec;
-    let kind = match spec.kind {
-        ShardKind::Stream => "stream",
-        ShardKind::Cache => "cache",
-    };
+    let kind = spec.kind.word();
     let keys: [(&str, Value); 6] = [
         ("kind", kind.into()),
         ("tenant", spec.tenant.as_str().into()),

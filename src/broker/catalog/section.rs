@@ -50,6 +50,23 @@ impl<'t, 'i> Section<'t, 'i> {
         self.table.get(key).or_else(dashed)
     }
 
+    /// The value of `key` if `read` accepts its type. Any other type is reported.
+    fn typed<T>(
+        &mut self,
+        faults: &mut Faults,
+        key: &'static str,
+        want: &str,
+        read: impl FnOnce(&'t DeValue<'i>) -> Option<T>,
+    ) -> Option<Located<T>> {
+        let found = self.get(key)?;
+        let line = faults.line_of(found.span().start);
+        let value = read(found.get_ref());
+        if value.is_none() {
+            self.wrong_type(faults, line, key, found.get_ref(), want);
+        }
+        value.map(|value| Located { value, line })
+    }
+
     fn wrong_type(&self, faults: &mut Faults, line: u32, key: &str, value: &DeValue, want: &str) {
         faults.at(
             line,
@@ -69,15 +86,7 @@ impl<'t, 'i> Section<'t, 'i> {
 
     /// A string, when the key is there.
     pub fn text(&mut self, faults: &mut Faults, key: &'static str) -> Option<Located<&'t str>> {
-        let found = self.get(key)?;
-        let line = faults.line_of(found.span().start);
-        match found.get_ref().as_str() {
-            Some(value) => Some(Located { value, line }),
-            None => {
-                self.wrong_type(faults, line, key, found.get_ref(), "text in quotes");
-                None
-            }
-        }
+        self.typed(faults, key, "text in quotes", DeValue::as_str)
     }
 
     /// A string that must be there.
@@ -102,12 +111,8 @@ impl<'t, 'i> Section<'t, 'i> {
         key: &'static str,
         range: RangeInclusive<u64>,
     ) -> Option<Located<u64>> {
-        let found = self.get(key)?;
-        let line = faults.line_of(found.span().start);
-        let Some(integer) = found.get_ref().as_integer() else {
-            self.wrong_type(faults, line, key, found.get_ref(), "a whole number");
-            return None;
-        };
+        let found = self.typed(faults, key, "a whole number", DeValue::as_integer)?;
+        let (integer, line) = (found.value, found.line);
         let digits = integer.as_str();
         let parsed = u64::from_str_radix(digits, integer.radix()).ok();
         match parsed.filter(|value| range.contains(value)) {
@@ -169,15 +174,7 @@ impl<'t, 'i> Section<'t, 'i> {
 
     /// `true` or `false`, when the key is there.
     pub fn flag(&mut self, faults: &mut Faults, key: &'static str) -> Option<Located<bool>> {
-        let found = self.get(key)?;
-        let line = faults.line_of(found.span().start);
-        match found.get_ref().as_bool() {
-            Some(value) => Some(Located { value, line }),
-            None => {
-                self.wrong_type(faults, line, key, found.get_ref(), "true or false");
-                None
-            }
-        }
+        self.typed(faults, key, "true or false", DeValue::as_bool)
     }
 
     /// A list of strings, when the key is there. One bad element is one mistake.
@@ -186,12 +183,8 @@ impl<'t, 'i> Section<'t, 'i> {
         faults: &mut Faults,
         key: &'static str,
     ) -> Option<Vec<Located<&'t str>>> {
-        let found = self.get(key)?;
-        let line = faults.line_of(found.span().start);
-        let Some(array) = found.get_ref().as_array() else {
-            self.wrong_type(faults, line, key, found.get_ref(), "a list: [\"a\", \"b\"]");
-            return None;
-        };
+        let want = "a list: [\"a\", \"b\"]";
+        let array = self.typed(faults, key, want, DeValue::as_array)?.value;
         let mut list = Vec::with_capacity(array.len());
         for element in array.iter() {
             let line = faults.line_of(element.span().start);
@@ -210,13 +203,9 @@ impl<'t, 'i> Section<'t, 'i> {
         key: &'static str,
         title: &'static str,
     ) -> Vec<Section<'t, 'i>> {
-        let Some(found) = self.get(key) else {
-            return Vec::new();
-        };
-        let line = faults.line_of(found.span().start);
         let want = format!("tables that start with {title}");
-        let Some(array) = found.get_ref().as_array() else {
-            self.wrong_type(faults, line, key, found.get_ref(), &want);
+        let Some(Located { value: array, .. }) = self.typed(faults, key, &want, DeValue::as_array)
+        else {
             return Vec::new();
         };
         let mut sections = Vec::with_capacity(array.len());

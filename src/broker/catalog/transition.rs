@@ -19,7 +19,6 @@ pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), Catalog
 }
 
 /// What is wrong with `next` after `before`; `of_shard` judges each shard that changes.
-#[doc(hidden)]
 pub fn faults(
     before: &Layout,
     next: &Catalog,
@@ -82,7 +81,6 @@ fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
 }
 
 /// Checks the change of one shard. `node` is the broker that runs the check, if it is run by a broker.
-#[doc(hidden)]
 pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
     let ShardChange { was, is, .. } = change;
     if change.is_drift && is.generation >= was.generation {

@@ -71,7 +71,6 @@ impl Percentiles {
     }
 }
 
-/// CPU time of this thread.
 pub(crate) fn thread_cpu() -> Duration {
     let mut time = libc::timespec {
         tv_sec: 0,

@@ -63,7 +63,6 @@ struct Entry {
     slot: Rc<RefCell<AheadSlot>>,
 }
 
-/// The read-aheads of one core.
 #[derive(Default)]
 pub(super) struct ReadsAhead {
     entries: Vec<Entry>,

@@ -541,7 +541,6 @@ impl Core {
         }
     }
 
-    /// Memory for a read.
     pub(super) fn read_buffer(&mut self, len: usize) -> Draft {
         self.reading.buffer(len)
     }

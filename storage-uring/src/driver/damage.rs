@@ -21,7 +21,6 @@ pub(super) struct ReadDamage {
     pub detail: String,
 }
 
-/// The damage that reads have found.
 #[derive(Default)]
 pub(super) struct FoundDamage {
     pub by_log: HashMap<LogRef, ReadDamage>,

@@ -29,7 +29,6 @@ const IDLE_TICKS: u32 = 10;
 /// only costs a copy.
 const SHARED_TICKS: u32 = 2;
 
-/// A segment open for reading.
 pub(super) struct OpenSegment {
     pub file: Rc<File>,
     /// Translates positions, if the segment was rewritten.

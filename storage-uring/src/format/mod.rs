@@ -124,11 +124,15 @@ pub struct Place {
 
 impl Place {
     /// The back pointer of a log's first extent.
-    pub const NONE: Place = Place {
-        segment: 0,
-        position: 0,
-        core: 0,
-    };
+    pub const NONE: Place = Place::new(0, 0, 0);
+
+    pub(crate) const fn new(core: u16, segment: u64, position: u32) -> Self {
+        Self {
+            segment,
+            position,
+            core,
+        }
+    }
 
     /// Whether this is a real location rather than [`Place::NONE`].
     pub fn is_some(self) -> bool {

@@ -50,7 +50,6 @@ impl ReadBatch {
             .filter(|(records, _)| !records.is_empty())
     }
 
-    /// The stamps of the records from `offset` on.
     #[cfg(feature = "runtime")]
     pub(crate) fn stamps_from(&self, offset: u64) -> Vec<Stamp> {
         let later = self.stamps.partition_point(|it| it.first_offset <= offset);

@@ -134,7 +134,6 @@ pub(crate) struct OpenGroup {
     label: Range<usize>,
 }
 
-/// A record to append.
 #[derive(Clone, Copy)]
 pub(crate) struct NewRecord<'a> {
     pub payload: &'a [u8],
@@ -428,11 +427,7 @@ impl ClosedGroup {
             let extent = &mut extents[at];
             let state = logs.get_mut(extent.log);
             extent.prev = state.last_sealed;
-            let place = Place {
-                segment,
-                position: (position + u64::from(extent.at)) as u32,
-                core,
-            };
+            let place = Place::new(core, segment, (position + u64::from(extent.at)) as u32);
             extent.place = place;
             match extent.kind {
                 ExtentKind::Records => state.last_sealed = place,

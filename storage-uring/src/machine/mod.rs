@@ -474,7 +474,6 @@ impl CommitMachine {
         }
     }
 
-    /// Segment of the oldest group in flight.
     #[cfg(feature = "runtime")]
     pub(crate) fn oldest_segment_in_flight(&self) -> Option<u64> {
         self.flights.front().map(|flight| flight.segment)

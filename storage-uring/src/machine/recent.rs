@@ -37,7 +37,6 @@ struct RecentExtent {
 pub(crate) struct RecentExtents(VecDeque<RecentExtent>);
 
 impl RecentExtents {
-    /// Truncates the log to `offset`.
     pub(crate) fn truncate(&mut self, offset: u64) {
         let kept = self.0.partition_point(|it| it.first_offset < offset);
         self.empty_from(kept, offset);
@@ -90,6 +89,7 @@ struct RecentGroup {
 }
 
 /// The newest durable groups, bounded by bytes.
+#[derive(Default)]
 pub(crate) struct RecentRing {
     groups: VecDeque<RecentGroup>,
     /// Number of the oldest group. Groups are numbered consecutively, wrapping at `u32::MAX`.
@@ -103,11 +103,8 @@ pub(crate) struct RecentRing {
 impl RecentRing {
     pub(super) fn new(limit_bytes: usize) -> Self {
         Self {
-            groups: VecDeque::new(),
-            first: 0,
-            held_bytes: 0,
             limit_bytes,
-            spare: Vec::new(),
+            ..Self::default()
         }
     }
 

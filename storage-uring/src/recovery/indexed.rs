@@ -70,11 +70,7 @@ impl Scanner<'_> {
 
     fn replay(&mut self, seq: u64, epoch: u64, index: &SegmentIndex) {
         let core = self.out.core;
-        let place = |position| Place {
-            core,
-            segment: seq,
-            position,
-        };
+        let place = |position| Place::new(core, seq, position);
         let mut spans = index.spans.iter().peekable();
         for (position, bytes) in index.pieces() {
             while let Some(span) = spans.next_if(|it| it.first_position < position) {

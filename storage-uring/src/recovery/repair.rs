@@ -191,11 +191,7 @@ impl Scanner<'_> {
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
             let is_taken = good && {
                 note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq);
-                let place = Place {
-                    segment: seq,
-                    position: (position + extent_at as u64) as u32,
-                    core,
-                };
+                let place = Place::new(core, seq, (position + extent_at as u64) as u32);
                 let bytes = &group[extent_at..];
                 let chapters = &mut self.out.chapters;
                 chapters.on_extent(header.boot_epoch, &extent, place, bytes)

@@ -223,11 +223,7 @@ impl Scanner<'_> {
                 &extent,
                 pass.seq,
             );
-            let place = Place {
-                segment: pass.seq,
-                position: piece.position,
-                core: self.out.core,
-            };
+            let place = Place::new(self.out.core, pass.seq, piece.position);
             let chapters = &mut self.out.chapters;
             chapters.on_extent(pass.epoch, &extent, place, piece.bytes)
         };

@@ -84,6 +84,7 @@ pub struct ScanCounts {
 }
 
 /// What one core directory holds.
+#[derive(Default)]
 pub(crate) struct CoreScan {
     pub core: u16,
     pub chapters: Chapters,
@@ -148,7 +149,7 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 /// What earlier runs left beside the segments.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Since<'a> {
     /// Boot epoch of the last run. A start truncates only segments of earlier runs, so this run's have their full
     /// length.
@@ -171,10 +172,7 @@ impl Since<'_> {
     pub(crate) fn epoch(epoch: u64) -> Self {
         Self {
             epoch,
-            shortened: None,
-            marker: None,
-            accepted: None,
-            indexes: None,
+            ..Self::default()
         }
     }
 
@@ -200,7 +198,6 @@ pub(crate) struct Scanner<'a> {
     pub(super) missing_at: Option<u64>,
 }
 
-/// Scans one core directory.
 pub(crate) fn scan_core(
     uuid: &DataUuid,
     core: u16,
@@ -227,35 +224,17 @@ pub(crate) fn scan_core(
         .collect();
     let out = CoreScan {
         core,
-        chapters: Chapters::default(),
-        losses: Vec::new(),
-        cuts: Vec::new(),
-        damages: Vec::new(),
-        places: Places::new(),
         first_unused: marker.next_segment,
-        linked_cut: None,
-        lost_end: false,
-        keeps_tail: false,
-        counts: ScanCounts::default(),
-        end: (0, 0),
         next_group: 1,
-        orderly_stop: false,
         live: live.iter().map(|segment| segment.seq).collect(),
         shortened: chain::shortened(&live),
-        dead: Vec::new(),
         skipped,
         given_back,
         unused,
         unknown,
         strays,
-        trim: None,
-        core_counts: Vec::new(),
-        epochs: HashMap::new(),
-        uses: SegmentTable::default(),
-        restated: HashMap::new(),
         freed,
-        maps: HashMap::new(),
-        indexed: BTreeSet::new(),
+        ..CoreScan::default()
     };
     let marks = live.iter().filter_map(|segment| segment.rewritten);
     let vouched = marks
@@ -518,11 +497,7 @@ impl Scanner<'_> {
                 unreadable = true;
                 break;
             };
-            let place = Place {
-                segment: seq,
-                position: (position + extent_at as u64) as u32,
-                core,
-            };
+            let place = Place::new(core, seq, (position + extent_at as u64) as u32);
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
             note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq);
             let bytes = &group[extent_at..];

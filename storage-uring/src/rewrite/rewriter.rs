@@ -138,7 +138,6 @@ impl Rewriter {
         })
     }
 
-    /// The first block of the new file.
     pub(crate) fn first_block(&self) -> Vec<u8> {
         let header = SegmentHeader {
             rewritten: Some(self.plan.whole),

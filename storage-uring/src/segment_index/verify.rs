@@ -30,11 +30,7 @@ pub(crate) fn verify(
 ) -> Result<SegmentIndex, Unverified> {
     let mut pass = Pass {
         uuid,
-        last: Place {
-            core,
-            segment: seq,
-            position: 0,
-        },
+        last: Place::new(core, seq, 0),
         last_key: PieceKey::default(),
         index: SegmentIndex::default(),
         open: HashMap::new(),

@@ -71,10 +71,7 @@ impl Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.kind {
-            ShardKind::Stream => "stream",
-            ShardKind::Cache => "cache",
-        })?;
+        f.write_str(self.kind.word())?;
         [
             self.tenant.as_str(),
             self.namespace.as_str(),

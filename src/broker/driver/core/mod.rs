@@ -42,7 +42,6 @@ use context::Context;
 use host::Host;
 
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub use context::shard_of;
 pub use context::{Control, CoreMessage as LaneMsg};
 #[cfg(feature = "runtime")]
@@ -50,7 +49,6 @@ pub use runtime::{Core, CoreEnd, CoreParts};
 pub(crate) use settings::Setup;
 pub use settings::{RebuildBudget, Settings};
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub use {
     logs::bulk_queued_bytes,
     runtime::{read_clock, wall_us, Launch},
@@ -89,7 +87,7 @@ impl<H: Host> EventLoop<H> {
     ) -> Self {
         let cx = Context::new(parts, host, pump, storage, port);
         Self {
-            leader: replication::Leader::new(),
+            leader: replication::Leader::default(),
             follower: replication::Follower::default(),
             logs: logs::Logs::new(&cx),
             caches: caches::Caches::default(),

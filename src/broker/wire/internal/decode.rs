@@ -17,24 +17,16 @@ use crate::limits::MAX_INTERNAL_BODY_BYTES;
 
 /// Decodes bytes that are exactly one frame. The message's payloads and text are slices of it.
 pub fn decode_frame(mut frame: Bytes) -> Result<Message, DecodeError> {
-    let Some(header) = frame.first_chunk::<HEADER_BYTES>() else {
-        return Err(DecodeError::Truncated {
-            have: frame.len(),
-            need: HEADER_BYTES,
-        });
-    };
+    let have = frame.len();
+    let truncated = |need| DecodeError::Truncated { have, need };
+    let header = frame.first_chunk().ok_or(truncated(HEADER_BYTES))?;
     let header = Header::parse(header, MAX_INTERNAL_BODY_BYTES)?;
     let need = HEADER_BYTES + header.length_bytes as usize;
-    if frame.len() < need {
-        return Err(DecodeError::Truncated {
-            have: frame.len(),
-            need,
-        });
+    if have < need {
+        return Err(truncated(need));
     }
-    if frame.len() > need {
-        return Err(DecodeError::BytesAfterFrame {
-            extra: frame.len() - need,
-        });
+    if have > need {
+        return Err(DecodeError::BytesAfterFrame { extra: have - need });
     }
     frame.advance(HEADER_BYTES);
     match Kind::from_code(header.kind) {
@@ -136,8 +128,12 @@ impl Fields {
                 expected_offset: self.offset("expected_offset")?,
                 detail: self.text("detail")?,
             })),
-            Kind::ForwardCacheOp => self.cache_op(correlation, false),
-            Kind::AuthorizedForwardCacheOp => self.cache_op(correlation, true),
+            Kind::ForwardCacheOp => self.bare_cache_op(correlation).map(Message::CacheOp),
+            Kind::AuthorizedForwardCacheOp => {
+                let mut op = self.bare_cache_op(correlation)?;
+                op.credential = Some(self.credential()?);
+                Ok(Message::CacheOp(op))
+            }
             Kind::ForwardCacheOk => self.cache_ok(correlation),
             Kind::ForwardCacheError => self.refusal(correlation).map(Message::CacheError),
         }
@@ -148,10 +144,11 @@ impl Fields {
         correlation: CorrelationId,
         authorized: bool,
     ) -> Result<Message, BodyError> {
+        let (shard, code) = (self.shard_ref()?, self.u8("ack")?);
         Ok(Message::ForwardPublish(ForwardPublish {
             correlation,
-            shard: self.shard_ref()?,
-            ack: AckMode::decode(self.u8("ack")?)?,
+            shard,
+            ack: AckMode::from_code(code).ok_or(BodyError::UnknownAckMode { code })?,
             payloads: self.payloads()?,
             credential: authorized.then(|| self.credential()).transpose()?,
         }))
@@ -193,25 +190,16 @@ impl Fields {
         }))
     }
 
-    fn cache_op(
-        &mut self,
-        correlation: CorrelationId,
-        authorized: bool,
-    ) -> Result<Message, BodyError> {
-        let mut op = self.bare_cache_op(correlation)?;
-        op.credential = authorized.then(|| self.credential()).transpose()?;
-        Ok(Message::CacheOp(op))
-    }
-
     /// The fields before the credential.
     pub(super) fn bare_cache_op(
         &mut self,
         correlation: CorrelationId,
     ) -> Result<CacheOp, BodyError> {
+        let (shard, code) = (self.shard_ref()?, self.u8("op")?);
         Ok(CacheOp {
             correlation,
-            shard: self.shard_ref()?,
-            op: CacheOpKind::decode(self.u8("op")?)?,
+            shard,
+            op: CacheOpKind::from_code(code).ok_or(BodyError::UnknownCacheOp { code })?,
             key: self.text("key")?,
             ttl_ms: self.u64("ttl_ms")?,
             value: self.prefixed("value")?,
@@ -296,11 +284,13 @@ impl Fields {
     }
 
     pub(super) fn log(&mut self) -> Result<ReplicaLog, BodyError> {
-        ReplicaLog::decode(self.u8("log")?)
+        let code = self.u8("log")?;
+        ReplicaLog::from_code(code).ok_or(BodyError::UnknownReplicaLog { code })
     }
 
     fn error_code(&mut self) -> Result<ErrorCode, BodyError> {
-        ErrorCode::decode(u16::from_be_bytes(self.array("code")?))
+        let code = u16::from_be_bytes(self.array("code")?);
+        ErrorCode::from_code(code).ok_or(BodyError::UnknownErrorCode { code })
     }
 
     pub(super) fn offset(&mut self, field: &'static str) -> Result<Offset, BodyError> {
@@ -321,17 +311,12 @@ impl Fields {
 
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], BodyError> {
         let rest = self.body.get(self.at..).unwrap_or_default();
-        match rest.first_chunk::<N>() {
-            Some(bytes) => {
-                self.at += N;
-                Ok(*bytes)
-            }
-            None => Err(BodyError::PastEnd {
-                field,
-                need: N,
-                left: rest.len(),
-            }),
-        }
+        let (need, left) = (N, rest.len());
+        let Some(bytes) = rest.first_chunk::<N>() else {
+            return Err(BodyError::PastEnd { field, need, left });
+        };
+        self.at += N;
+        Ok(*bytes)
     }
 
     pub(super) fn finish(&self) -> Result<(), BodyError> {

@@ -1,35 +1,25 @@
 //! What can be wrong with a frame, and what is done about it.
 
-use super::codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog};
 use super::kind::Kind;
 use crate::ids::CorrelationId;
 
-/// What a reader of a request stream does about a frame it cannot use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Handling {
-    /// Close the connection without an answer.
-    Close,
-    /// So far a proper prefix of a frame: read on.
-    NeedMoreBytes,
-    /// Answer `UnsupportedKind` and go on with the next frame.
-    AnswerUnsupportedKind,
-    /// Answer `Malformed` if the kind is a request, and go on with the next frame.
-    AnswerMalformed,
-    /// A frame and the start of the next: only a decoder of single frames refuses it.
-    NotOneFrame,
-}
-
-impl Handling {
-    /// The name the command line prints.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Close => "close",
-            Self::NeedMoreBytes => "need-more-bytes",
-            Self::AnswerUnsupportedKind => "answer-unsupported-kind",
-            Self::AnswerMalformed => "answer-malformed",
-            Self::NotOneFrame => "not-one-frame",
-        }
+named_enum! {
+    /// What a reader of a request stream does about a frame it cannot use.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub enum Handling {
+        /// Close the connection without an answer.
+        Close = "close",
+        /// So far a proper prefix of a frame: read on.
+        NeedMoreBytes = "need-more-bytes",
+        /// Answer `UnsupportedKind` and go on with the next frame.
+        AnswerUnsupportedKind = "answer-unsupported-kind",
+        /// Answer `Malformed` if the kind is a request, and go on with the next frame.
+        AnswerMalformed = "answer-malformed",
+        /// A frame and the start of the next: only a decoder of single frames refuses it.
+        NotOneFrame = "not-one-frame",
     }
+    /// The name the command line prints.
+    pub const fn name;
 }
 
 /// Why the bytes of a connection mean nothing any more. It is closed without an answer.
@@ -189,28 +179,4 @@ pub enum EncodeError {
     TooManyPayloads { count: usize },
     #[error("a body of {bytes} bytes is over the limit of 67108864")]
     BodyTooLarge { bytes: usize },
-}
-
-impl AckMode {
-    pub(super) fn decode(code: u8) -> Result<Self, BodyError> {
-        Self::from_code(code).ok_or(BodyError::UnknownAckMode { code })
-    }
-}
-
-impl CacheOpKind {
-    pub(super) fn decode(code: u8) -> Result<Self, BodyError> {
-        Self::from_code(code).ok_or(BodyError::UnknownCacheOp { code })
-    }
-}
-
-impl ReplicaLog {
-    pub(super) fn decode(code: u8) -> Result<Self, BodyError> {
-        Self::from_code(code).ok_or(BodyError::UnknownReplicaLog { code })
-    }
-}
-
-impl ErrorCode {
-    pub(super) fn decode(code: u16) -> Result<Self, BodyError> {
-        Self::from_code(code).ok_or(BodyError::UnknownErrorCode { code })
-    }
 }

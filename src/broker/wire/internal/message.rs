@@ -7,10 +7,11 @@
 use bytes::Bytes;
 
 use super::codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog};
+use super::error::EncodeError;
 use super::kind::Kind;
 use super::payloads::Payloads;
 use super::text::{Credential, Text};
-use crate::ids::{CorrelationId, Generation, Offset};
+use crate::ids::{CorrelationId, Generation, Offset, ShardId};
 
 /// The shard a request is about. Empty names decode; the layers above refuse them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -25,6 +26,17 @@ pub struct ShardRef {
 }
 
 impl ShardRef {
+    /// The shard as requests name it. Fails if a name does not fit the wire.
+    pub(crate) fn of(shard: &ShardId, generation: Generation) -> Result<Self, EncodeError> {
+        Ok(Self {
+            tenant: Text::new(shard.tenant.as_str())?,
+            namespace: Text::new(shard.namespace.as_str())?,
+            stream: Text::new(shard.name.as_str())?,
+            shard: shard.shard,
+            generation,
+        })
+    }
+
     /// A copy that does not keep the frame alive.
     pub fn detached(&self) -> Self {
         Self {

@@ -117,7 +117,6 @@ fn lapse(cx: &Context<impl Host>, identity: &Identity) -> Option<Denial> {
     }
 }
 
-/// What holds a token.
 #[derive(Clone, Copy)]
 enum Holder {
     Stream(StreamId),

@@ -65,14 +65,7 @@ impl Address<'_> {
         action: Action,
     ) -> Result<&'r ShardRoute, Refusal> {
         let &Self([tenant, namespace, stream], shard, key) = self;
-        identity.authorize(
-            action,
-            Resource::Stream {
-                tenant,
-                namespace,
-                stream,
-            },
-        )?;
+        identity.authorize(action, Resource::stream(tenant, namespace, stream))?;
         let route = found(routes.stream(tenant, namespace, stream))?;
         shard_at(
             route,
@@ -219,11 +212,8 @@ impl<H: Host> Stream<'_, H> {
 
 fn ask_on(cx: &mut Context<impl Host>, request: Box<ClientQuery>, work: Work) {
     let route = cx.routes.shard(&request.shard);
-    let next = context::Request {
-        shard: Arc::clone(&request.shard),
-        generation: route.map(|it| it.generation).unwrap_or_default(),
-        work,
-    };
+    let generation = route.map(|it| it.generation).unwrap_or_default();
+    let next = context::Request::new(Arc::clone(&request.shard), generation, work);
     cx.request(request.core, next, Waiter::Query(request));
 }
 

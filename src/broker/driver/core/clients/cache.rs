@@ -129,7 +129,6 @@ impl<H: Host> Stream<'_, H> {
 }
 
 impl Clients {
-    /// The reply of a cache of this broker.
     pub(crate) fn handle_cache_reply(
         &mut self,
         cx: &mut Context<impl Host>,

@@ -17,6 +17,7 @@ const CONNECTION_QUEUED_BYTES: usize = 16 << 20;
 const SMALL_BYTES: usize = 256 << 10;
 
 /// What one subscriber takes of its tenant's shares.
+#[derive(Default)]
 pub(super) struct Share {
     pub tenant: Tenant,
     /// As how many subscriptions it counts.
@@ -36,10 +37,7 @@ impl Share {
         Self {
             tenant,
             weight,
-            queued: 0,
-            reserved: 0,
-            needed: 0,
-            over_limit: None,
+            ..Self::default()
         }
     }
 }

@@ -184,15 +184,13 @@ impl<H: Host> Stream<'_, H> {
                 wait_left(self.cx, &taken)
             };
         }
-        let request = context::Request {
-            shard: Arc::clone(&taken.shard),
-            generation: route.map(|it| it.generation).unwrap_or_default(),
-            work: Work::Group {
-                group: Arc::clone(&taken.group),
-                op,
-                room: taken.room.bytes,
-            },
+        let work = Work::Group {
+            group: Arc::clone(&taken.group),
+            op,
+            room: taken.room.bytes,
         };
+        let generation = route.map(|it| it.generation).unwrap_or_default();
+        let request = context::Request::new(Arc::clone(&taken.shard), generation, work);
         let id = self.cx.request(taken.core, request, Waiter::Group(taken));
         if is_poll {
             self.state.poll = Some(id);
@@ -246,45 +244,39 @@ fn answer_of(client: &ClientGroup, reply: GroupReply) -> Answer {
     match reply {
         GroupReply::Records(records) => {
             let records = records.into_iter();
-            GroupRecords {
+            Answer::from(GroupRecords {
                 records: records
                     .map(|record| record_of(record, client.features))
                     .collect(),
                 request_id,
-            }
-            .into()
+            })
         }
         GroupReply::Settled => CacheOk { request_id }.into(),
-        GroupReply::Extended { visible } => GroupExtended {
+        GroupReply::Extended { visible } => Answer::from(GroupExtended {
             visible_ms: visible.as_millis() as u64,
             request_id,
-        }
-        .into(),
-        GroupReply::DeadLetters(offsets) => GroupDeadLetterList {
+        }),
+        GroupReply::DeadLetters(offsets) => Answer::from(GroupDeadLetterList {
             offsets,
             request_id,
-        }
-        .into(),
-        GroupReply::Position { offset, moved } => GroupPosition {
+        }),
+        GroupReply::Position { offset, moved } => Answer::from(GroupPosition {
             offset,
             moved,
             request_id,
-        }
-        .into(),
-        GroupReply::Info(info) => GroupInfo {
+        }),
+        GroupReply::Info(info) => Answer::from(GroupInfo {
             committed: info.committed,
             tail: info.tail,
             in_flight: info.in_flight,
             owed: info.owed,
             dead_letters: info.dead_letters,
             request_id,
-        }
-        .into(),
-        GroupReply::Deleted { existed } => GroupDeleted {
+        }),
+        GroupReply::Deleted { existed } => Answer::from(GroupDeleted {
             existed,
             request_id,
-        }
-        .into(),
+        }),
     }
 }
 

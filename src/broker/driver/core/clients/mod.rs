@@ -163,7 +163,6 @@ impl Clients {
         self.with_stream(cx, id, |stream| stream.read(&mut router));
     }
 
-    /// The outcome of a forward.
     pub(super) fn handle_outcome(
         &mut self,
         cx: &mut Context<impl Host>,

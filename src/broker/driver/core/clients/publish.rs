@@ -151,11 +151,7 @@ fn check_publish<'r>(
                 stream,
                 ..
             } = *publish;
-            let resource = Resource::Stream {
-                tenant,
-                namespace,
-                stream,
-            };
+            let resource = Resource::stream(tenant, namespace, stream);
             identity.authorize(Action::StreamPublish, resource)?;
             found(batches.routes.stream(tenant, namespace, stream))?
         }

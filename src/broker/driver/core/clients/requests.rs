@@ -151,11 +151,7 @@ impl<H: Host> Stream<'_, H> {
 
     /// Sends work to the core of this broker that owns the shard.
     pub(super) fn submit(&mut self, shard: &ShardRoute, work: Work, waiter: Waiter) -> u64 {
-        let request = context::Request {
-            shard: Arc::clone(&shard.shard_id),
-            generation: shard.generation,
-            work,
-        };
+        let request = context::Request::new(Arc::clone(&shard.shard_id), shard.generation, work);
         self.cx.request(shard.core.0, request, waiter)
     }
 

@@ -61,11 +61,7 @@ impl<H: Host> Stream<'_, H> {
         class: Requested,
         m: &Subscribe,
     ) -> Result<(), Refusal> {
-        let resource = Resource::Stream {
-            tenant: &m.tenant_id,
-            namespace: &m.namespace,
-            stream: &m.stream,
-        };
+        let resource = Resource::stream(&m.tenant_id, &m.namespace, &m.stream);
         identity.authorize(Action::StreamSubscribe, resource)?;
         let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
         let shard = shard_at(route, m.shard.unwrap_or(0))?;

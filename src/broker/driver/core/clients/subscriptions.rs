@@ -486,14 +486,11 @@ impl Subscriptions {
             }
         };
         subscriber.read.get_or_insert_with(|| {
-            let request = Request {
-                shard: Arc::clone(&subscriber.shard),
-                generation: Generation(0),
-                work: match &subscriber.watch {
-                    Some(watch) => Work::Watch(watch.read(from, max_bytes)),
-                    None => Work::Read(ReadRequest::Records { from, max_bytes }),
-                },
+            let work = match &subscriber.watch {
+                Some(watch) => Work::Watch(watch.read(from, max_bytes)),
+                None => Work::Read(ReadRequest::Records { from, max_bytes }),
             };
+            let request = Request::new(Arc::clone(&subscriber.shard), Generation(0), work);
             cx.request(subscriber.core, request, Waiter::Subscription { token })
         });
     }

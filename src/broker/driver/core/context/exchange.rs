@@ -80,11 +80,7 @@ impl<H: Host> Context<H> {
             Some(_) => {}
             None => return,
         }
-        let request = Request {
-            shard: Arc::clone(shard),
-            generation: Generation(0),
-            work: Work::Cancel,
-        };
+        let request = Request::new(Arc::clone(shard), Generation(0), Work::Cancel);
         let ticket = Ticket {
             core: self.index,
             id,

@@ -82,6 +82,16 @@ pub struct Request {
     pub work: Work,
 }
 
+impl Request {
+    pub(crate) fn new(shard: Arc<ShardId>, generation: Generation, work: Work) -> Self {
+        Self {
+            shard,
+            generation,
+            work,
+        }
+    }
+}
+
 pub enum Work {
     /// With who has published it.
     Append(Payloads, Arc<Grant>),

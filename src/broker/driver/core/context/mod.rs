@@ -42,7 +42,6 @@ pub(super) use message::{
     StreamReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
-#[doc(hidden)]
 pub(super) use retention::{follower_bound, key_of_stream, shard_of};
 pub(super) use slots::Slots;
 pub(super) use storage::{clip, log_name, BackupRead, ReadResult, Reader, StreamWrite, Writer};

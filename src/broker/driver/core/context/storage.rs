@@ -20,7 +20,6 @@ use crate::shared::ShardFailure;
 /// A tenant's writes that may wait for the disk while other tenants use the core, whose commits wait behind them.
 const CONTENDED_QUEUED_BYTES: usize = 1 << 20;
 
-/// Whose write it is.
 pub(crate) enum Writer {
     /// A batch; or the last piece of one, with the offset of the first piece.
     Publish(Ticket, Option<Offset>),

@@ -55,7 +55,6 @@ impl Waiter {
 /// A consumer group: its shard and its name.
 pub(crate) type GroupKey = (Arc<ShardId>, Arc<str>);
 
-/// Which record of a group is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupWrite {
     Cursor,

@@ -95,16 +95,6 @@ impl ForwardBody {
         fits.then(|| u32::try_from(FRAME_HEAD_BYTES + bytes).unwrap_or(u32::MAX))
     }
 
-    fn shard_ref(&self, target: &Target) -> Result<ShardRef, EncodeError> {
-        Ok(ShardRef {
-            tenant: Text::new(self.shard_id.tenant.as_str())?,
-            namespace: Text::new(self.shard_id.namespace.as_str())?,
-            stream: Text::new(self.shard_id.name.as_str())?,
-            shard: self.shard_id.shard,
-            generation: target.generation,
-        })
-    }
-
     /// The frame for `target`, in pieces that are sent one behind the other.
     pub(super) fn frame(
         &self,
@@ -113,7 +103,7 @@ impl ForwardBody {
         target: &Target,
         kind: ForwardKind,
     ) -> Result<[Bytes; 3], EncodeError> {
-        let shard = self.shard_ref(target)?;
+        let shard = ShardRef::of(&self.shard_id, target.generation)?;
         let credential = match kind {
             ForwardKind::Authorized => Some(&self.credential),
             ForwardKind::Legacy => None,

@@ -462,11 +462,7 @@ impl Pending {
         };
         let shard = Arc::clone(&self.body.shard_id);
         let core = cx.routes.shard(&shard).map_or(cx.index, |it| it.core.0);
-        let request = Request {
-            shard,
-            generation: self.target.generation,
-            work,
-        };
+        let request = Request::new(shard, self.target.generation, work);
         cx.request(core, request, Waiter::Forward { token: id });
     }
 

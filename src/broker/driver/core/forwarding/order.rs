@@ -94,7 +94,6 @@ impl ForwardOrders {
         turn
     }
 
-    /// A forward is over.
     pub(super) fn on_finished(&mut self, chain: ChainId, token: u64, may_be_applied: bool) {
         let Chain { key, order, .. } = &mut self.chains[chain.0];
         order.on_finished(token, may_be_applied);

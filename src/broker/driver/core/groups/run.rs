@@ -68,11 +68,7 @@ impl Groups {
                 }
             };
             running.writes_in_flight += usize::from(matches!(work, Work::GroupWrite(..)));
-            let request = Request {
-                shard: Arc::clone(shard),
-                generation,
-                work,
-            };
+            let request = Request::new(Arc::clone(shard), generation, work);
             cx.request(cx.index, request, waiter);
         }
     }

@@ -37,7 +37,6 @@ pub(super) use places::LinkPlace;
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
 
-/// Whose request it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Requester {
     Forward(u64),

@@ -183,7 +183,6 @@ impl<W> BulkAppend<W> {
 
 /// Bytes queued for the disk that let no further piece be appended: as many groups as are written at
 /// once. A piece that waits behind them would make what is small wait for it as well.
-#[doc(hidden)]
 pub fn bulk_queued_bytes(commits_in_flight: usize, commit_max_bytes: usize) -> usize {
     commits_in_flight * commit_max_bytes
 }

@@ -28,7 +28,6 @@ use crate::proto::stream::{plain_label, PLAIN_LABEL_BYTES};
 use crate::wire::internal::Payloads;
 
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub use bulk::bulk_queued_bytes;
 pub(super) use indexed::{handle_stream_write, StreamRequest};
 pub(super) use read::disk_reply;

@@ -316,15 +316,12 @@ impl Logs {
                     (_, Some(shared)) => cx.reply(ticket, run(shared)),
                     (Some((filter, _)), None) => {
                         let from = batch.first_offset;
-                        let request = Request {
-                            shard: Arc::clone(shard),
-                            generation: Generation(0),
-                            work: Work::Watch(WatchRead::Changes {
-                                filter,
-                                from,
-                                max_bytes,
-                            }),
-                        };
+                        let work = Work::Watch(WatchRead::Changes {
+                            filter,
+                            from,
+                            max_bytes,
+                        });
+                        let request = Request::new(Arc::clone(shard), Generation(0), work);
                         cx.defer_request(ticket, request);
                     }
                     (None, None) => {}

@@ -122,7 +122,7 @@ impl Peers {
         match self.conns.get_mut(&conn) {
             Some((peer, streams)) if bi => {
                 peer.first_stream.get_or_insert(stream);
-                streams.insert(stream, StreamState::new());
+                streams.insert(stream, StreamState::default());
             }
             // Nothing in this protocol travels on a stream that cannot be answered.
             Some(_) => drop(cx.pump.stop_sending(conn, stream, CLOSE_PROTOCOL_FAULT)),

@@ -366,11 +366,7 @@ impl<H: Host> Stream<'_, H> {
             tenant,
             read_at: self.cx.now,
         };
-        let request = Request {
-            shard: Arc::clone(&route.shard_id),
-            generation,
-            work,
-        };
+        let request = Request::new(Arc::clone(&route.shard_id), generation, work);
         self.cx.request(route.core.0, request, Waiter::Peer(waiter));
     }
 
@@ -519,11 +515,7 @@ fn verify(
     let is_allowed = match needed {
         Needed::Publish => grant.allows(
             Action::StreamPublish,
-            &Resource::Stream {
-                tenant,
-                namespace,
-                stream,
-            },
+            &Resource::stream(tenant, namespace, stream),
         ),
         Needed::Key(action, key) => grant.allows_key(action, names, key, false),
     };

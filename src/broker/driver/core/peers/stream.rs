@@ -22,6 +22,7 @@ const MAX_LOGGED_NAME_CHARS: usize = 253;
 /// How long a refused connection stays for its refusal to arrive.
 const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 
+#[derive(Default)]
 pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
@@ -34,20 +35,6 @@ pub(super) struct StreamState {
     pub in_flight: usize,
     /// Its last request was no forward.
     pub is_replication: bool,
-}
-
-impl StreamState {
-    pub(super) fn new() -> Self {
-        Self {
-            reader: FrameReader::new(),
-            held: None,
-            unserved: None,
-            peer_finished: false,
-            has_unread: false,
-            in_flight: 0,
-            is_replication: false,
-        }
-    }
 }
 
 /// A stream with everything around it, looked up once for each input.

@@ -92,11 +92,7 @@ impl<H: Host> Stream<'_, H> {
             read_at: self.cx.now,
         });
         let core = core_of(&id, self.cx.settings.cores).0;
-        let request = Request {
-            shard: Arc::new(id),
-            generation: shard.generation,
-            work,
-        };
+        let request = Request::new(Arc::new(id), shard.generation, work);
         self.cx.request(core, request, waiter);
     }
 }

@@ -238,7 +238,6 @@ async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
     }
 }
 
-#[doc(hidden)]
 pub fn read_clock(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec {
         tv_sec: 0,
@@ -320,7 +319,6 @@ impl Mesh for MeshPort<LaneMsg> {
 }
 
 /// Microseconds since the epoch.
-#[doc(hidden)]
 pub fn wall_us() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)

@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes};
 use serde_json::{json, Value};
 
 use super::{
-    decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, LineError,
-    Object,
+    decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, wrong,
+    LineError, Object,
 };
 use crate::ids::{CorrelationId, Generation};
 use crate::wire::client::messages::CacheCondition;
@@ -236,18 +236,10 @@ pub(super) fn from_json(kind: ExtensionKind, m: &Object<'_>) -> Result<Extension
     })
 }
 
-fn wrong(field: &'static str, expected: &'static str) -> LineError {
-    LineError::WrongType { field, expected }
-}
-
 impl Object<'_> {
     fn flag(&self, field: &'static str) -> Result<bool, LineError> {
         let flag = self.field(field)?.as_bool();
         flag.ok_or(wrong(field, "true or false"))
-    }
-
-    fn log(&self) -> Result<ReplicaLog, LineError> {
-        self.code("log", ReplicaLog::from_code)
     }
 
     fn list(&self, field: &'static str, len: RangeInclusive<usize>) -> Result<&[Value], LineError> {

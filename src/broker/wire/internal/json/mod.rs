@@ -281,7 +281,7 @@ fn message_from_json(kind: Kind, m: &Object<'_>) -> Result<Message, LineError> {
         Kind::ReplicateRebuild => Ok(Message::Rebuild(Rebuild {
             correlation,
             shard: m.shard()?,
-            log: m.code("log", ReplicaLog::from_code)?,
+            log: m.log()?,
             base_offset: m.offset("base_offset")?,
         })),
         Kind::ReplicateOk => Ok(Message::ReplicateOk {
@@ -307,6 +307,10 @@ fn message_from_json(kind: Kind, m: &Object<'_>) -> Result<Message, LineError> {
     }
 }
 
+fn wrong(field: &'static str, expected: &'static str) -> LineError {
+    LineError::WrongType { field, expected }
+}
+
 fn number_of(value: &Value) -> Option<u64> {
     match value {
         Value::String(digits) => digits.parse().ok(),
@@ -319,10 +323,7 @@ struct Object<'a>(&'a Map<String, Value>);
 
 impl<'a> Object<'a> {
     fn of(value: &'a Value, field: &'static str) -> Result<Self, LineError> {
-        value.as_object().map(Self).ok_or(LineError::WrongType {
-            field,
-            expected: "an object",
-        })
+        value.as_object().map(Self).ok_or(wrong(field, "an object"))
     }
 
     fn field(&self, field: &'static str) -> Result<&'a Value, LineError> {
@@ -334,10 +335,7 @@ impl<'a> Object<'a> {
     }
 
     fn str(&self, field: &'static str) -> Result<&'a str, LineError> {
-        self.field(field)?.as_str().ok_or(LineError::WrongType {
-            field,
-            expected: "a string",
-        })
+        self.field(field)?.as_str().ok_or(wrong(field, "a string"))
     }
 
     fn text(&self, field: &'static str) -> Result<Text, LineError> {
@@ -348,10 +346,11 @@ impl<'a> Object<'a> {
     fn number<N: TryFrom<u64>>(&self, field: &'static str) -> Result<N, LineError> {
         number_of(self.field(field)?)
             .and_then(|number| N::try_from(number).ok())
-            .ok_or(LineError::WrongType {
-                field,
-                expected: "an unsigned number of its width",
-            })
+            .ok_or(wrong(field, "an unsigned number of its width"))
+    }
+
+    fn log(&self) -> Result<ReplicaLog, LineError> {
+        self.code("log", ReplicaLog::from_code)
     }
 
     fn offset(&self, field: &'static str) -> Result<Offset, LineError> {
@@ -375,10 +374,7 @@ impl<'a> Object<'a> {
     }
 
     fn payloads(&self) -> Result<Payloads, LineError> {
-        let wrong = LineError::WrongType {
-            field: "payloads",
-            expected: "a list of hex strings",
-        };
+        let wrong = wrong("payloads", "a list of hex strings");
         let list = self.field("payloads")?.as_array().ok_or(wrong.clone())?;
         let mut payloads = Vec::with_capacity(list.len());
         for payload in list {

@@ -18,7 +18,7 @@ use crate::proto::replication::leader::{
 };
 use crate::proto::replication::types::{log_word, logs_of};
 use crate::shared::ShardFailure;
-use crate::wire::internal::{ShardRef, Text};
+use crate::wire::internal::ShardRef;
 
 /// What a leader's machine is made from.
 #[derive(PartialEq)]
@@ -110,7 +110,7 @@ impl Leader {
             }
             logs.push((kind, log));
         }
-        let Some(shard_ref) = shard_ref(shard, assignment.generation) else {
+        let Ok(shard_ref) = ShardRef::of(shard, assignment.generation) else {
             return self.decline(cx, shard, "a name is too long to be replicated".to_owned());
         };
         let id = self.shards.insert(LedShard {
@@ -321,15 +321,4 @@ impl Leader {
         let followers: BTreeSet<_> = shards.flat_map(|led| &led.assignment.followers).collect();
         followers.into_iter().cloned().collect()
     }
-}
-
-/// The shard as requests name it; `None` when a name does not fit the wire.
-fn shard_ref(shard: &ShardId, generation: Generation) -> Option<ShardRef> {
-    Some(ShardRef {
-        tenant: Text::new(shard.tenant.as_str()).ok()?,
-        namespace: Text::new(shard.namespace.as_str()).ok()?,
-        stream: Text::new(shard.name.as_str()).ok()?,
-        shard: shard.shard,
-        generation,
-    })
 }

@@ -46,6 +46,7 @@ pub(crate) use commit::{refusal, Leading};
 pub(super) use shard_state::state_of;
 pub(crate) use ship::{LinkState, Outgoing};
 
+#[derive(Default)]
 pub(crate) struct Leader {
     shards: Slots<LedShard>,
     by_shard: NameMap<Arc<ShardId>, u64>,
@@ -155,31 +156,6 @@ impl LedShard {
 }
 
 impl Leader {
-    pub(crate) fn new() -> Self {
-        Self {
-            shards: Slots::default(),
-            by_shard: NameMap::default(),
-            by_log: NameMap::default(),
-            settling: Vec::new(),
-            refused: NameMap::default(),
-            lost: losses::Losses::default(),
-            begun: Vec::new(),
-            has_quorum_shards: false,
-            readable: Vec::new(),
-            shipping: ship::Shipping::default(),
-            held: admission::Held::default(),
-            followed_at: NameMap::default(),
-            unreachable: NameSet::default(),
-            draining: NameSet::default(),
-            numbers: shard_state::ProposalNumbers::default(),
-            older: admission::OlderReleases::default(),
-            disk: CoreDisk::default(),
-            damaged: BTreeSet::new(),
-            fault: None,
-            changes: (0, 0),
-        }
-    }
-
     /// Who owns a shard and whether it can be served, for the admission of a request.
     pub(crate) fn view<'r, H: Host>(
         &self,
