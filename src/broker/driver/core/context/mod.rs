@@ -42,7 +42,8 @@ pub(super) use message::{
     StreamReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
-pub(super) use retention::{follower_bound, key_of_stream, shard_of};
+pub use retention::shard_of;
+pub(super) use retention::{follower_bound, key_of_stream};
 pub(super) use slots::Slots;
 pub(super) use storage::{clip, log_name, BackupRead, ReadResult, Reader, StreamWrite, Writer};
 pub(super) use timers::Timer;
