@@ -115,7 +115,7 @@ impl Lines<'_> {
         self.draw(panel, 0.0..self.top() * 1.1, count)
     }
 
-    /// Microseconds, on a logarithmic scale of whole decades.
+    /// Draws latencies in microseconds, on a logarithmic axis that begins and ends at powers of ten.
     pub(crate) fn draw_latencies(&self, panel: &Panel) -> Result<()> {
         let bottom = self
             .points()

@@ -104,11 +104,11 @@ enum Command {
         #[command(flatten)]
         remote: RemoteArgs,
     },
-    /// Storage alone, beside raw durable writes
+    /// Compare the storage engine alone with raw durable writes
     Append(AppendArgs),
-    /// Transport alone: our QUIC driver beside tokio and quinn
+    /// Compare the broker's QUIC driver alone with tokio and quinn
     Quic(QuicArgs),
-    /// What the disk and the CPUs allow
+    /// Measure the throughput that this host's disk and CPUs allow
     Limits(LimitsArgs),
     /// Two reports: throughput, p99, and whether they differ beyond the noise
     Compare(CompareArgs),
@@ -171,7 +171,8 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// A run without arguments must work on every host, so it goes on without the MTU that it prefers.
+/// Enters a network namespace with this MTU. In a run without arguments, which must work on every host, a failure is
+/// only a warning.
 fn set_mtu(mtu: Option<u16>, has_no_arguments: bool) -> Result<(), CommandError> {
     let Some(Err(error)) = mtu.map(loopback::enter) else {
         return Ok(());

@@ -135,7 +135,7 @@ fn exceeds_noise(a: &[f64], b: &[f64]) -> Option<bool> {
     });
     let freedom = count_a + count_b - 2.0;
     let error = ((squares_a + squares_b) / freedom * (1.0 / count_a + 1.0 / count_b)).sqrt();
-    // Within 3 % of the quantile of the t-distribution.
+    // Approximates the critical value of the t-distribution to within 3 %.
     let critical = 1.96 + 2.4 / freedom + 4.6 / freedom.powi(2);
     Some((mean_a - mean_b).abs() > critical * error)
 }

@@ -124,9 +124,9 @@ impl CpuPlan {
     }
 }
 
-/// Places brokers and the load generator on CPUs, best first. When there are too few, the forwarding
-/// broker keeps a CPU of its own and the load generator shares one with an owner: those two together
-/// use about as much CPU as the forwarding broker.
+/// Places brokers and the load generator on `cpus`, which is in order of preference. When there are too few, the
+/// forwarding broker keeps a CPU of its own and the load generator shares one with an owner: those two together use
+/// about as much CPU as the forwarding broker.
 pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> CpuPlan {
     let cpus = if cpus.is_empty() { &[0][..] } else { cpus };
     let count = cpus.len();

@@ -1,5 +1,4 @@
-//! The device without a broker: aligned buffers, one pre-written file, durable writes through a private
-//! ring.
+//! Disk I/O without a broker: aligned buffers, one pre-written file, durable writes through a private io_uring.
 //!
 //! Used by the relay probe's owner and by the disk measurements, so that both write the way the broker's
 //! storage does: O_DIRECT, O_DSYNC, multiples of 4096 bytes, over blocks that were written before.

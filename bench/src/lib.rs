@@ -80,7 +80,7 @@ pub mod transport;
 pub mod units;
 pub mod verify;
 
-/// The transport measurements over another QUIC driver.
+/// The transport benchmarks over tokio and quinn, for comparison with the broker's QUIC driver.
 #[doc(hidden)]
 pub mod quic {
     pub mod tokio_side;

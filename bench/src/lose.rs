@@ -30,7 +30,8 @@ const LEAD: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(2);
 /// The timeout of [`wait_until`], which must exceed the brokers' idle timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Connections to the owner declared lost, and the seconds until their last waiter was answered.
+/// Metrics of the ingress: the links that it declared lost, and the seconds until their last pending request was
+/// answered.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
 const RELEASE: &str = "felix_link_loss_release_seconds_sum";
 const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}";
@@ -45,7 +46,7 @@ const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}"
     Detection is the silence the brokers are told to tolerate (peer-idle-timeout-ms); release is what\n\
     the broker itself takes from there until the last waiting request is answered.")]
 pub struct LoseArgs {
-    /// Kills
+    /// How many times the owner is killed
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// Client connections
@@ -74,9 +75,9 @@ pub struct LoseArgs {
 /// One kill.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Loss {
-    /// From the kill until the broker had declared the connection lost; right to a few milliseconds.
+    /// From the kill until the ingress had declared the connection lost; accurate to a few milliseconds.
     pub detected_ms: f64,
-    /// From then until the last request that waited was answered, as the broker measured it.
+    /// From the detection until the last pending request was answered, as the ingress measured it.
     pub release_ms: f64,
     /// Requests that were pending.
     pub released: u64,
@@ -126,7 +127,7 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
             in_flight: usize::from(args.in_flight),
             batch: args.batch,
             payload_bytes: args.payload_bytes as usize,
-            // Only an upper bound: the round ends the load.
+            // Only an upper bound: the load is stopped when the round is over.
             duration: 4 * PATIENCE,
             first_writer: next_writer,
             ..destination.load_spec(run, &plan)

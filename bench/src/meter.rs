@@ -302,7 +302,7 @@ mod tests {
         meter.on_acked(1_500, 1_200, 1, 10);
         meter.on_acked(2_500, 1_900, 1, 10);
         assert_eq!((meter.records(), meter.bytes()), (2, 20));
-        // Due in the measured time: the third and the fourth, which came late.
+        // The third and fourth batches were due in the measured time, although the fourth was answered after it.
         assert_eq!(meter.latency().count(), 2);
         assert_eq!(meter.latency().at(1.0), 0.6);
     }

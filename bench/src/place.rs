@@ -116,7 +116,7 @@ impl WorkDir {
         Ok(())
     }
 
-    /// Flushes its file system, so that a run does not pay for the files of the one before.
+    /// Flushes the directory's file system, so that the previous run's pending writes do not slow this run.
     pub(crate) fn sync(&self) -> Result<()> {
         use std::os::fd::AsRawFd;
         let dir = std::fs::File::open(&self.path)?;

@@ -14,7 +14,7 @@ const CRC_AT: usize = 24;
 pub struct RecordId {
     /// The run's random id.
     pub run: u64,
-    /// One stream of one connection; a new connection is a new writer.
+    /// Identifies the QUIC stream that published the record; a new connection has new writers.
     pub writer: u32,
     /// The shard that the record was published to.
     pub shard: u32,
@@ -38,7 +38,8 @@ pub enum RecordFault {
 pub struct RecordMaker {
     run: u64,
     filler: Vec<u8>,
-    /// Appending the filler to a CRC is an affine map, tabulated here by byte of that CRC.
+    /// Lookup tables that extend a CRC over the filler without reading it: one table for each byte of the CRC. This
+    /// works because the extension is an affine map.
     append_filler: Box<[[u32; 256]; 4]>,
     filler_crc: u32,
 }
@@ -50,7 +51,7 @@ impl RecordMaker {
         let mut state = run | 1;
         let filler: Vec<u8> = (0..filler_bytes)
             .map(|_| {
-                // Filler that no layer below could compress.
+                // Pseudo-random filler, which neither network nor disk can compress.
                 state = state
                     .wrapping_mul(6_364_136_223_846_793_005)
                     .wrapping_add(1_442_695_040_888_963_407);

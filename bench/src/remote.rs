@@ -199,7 +199,7 @@ impl Remote {
         Ok(direct_targets(self.layout.owner_addrs().flatten()))
     }
 
-    /// 0 unless all brokers that were asked have the same number.
+    /// The number of cores of each broker; 0 unless all queried brokers report the same number.
     pub(crate) fn cores_per_broker(&self) -> u64 {
         let cores = self.admins.iter().map(|(facts, _)| facts.cores);
         cores.reduce(|a, b| if a == b { a } else { 0 }).unwrap_or(0)

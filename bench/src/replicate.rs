@@ -25,7 +25,7 @@ use crate::units::{parse_bytes, parse_duration, parse_rate};
 
 /// The follower that is stopped; the shard is led by node 1.
 const FOLLOWER: usize = 2;
-/// How long it may take to catch up.
+/// How long the follower may take to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
 /// Length of each probe.
@@ -42,10 +42,10 @@ pub struct ReplicateArgs {
     /// Payload bytes by which the follower lags when it restarts
     #[arg(long, default_value = "256MiB", value_name = "BYTES", value_parser = parse_bytes)]
     pub behind: u64,
-    /// Records a second published while it catches up; without it none are
+    /// Records a second published while the follower catches up; by default none
     #[arg(long, value_name = "R/s", value_parser = parse_rate)]
     pub rate: Option<f64>,
-    /// Length of the load measured beside the catch-up, and of the one without
+    /// Length of each publish measurement: one during the catch-up, one without it
     #[arg(long, default_value = "5s", value_parser = parse_duration)]
     pub duration: Duration,
     /// Size of a record
@@ -54,7 +54,7 @@ pub struct ReplicateArgs {
     /// Records of a batch
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub batch: u32,
-    /// Fresh clusters to measure, each followed by probes of disk and link
+    /// Fresh clusters to measure, each followed by probes of disk and network
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
     /// Where data and report go.
@@ -69,13 +69,13 @@ pub struct ReplicateReport {
     pub schema: String,
     /// Payload bytes by which the follower lagged when it restarted.
     pub behind_bytes: u64,
-    /// From the follower's readiness until it had caught up, up to a second too long.
+    /// Seconds from the follower's readiness until it had caught up; may be up to a second too high.
     pub catch_up_s: f64,
     /// The catch-up rate in 10^6 payload bytes a second; null if the catch-up was too short to measure.
     pub mb_per_s: Option<f64>,
-    /// Raw durable writes of 1 MiB afterwards, in the same unit.
+    /// The rate of raw durable 1 MiB writes, measured after the catch-up, in 10^6 bytes a second.
     pub disk_mb_per_s: f64,
-    /// A bare QUIC hop between the same CPUs afterwards, likewise.
+    /// The rate of one QUIC hop between the same CPUs without a broker, in 10^6 bytes a second.
     pub link_mb_per_s: f64,
     /// The catch-up rate divided by the lower of the disk and link rates, over all rounds. The other fields are of the
     /// median round.
@@ -107,7 +107,7 @@ pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, 
     let ratios: Option<Vec<f64>> = rounds.iter().map(ReplicateReport::own_ratio).collect();
     let key = |it: &ReplicateReport| it.own_ratio().unwrap_or(0.0);
     rounds.sort_by(|a, b| key(a).total_cmp(&key(b)));
-    // A round with unequal replicas must not hide behind the median.
+    // Report a round with unequal replicas, if there is one, instead of the median round.
     let shown = rounds.iter().position(|it| !it.is_whole());
     let report = ReplicateReport {
         ratio: ratios.map(Spread::of),
@@ -216,7 +216,8 @@ fn records_taken(follower: SocketAddr) -> Result<u64> {
     taken.context("the follower does not count its records")
 }
 
-/// A saturated leader leaves the other follower behind too, which would share the catch-up's CPUs.
+/// Waits until a follower receives no more records. After a saturating load the running follower lags too, and its
+/// catch-up would compete for CPU with the measured one.
 fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     loop {
         let before = records_taken(follower)?;

@@ -40,7 +40,7 @@ impl OutputArgs {
         report: &impl Serialize,
         is_clean: bool,
     ) -> Result<Exit, CommandError> {
-        // A closed pipe must not cost the report of a long run.
+        // Save first, so that a closed standard output does not lose the report.
         let saved = self.save(report);
         write!(out, "{text}").map_err(CommandError::failed)?;
         saved.map_err(failed)?;

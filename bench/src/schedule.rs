@@ -24,9 +24,9 @@ pub enum Pace {
 pub struct ScheduleReport {
     /// Batches that fell due in the measured time.
     pub offered: u64,
-    /// Batches due in the run and never sent, because too many answers were outstanding to its end.
+    /// Batches that fell due but were still held back by the in-flight limit when the run ended.
     pub unsent: u64,
-    /// Batches the tool sent more than a millisecond late although nothing held it back.
+    /// Batches that the tool sent over a millisecond late although it was below its limit of batches in flight.
     pub self_late: u64,
     /// The longest such delay.
     pub self_late_max_ns: u64,
@@ -230,7 +230,7 @@ mod tests {
             assert!(latency.at(0.5) < 1_000.0, "{} us", latency.at(0.5));
             assert_eq!((report.offered, report.unsent), (10_000, 0));
             assert_eq!(report.self_late, 0, "the server was late, not the tool");
-            // One in ten is late, evenly from 0 to 1 s.
+            // One batch in ten is late, by delays spread evenly from 0 to 1 s.
             let p95_s = latency.at(0.95) / 1e6;
             assert!((0.4..0.6).contains(&p95_s), "p95 {p95_s} s");
         }
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn overload_is_reported_and_latency_grows() {
-        // Ten times what a server of 1,000 a second can take.
+        // Offer ten times the server's capacity of 1,000 batches a second.
         let pace = Pace::Open {
             batches_per_s: 10_000.0,
         };
@@ -270,7 +270,7 @@ mod tests {
         };
         let mut schedule = Schedule::new(pace, 0, S);
         assert_eq!(schedule.take(0), Some(0));
-        // The loop came round 50 ms late although nothing was outstanding.
+        // The sender wakes 50 ms late although no batch was in flight.
         let mut taken = 0;
         while schedule.take(50 * MS).is_some() {
             taken += 1;

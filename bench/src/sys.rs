@@ -1,4 +1,5 @@
-//! Wrappers of system calls. All load generators wait for their sockets with [`wait`], so that it costs them the same.
+//! Wrappers of system calls. All load generators wait for their sockets with [`wait`], so that waiting costs each the
+//! same.
 
 use std::os::fd::AsRawFd;
 use std::time::Instant;

@@ -163,7 +163,8 @@ fn two_broker_programs_run_in_turns() {
     let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
     std::fs::write(&script, lines).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
-    // A file that this process wrote may still be open in another test's child, and could not be run then.
+    // Let `cp` create the executable. A file that this process wrote may still be open for writing in another test's
+    // child, and could not be run then.
     assert!(Command::new("cp")
         .args([&script, &program])
         .status()
@@ -362,7 +363,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
         "{report}"
     );
     assert!(report["recovery"]["first_answer_s"].is_number(), "{report}");
-    // Single gets were compared with echoes over both hops.
+    // The report compares the latency of single gets with QUIC round trips over both hops.
     assert!(report["probe"]["ratio"].as_f64().unwrap() > 0.0, "{report}");
     assert!(
         report["probe"]["echo_peer_us"].as_f64().unwrap() > 0.0,
@@ -374,7 +375,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
 fn small_publishes_run_beside_large_ones() {
     let report = command_to_json("beside --rounds 1 --duration 3s");
     assert_eq!(report["clean"], true, "{report}");
-    // Both the small and the large load had records acknowledged, and all of them were read back.
+    // Both the small and the large publishes had records acknowledged, and all of them were read back.
     let round = &report["rounds"][0];
     let mut measured = 0;
     for path in ["/alone_us/count", "/beside_us/count"] {
@@ -382,8 +383,8 @@ fn small_publishes_run_beside_large_ones() {
         assert!(count > Some(0), "{path}: {report}");
         measured += count.unwrap_or(0);
     }
-    // On a busy host the large load may make no progress while the small one is measured, but its first batch was
-    // acknowledged before that.
+    // On a busy host the large publishes may make no progress while the small ones are measured, but the first large
+    // batch was acknowledged before that.
     assert!(
         report["checked"].as_u64() >= Some(measured + 15),
         "{report}"

@@ -26,5 +26,5 @@ pub use felix_uring_broker::catalog::{
     HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable, Section, ShardRoute,
     ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
 };
-// The other items of the broker's catalog module are not re-exported.
+// The other items of the broker's catalog module are visible only within this crate.
 pub(crate) use felix_uring_broker::catalog::*;

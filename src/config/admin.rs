@@ -12,7 +12,7 @@ use crate::tls::{admin, ClientCertSource, ClientTls, PeerTls, TlsFault};
 pub(crate) struct AdminSettings {
     pub cert_and_key: Option<[PathBuf; 2]>,
     pub token_file: Option<PathBuf>,
-    /// Only commands use it.
+    /// The CA that commands use to verify an admin port. The broker itself does not need it.
     pub ca: Option<PathBuf>,
 }
 
@@ -37,7 +37,7 @@ impl AdminSettings {
     }
 }
 
-/// Reads the files as the broker will.
+/// Checks the admin port's certificate, key, token and CA files by loading them.
 pub(super) fn check(
     config: &Config,
     now_s: u64,
@@ -72,7 +72,7 @@ pub(super) fn check(
 /// How a command reaches protected admin ports.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct AdminArgs {
-    /// Authorities that issue the certificates of admin ports; with it they are asked over TLS
+    /// Authorities that issue the certificates of admin ports; if given, the command connects over TLS
     #[arg(long, value_name = "PATH", env = "FELIX_ADMIN_CA")]
     pub admin_ca: Option<PathBuf>,
     /// File whose first line is the token of the admin ports

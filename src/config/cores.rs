@@ -8,7 +8,7 @@ const MAX_CPU: usize = 8_191;
 /// Most data cores of one broker.
 const MAX_CORES: usize = 1_024;
 
-/// Which cores carry data. Has the same text form as the executor's `CoreRequest`, but is a
+/// How many cores the broker runs, or on which CPUs. Has the same text form as the executor's `CoreRequest`, but is a
 /// separate type so that a configuration can be checked in builds without the executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoreSelection {

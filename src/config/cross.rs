@@ -100,8 +100,7 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {least} or more"),
     );
-    // After a start on a full disk, the events that free space are themselves written to a new
-    // segment.
+    // After a start on a full disk, the trims that free space must themselves be written to a new segment.
     rules.require(
         storage.reserve_bytes >= storage.segment_bytes,
         "reserve-bytes",
@@ -137,7 +136,7 @@ pub(super) fn warnings(config: &Config) -> Option<String> {
         .then(|| {
             format!(
                 "reserve-bytes = {} holds fewer segments than there are data cores: on a full disk a core may find \
-                 no room to give records up; raise it to {wanted}",
+                 no room to trim records; raise it to {wanted}",
                 storage.reserve_bytes
             )
         })

@@ -23,7 +23,7 @@ pub enum Origin {
     Environment(String),
     /// A line of the configuration file.
     File(PathBuf, u32),
-    /// The table of settings.
+    /// The setting's default.
     Default,
 }
 

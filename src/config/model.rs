@@ -19,12 +19,12 @@ pub enum SyncMethod {
     Fdatasync,
 }
 
-/// Settings of the executors, one a data core.
+/// Settings of the async executors, of which each core has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutorSettings {
     /// The number of data cores, or their CPUs.
     pub cores: CoreSelection,
-    /// Submission entries of a core's storage ring.
+    /// Submission queue entries of the io_uring that a core uses for storage.
     pub queue_depth: u32,
     /// Has no effect.
     pub io_memory_bytes: usize,
@@ -49,7 +49,7 @@ pub struct StorageSettings {
     pub commit_max_delay: Duration,
     /// Most commit groups in flight at once.
     pub commits_in_flight: usize,
-    /// How a commit reaches stable storage.
+    /// How a commit group reaches stable storage.
     pub sync_method: SyncMethod,
     /// Most bytes that a core may hold that are not durable yet.
     pub max_queued_bytes: usize,
@@ -68,7 +68,7 @@ pub struct StorageSettings {
 /// Settings of the links between brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerSettings {
-    /// The three files of peer authentication, or none.
+    /// The certificate, key and CA files for TLS between brokers, if configured.
     pub tls: Option<PeerTlsPaths>,
     /// Unanswered requests per peer and core.
     pub in_flight: usize,
@@ -126,11 +126,11 @@ pub struct ClientSettings {
     pub require_alpn: bool,
     /// Most client connections of the broker.
     pub max_connections: usize,
-    /// Streams of one connection open at once.
+    /// Most QUIC streams that one connection may have open at once.
     pub streams: u32,
     /// Most subscriptions of the broker.
     pub max_subscriptions: usize,
-    /// Bytes queued for all clients past which no further events are read for them.
+    /// Once this many bytes are queued for all clients together, no further records are read for subscribers.
     pub queued_bytes: usize,
     /// Most bytes buffered for incomplete client frames.
     pub buffered_bytes: usize,
@@ -140,11 +140,11 @@ pub struct ClientSettings {
     pub auth_timeout: Duration,
     /// Largest frame.
     pub max_frame_bytes: u32,
-    /// Receive window of a stream.
+    /// Receive window of a QUIC stream.
     pub stream_window_bytes: u32,
     /// Receive window of a connection.
     pub connection_window_bytes: u32,
-    /// An acknowledged publish is answered within this.
+    /// A publish that asks for an acknowledgement is answered within this time.
     pub publish_answer_timeout: Duration,
     /// How long a quorum publish waits for a majority.
     pub quorum_timeout: Duration,
@@ -207,7 +207,7 @@ pub struct Config {
     /// There may be more data cores than CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) oversubscribe: bool,
-    /// Open streams continue after their token has expired.
+    /// A client's open QUIC streams keep working after their token has expired.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) streams_outlive_tokens: bool,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]

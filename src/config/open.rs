@@ -45,8 +45,8 @@ impl Config {
         }
     }
 
-    /// Like [`Self::resolve`], for the host check, which needs none of the required settings.
-    /// Without `data-dir` the path of the data directory is empty.
+    /// Like [`Self::resolve`], for `felix-uring check`, which needs none of the required settings. Without `data-dir`
+    /// the path of the data directory is empty.
     #[cfg(feature = "runtime")]
     pub(crate) fn resolve_partial(
         args: &ServeArgs,

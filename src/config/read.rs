@@ -327,8 +327,7 @@ fn check_logging(reader: &ValueReader) {
         found.text.trim(),
         "write error, warn, info, debug or trace, or module=level pairs",
     );
-    // The filter takes any other single word for a module name, so "warning" would turn the log
-    // off.
+    // The log filter takes a single word that is not a level for a module name, so "warning" would turn logging off.
     let is_stray_word = !text.contains(['=', ',']) && text.parse::<LevelFilter>().is_err();
     if let Err(error) = EnvFilter::try_new(text) {
         reader.wrong("log", &format!("is not a filter: {error}"), remedy);

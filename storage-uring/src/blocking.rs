@@ -1,4 +1,4 @@
-//! The commit machine driven by blocking calls, for core directories that no data core is serving.
+//! Drives a `CommitMachine` with blocking I/O, for core logs that no running core owns.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,7 +18,7 @@ pub(crate) struct BlockingCore {
     pool: SegmentPool,
     scrubber: Option<Scrubber>,
     files: HashMap<u64, File>,
-    /// Requests that the segment thread has not answered.
+    /// Number of unanswered requests to the thread that creates, frees and rewrites segments.
     pending: usize,
 }
 
@@ -28,7 +28,7 @@ impl BlockingCore {
         Self::open_with(recovered, core, None)
     }
 
-    /// With `scrub`, the directory is indexed and scrubbed too.
+    /// Like `open`. With `scrub`, also starts the thread that indexes and scrubs the core's segments.
     pub(crate) fn open_with(
         recovered: &RecoveredSet,
         core: u16,

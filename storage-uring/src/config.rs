@@ -20,7 +20,7 @@ pub enum SyncMethod {
     Fdatasync,
 }
 
-/// Whether the zeros of a new segment are written.
+/// Whether a new segment file is filled with zeros or only allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentZeros {
     /// Zeros are written in advance while the device has spare time, so that a commit is a single write. They are
@@ -41,37 +41,37 @@ pub struct StorageConfig {
     pub core_count: u16,
     /// Size of a segment file: a multiple of 4096 from 256 KiB to 2 GiB.
     pub segment_bytes: u64,
-    /// Bytes after which a commit group takes no further record.
+    /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
     /// Queued bytes at which a commit starts while the caller is still appending. Should be large enough to hide the
     /// fixed cost of a write, and small enough to keep the device busy.
     pub early_commit_bytes: usize,
-    /// How long a group may wait for more appends. With 0 it is committed as soon as `commits_in_flight` allows.
+    /// How long a commit group may wait for more appends. With 0 it is committed as soon as `commits_in_flight` allows.
     pub commit_max_delay_us: u32,
-    /// Most groups in flight to the device, 1 to 4.
+    /// Most commit groups in flight to the device, 1 to 4.
     pub commits_in_flight: usize,
     /// How a commit becomes durable.
     pub sync: SyncMethod,
-    /// Whether to bypass the page cache. Off only where the probe says it is impossible.
+    /// Whether to bypass the page cache. Off only where the data directory does not support O_DIRECT.
     pub direct_io: bool,
     /// Largest single read or write, in bytes; a multiple of 4096.
     pub max_transfer_bytes: usize,
     /// Most bytes that may be appended and not yet durable.
     pub max_queued_bytes: usize,
-    /// Files kept ready to become segments.
+    /// Number of spares: files kept ready to become segments.
     pub prewritten_segments: usize,
-    /// Whether the zeros of those files are written or only allocated.
+    /// Whether spares are filled with zeros or only allocated.
     pub segment_zeros: SegmentZeros,
-    /// When fewer files than this are ready, new ones are created until there are `prewritten_segments` again.
+    /// When fewer spares than this are ready, new ones are created until there are `prewritten_segments` again.
     pub refill_below_segments: usize,
-    /// Bytes of durable groups kept in memory for readers.
+    /// Bytes of durable commit groups kept in memory for readers.
     pub recent_bytes: usize,
     /// Most disk reads in flight at once. Further reads fail as overloaded.
     pub max_reads: usize,
-    /// Entries of the ring: the most reads, writes and flushes the kernel has at once.
+    /// Size of the io_uring: the most reads, writes and flushes in the kernel at once.
     pub queue_depth: u32,
-    /// Free space that ordinary segments leave. Only rewrites and reserve segments, which take the writes that free
-    /// space, may use it.
+    /// Disk space, in bytes, that creating an ordinary segment must leave free. Only rewrites and reserve segments,
+    /// which take the writes that free space, may use it.
     pub reserve_bytes: u64,
     /// Free space below which the low-space warning is given.
     pub low_space_bytes: u64,
@@ -107,7 +107,7 @@ impl StorageConfig {
         }
     }
 
-    /// Checks every bound.
+    /// Checks that every value is within its allowed range.
     pub fn check(&self) -> Result<(), StorageError> {
         let refuse = |text: String| Err(StorageError::Config(text));
         if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes)

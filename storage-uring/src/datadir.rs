@@ -32,7 +32,7 @@ use crate::format::{
 const META_MAGIC: u64 = u64::from_le_bytes(*b"FXLMETA1");
 const CRC_AT: usize = ALIGN - 4;
 
-/// Highest sequence of a segment; no device could be written that often. A file with a higher number in its name is
+/// Highest sequence number of a segment, more than any device could write. A file with a higher number in its name is
 /// not a segment.
 pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 
@@ -84,7 +84,7 @@ impl Layout {
         linked.unwrap_or_else(|| self.core_logs().join(core.to_string()))
     }
 
-    /// One segment.
+    /// The path of a segment file.
     pub fn segment(&self, core: u16, seq: u64) -> PathBuf {
         self.core(core).join(format!("seg-{seq:016x}.fxl"))
     }
@@ -118,7 +118,7 @@ impl Layout {
         Ok(cores)
     }
 
-    /// Sequences of the segment files of a core, ascending.
+    /// Sequence numbers of the segment files of a core, ascending.
     pub fn segments(&self, core: u16) -> Result<Vec<u64>, StorageError> {
         let mut seqs = Vec::new();
         for entry in read_dir(&self.core(core))? {
@@ -139,7 +139,7 @@ impl Layout {
             let path = dir.join(name);
             let found = match std::fs::metadata(&path) {
                 Ok(found) => found,
-                // A running broker removed it after it was listed.
+                // A running broker removed the file after it was listed.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(StorageError::io("looking at", path, error)),
             };
@@ -248,7 +248,7 @@ fn read_dir(dir: &Path) -> Result<Vec<std::ffi::OsString>, StorageError> {
         .collect()
 }
 
-/// Whether files with this name are made and removed in a core's directory.
+/// Whether `name` is that of the `freed` list, a spare or an unfinished rewrite.
 fn is_name_of_file(name: &str) -> bool {
     name == "freed" || name.starts_with("spare-") || name.starts_with("rewrite-")
 }
@@ -274,7 +274,8 @@ const MARKED_AT: usize = CORES_AT + CORES_NOTED / 8;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CoreSet {
     present: [u64; CORES_NOTED / 64],
-    /// The cores with an end marker. A build without markers clears these bits, which invalidates the stale markers.
+    /// The cores with an end marker. An older broker version that does not update markers clears these bits, so that
+    /// the stale markers are ignored.
     marked: [u64; CORES_NOTED / 64],
 }
 
@@ -324,7 +325,7 @@ impl CoreSet {
 pub struct Meta {
     /// Unique id of the directory.
     pub uuid: DataUuid,
-    /// Raised by every start.
+    /// The boot epoch, which every start of the broker raises.
     pub boot_epoch: u64,
     /// Cores that have a directory.
     pub cores: CoreSet,
@@ -447,9 +448,9 @@ fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
 /// A locked data directory with this start's epoch.
 #[derive(Debug)]
 pub struct DataDir {
-    /// Paths.
+    /// The paths inside the directory.
     pub layout: Layout,
-    /// Identity, and the epoch of this start.
+    /// The directory's identity, and the boot epoch of this start.
     pub meta: Meta,
     /// The cores that the `meta` file currently records.
     noted: Mutex<CoreSet>,
@@ -556,7 +557,7 @@ fn lock(dir: &Path) -> Result<File, StorageError> {
             return Err(StorageError::io("locking", &path, error));
         }
         let mut holder = String::new();
-        // The message is better with the process id, but does not need it.
+        // The lock holder's process id only improves the error message, so a failed read is ignored.
         let read = file.read_to_string(&mut holder).is_ok();
         let holder = holder.trim().to_owned();
         let holder = (read && !holder.is_empty()).then_some(holder);

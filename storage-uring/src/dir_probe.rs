@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::format::ALIGN;
 use crate::slab::SlabWriter;
 
-/// Largest transfer, unless the device reports a lower limit.
+/// Largest single read or write, in bytes, unless the device reports a lower limit.
 const TRANSFER_MAX: usize = 1 << 20;
 
 /// What the file system and device under a directory support.
@@ -38,7 +38,7 @@ pub struct DirProbe {
 /// Why a directory cannot be used, and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
-    /// O_DIRECT does not work there.
+    /// O_DIRECT does not work in the directory.
     #[error(
         "{} is on {fs_type} mounted at {}, which does not support direct I/O ({reason}); put the data \
          directory on a local disk (ext4 or xfs)", dir.display(), mount.display()
@@ -53,7 +53,7 @@ pub enum ProbeError {
         /// The operating system's error.
         reason: String,
     },
-    /// The device needs a larger alignment than the format has.
+    /// The device needs a larger alignment than the storage format's 4096 bytes.
     #[error(
         "{} is on {fs_type} mounted at {}, which needs writes aligned to {needed} bytes; this format aligns to \
          4096: use a device with blocks of at most 4096 bytes", dir.display(), mount.display()
@@ -169,7 +169,7 @@ fn alignment(path: &Path) -> Option<(u32, u32)> {
         .then_some((stat.stx_dio_mem_align, stat.stx_dio_offset_align))
 }
 
-/// The block layer's limit for one transfer, bounded by what is useful.
+/// The block layer's size limit for one read or write, at most `TRANSFER_MAX`.
 fn max_transfer(dir: &Path) -> usize {
     let Ok(meta) = std::fs::metadata(dir) else {
         return TRANSFER_MAX;

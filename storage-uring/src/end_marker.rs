@@ -13,13 +13,13 @@ use crate::datadir::SEQUENCE_MAX;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EndMarker {
-    /// The last start created the segments `first_segment..next_segment`.
+    /// The broker's latest run created the segments `first_segment..next_segment`.
     pub first_segment: u64,
     pub next_segment: u64,
-    /// Every group up to this one was durable.
+    /// Every commit group up to this number was durable.
     pub durable_group: u64,
-    /// The log reached this segment. Group numbers alone would not reveal its loss, because undone groups in the
-    /// segment before may have the same numbers.
+    /// The core log reached this segment. Group numbers alone would not reveal the segment's loss, because undone
+    /// groups in the previous segment may have the same numbers.
     pub durable_segment: u64,
 }
 
@@ -27,7 +27,7 @@ impl EndMarker {
     /// Stands in for the marker of a directory that lost all its files.
     pub(crate) const OF_EMPTIED: Self = Self::at_start(1, 1);
 
-    /// The marker of a start that has created no segment yet.
+    /// The marker of a broker run that has created no segment yet.
     pub(crate) const fn at_start(first_segment: u64, durable_group: u64) -> Self {
         Self {
             first_segment,

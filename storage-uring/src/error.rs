@@ -86,7 +86,7 @@ pub enum StorageError {
     /// The core log failed while it was in use.
     #[error("the core log has failed: {0}")]
     Failed(String),
-    /// A control thread could not be started or did not answer.
+    /// A helper thread of the storage could not be started.
     #[error("segment thread: {0}")]
     SegmentThread(String),
 }
@@ -104,7 +104,7 @@ impl StorageError {
 /// A log cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// Recovery found damage that an unfinished write does not explain. Refuse the shard, alert.
+    /// Recovery found damage that an unfinished write does not explain. Do not serve the shard; alert the operator.
     #[error("log {log} is damaged: {detail}")]
     Damaged {
         /// The log.
@@ -112,7 +112,7 @@ pub enum LogError {
         /// The location and nature of the damage.
         detail: String,
     },
-    /// Two names have the same 64-bit id. Rename one of them.
+    /// Two log names hash to the same 64-bit id. Rename one of them.
     #[error("log {log} has the same id as {other}")]
     IdCollision {
         /// The refused log.
@@ -120,7 +120,7 @@ pub enum LogError {
         /// The log that already has this id.
         other: String,
     },
-    /// Another core of this process already has the log.
+    /// Another core of this process has already opened the log.
     #[error("log {0} is open on another core")]
     OpenElsewhere(String),
     /// The name is too long.
@@ -134,7 +134,7 @@ impl LogError {
     }
 }
 
-/// An append was not taken. Nothing was queued.
+/// An append was refused. Nothing was queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// The queue of bytes not yet durable is full. Retry later.
@@ -146,7 +146,7 @@ pub enum AppendError {
     /// The core log failed. Do not retry on this broker before a restart.
     #[error("the core log has failed")]
     Failed,
-    /// The batch or a record can never fit.
+    /// A record or label exceeds its size limit, so a retry cannot succeed.
     #[error("a record of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// Size of the record or label, in bytes.
@@ -194,7 +194,7 @@ pub enum ReadError {
     /// The stored bytes are not the ones that were written. Refuse the read; never serve them.
     #[error("damaged bytes at segment {segment} of core {core}, position {position}: {detail}")]
     Damaged {
-        /// Core directory.
+        /// Number of the core whose directory holds the segment.
         core: u16,
         /// Segment sequence.
         segment: u64,

@@ -1,6 +1,6 @@
 //! Fault injection: lets tests of the whole broker make a device misbehave.
 //!
-//! Applied by the driver where it calls the kernel; costs one check when there is no plan.
+//! The storage applies faults where it calls the kernel. Without a `FaultPlan` that costs one check.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub enum FaultOp {
     Write,
     /// Flushes; with O_DSYNC these are the writes of commit groups.
     Flush,
-    /// Reads of older data.
+    /// Reads of records from the disk.
     Read,
     /// Syncs of files that are made into segments.
     SyncSpare,
@@ -22,7 +22,7 @@ pub enum FaultOp {
     SyncDirectory,
     /// Syncs of rewritten segments, before they replace the old file.
     SyncRewritten,
-    /// Handing queued operations to the ring.
+    /// Submissions of queued operations to the io_uring.
     Submit,
     /// Opening a segment for reading.
     Open,
@@ -63,7 +63,7 @@ pub struct FaultPlan {
     pub rules: Vec<FaultRule>,
 }
 
-/// A plan with its counters.
+/// A `FaultPlan`, with the number of operations of each kind so far.
 #[derive(Debug, Default)]
 pub struct FaultState {
     plan: FaultPlan,
@@ -72,7 +72,7 @@ pub struct FaultState {
 }
 
 impl FaultState {
-    /// Starts counting.
+    /// Starts `plan` with all operation counts at zero.
     pub fn new(plan: FaultPlan) -> Self {
         Self {
             plan,

@@ -82,7 +82,7 @@ impl LogIndex {
         self.last = Some(place);
     }
 
-    /// Notes the extents of a span, whose first is at `first`.
+    /// Notes a span: consecutive record extents of this log in one segment, the first of them at `first`.
     pub(crate) fn on_span(&mut self, span: &Span, first: Place) {
         self.on_extent(span.first_offset, first, span.prev, u64::from(span.bytes));
         let position = span.last_position;
@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(newest(15), Some(place(6000)));
     }
 
-    /// The same when no event records the truncation, as with an undone group.
+    /// Readers also avoid dropped extents when no event records the truncation, as with an undone commit group.
     #[test]
     fn an_extent_that_points_to_an_unindexed_one_starts_a_new_entry() {
         let mut index = LogIndex::default();

@@ -131,7 +131,7 @@ impl LogName {
         LogId::of_encoded(&self.encode())
     }
 
-    /// Whether the name fits the format.
+    /// Whether the encoded name is at most `MAX_NAME_BYTES` long.
     pub fn fits(&self) -> bool {
         11 + self.tenant.len() + self.namespace.len() + self.name.len() <= MAX_NAME_BYTES
     }

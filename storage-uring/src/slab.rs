@@ -196,7 +196,7 @@ impl SlabWriter {
         }
     }
 
-    /// Splits the first `len` bytes off the tail, still writable.
+    /// Splits off the first `len` unused bytes as a draft, which is still writable.
     pub fn split(&mut self, len: usize) -> Draft {
         assert!(
             len <= self.room(),
@@ -285,7 +285,7 @@ pub struct SlabPool {
 }
 
 impl SlabPool {
-    /// A pool of slabs of `slab_bytes`, remembering at most `keep` of them.
+    /// A pool of slabs of `slab_bytes`, which keeps at most `keep` of them for reuse.
     pub fn new(slab_bytes: usize, keep: usize) -> Self {
         Self {
             slab_bytes: slab_bytes.next_multiple_of(ALIGN),

@@ -11,7 +11,7 @@ pub struct StorageStats {
     pub machine: MachineStats,
     /// Bytes appended and not durable.
     pub queued_bytes: u64,
-    /// Segments ready and not started.
+    /// Segments that are ready and not written to yet.
     pub ready_segments: u64,
     /// Zeroed files ready to become segments.
     pub spare_segments: u64,
@@ -27,7 +27,7 @@ pub struct StorageStats {
     pub rewrite_failures: u64,
     /// Segments that hold groups.
     pub segments: u64,
-    /// Total file size of those segments, in bytes.
+    /// Total file size of the segments that hold groups, in bytes.
     pub segment_bytes: u64,
     /// Bytes of untrimmed records, as of the reclaim sweep's last pass over each segment.
     pub held_bytes: u64,
@@ -43,7 +43,7 @@ pub struct StorageStats {
     pub waiting_for_segment: bool,
     /// Reads of older data handed to the device.
     pub reads: u64,
-    /// Bytes of those reads.
+    /// Bytes of the device reads that `reads` counts.
     pub read_bytes: u64,
     /// Reads that were served by read-ahead.
     pub reads_ahead: u64,
@@ -53,7 +53,7 @@ pub struct StorageStats {
     pub active_reads: u64,
     /// Logs open on this core.
     pub logs: u64,
-    /// Entries in the indexes of those logs.
+    /// Entries in the offset indexes of the open logs.
     pub index_entries: u64,
     /// Why the core log failed, if it did.
     pub failure: Option<String>,

@@ -91,7 +91,7 @@ pub struct SegmentUse {
     pub newest_time_us: u64,
     /// Length of its file.
     pub file_bytes: u64,
-    /// The estimate of needed bytes when a rewrite last turned out not to pay; 0 if none did.
+    /// The estimate of needed bytes when a rewrite was last abandoned for freeing too little; 0 if none was.
     pub tried_at: u64,
     /// Part of the segment is unreadable.
     pub is_damaged: bool,
@@ -118,7 +118,7 @@ impl SegmentUse {
         }
     }
 
-    /// The segment as an entry of the `freed` list.
+    /// The segment as an entry of the list of freed segments.
     pub fn as_run(&self, seq: u64) -> FreedRun {
         FreedRun {
             first_seq: seq,
@@ -144,7 +144,7 @@ pub struct SegmentTable {
 }
 
 impl SegmentTable {
-    /// A table of segments that are all finished.
+    /// A table of segments that are all sealed.
     pub fn new(segments: BTreeMap<u64, SegmentUse>) -> Self {
         let mut table = Self {
             segments,
@@ -158,7 +158,7 @@ impl SegmentTable {
         table
     }
 
-    /// The same table with its newest segment finished too.
+    /// The same table with its newest segment sealed too.
     pub(crate) fn into_finished(self) -> Self {
         Self {
             regrouped: self.regrouped,
@@ -347,7 +347,7 @@ impl SegmentTable {
         entry.extents = entry.extents.saturating_add(1);
     }
 
-    /// As [`Self::on_records`] for each extent of a span.
+    /// As [`Self::on_records`] for each extent of `span`, a run of one log's extents from a segment index.
     pub(crate) fn on_span(&mut self, span: &Span) {
         self.held_bytes += u64::from(span.bytes);
         let entry = self.entry(span.log, &mut UseSlot::default());
@@ -391,9 +391,9 @@ impl SegmentTable {
         &mut segment.logs[known.at]
     }
 
-    /// The log was truncated to `tail`. Returns the bytes that no longer count: all bytes of each entry that reached
-    /// past `tail`. How many of them remain is unknown, and truncated bytes must not make the byte limit trim older
-    /// records.
+    /// The log was truncated to `tail`. Returns the bytes that no longer count towards its size: all bytes of each
+    /// entry that reached past `tail`. How many of them remain is unknown, and truncated bytes must not make retention
+    /// by size trim older records.
     pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {
@@ -402,7 +402,7 @@ impl SegmentTable {
                 given_up += std::mem::take(&mut entry.bytes);
                 entry.end = tail;
             }
-            // Older segments end lower still.
+            // The log's entries in older segments end at lower offsets, so they are unaffected.
             !reaches_below
         });
         self.held_bytes -= given_up;

@@ -1,7 +1,7 @@
 //! Reading a range of one log through its sparse index, without doing the reads itself.
 //!
-//! Starts at the newest extent of an index interval, walks the back pointers until the wanted offset is
-//! covered, then returns records forwards. The caller carries out the reads, synchronously or not.
+//! Starts at the newest extent of an *interval* (the extents between two index entries), walks the back pointers until
+//! the wanted offset is covered, then returns records forwards. The caller carries out the reads, synchronously or not.
 //!
 //! Invariants: every record returned passed its own checksum, which binds log and offset; memory is bounded
 //! by one interval plus one extent.
@@ -80,7 +80,7 @@ pub struct ReadWalk {
     window: Option<(WantedRead, Bytes)>,
     /// Length of the last extent visited, and the bytes worth reading before the next one.
     guess: Option<(u64, u64)>,
-    /// Bytes walked back since the last long hop.
+    /// Bytes walked back since a back pointer last led further than `BEHIND` or into another segment.
     near_bytes: u64,
     /// A first read that probably covers the whole walk. Anything that it misses is read separately.
     at_once: Option<WantedRead>,

@@ -28,7 +28,7 @@ fn seeded_damage_is_recovered_the_same_way_twice() {
         };
         let script = 20 + next() % 200;
         let mut input: Vec<u8> = (0..script).map(|_| next() as u8 & 0xfe).collect();
-        // 0xff ends the script of writes; the following bytes, if any, describe the damage.
+        // 0xff ends the part of the input that describes writes; the following bytes, if any, describe the damage.
         input.push(0xff);
         input.extend((0..next() % 60).map(|_| next() as u8));
         let ran = std::panic::catch_unwind(|| fuzzed::recover_damaged(&input));

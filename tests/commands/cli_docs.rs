@@ -114,7 +114,7 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
     }
 }
 
-/// The words of a command, up to where the shell takes over.
+/// The words of a command line, up to the first pipe, redirection or other shell syntax.
 fn words(line: &str) -> Vec<&str> {
     let command = line.split(['|', '>', '<', '#', ';', '&', '`']).next();
     command.unwrap_or_default().split_whitespace().collect()

@@ -1,4 +1,4 @@
-//! `log inspect|verify|dump` on directories that a storage wrote.
+//! `log inspect`, `log verify` and `log dump` on data directories that the storage engine wrote.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -136,7 +136,8 @@ fn a_flipped_byte_is_status_5() {
         "--groups",
     ]));
     let segment = listed.iter().find(|l| l["type"] == "segment").unwrap();
-    // Pick the first group with records. Later groups prove that it was complete, so damage to it is not a torn write.
+    // Pick the first commit group with records. Later groups prove that it was complete, so damage to it is not a torn
+    // write.
     let group = listed
         .iter()
         .find(|l| l["type"] == "group" && l["records"] != 0)
@@ -198,7 +199,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Leaves work for recovery: a torn tail, followed by a blank segment and a foreign one.
+/// Leaves work for recovery: a torn tail to cut, and a zeroed segment file to remove.
 fn make_work_for_a_start(dir: &Path) {
     let core = dir.join("core-log/0");
     let files = std::fs::read_dir(&core).unwrap().map(|e| e.unwrap().path());
@@ -206,7 +207,7 @@ fn make_work_for_a_start(dir: &Path) {
         let bytes = std::fs::read(file).unwrap();
         bytes.iter().skip(4096).any(|byte| *byte != 0)
     };
-    // Skip the preallocated segments, which hold no groups.
+    // Skip the preallocated segments, which hold no commit groups.
     let last = files.filter(holds_groups).max().unwrap();
     let mut bytes = std::fs::read(&last).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 4096 * 4096 + 4096;

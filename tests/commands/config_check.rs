@@ -172,7 +172,7 @@ fn flag_over_environment_over_file_over_default() {
     assert_eq!(config.executor.preempt, Duration::from_millis(1));
     assert_eq!(config.storage.segment_bytes, 32 << 20);
     assert_eq!(config.executor.cores, CoreSelection::List(vec![0, 1]));
-    // The file may also be named by a variable.
+    // An environment variable can also name the configuration file.
     let path = site
         .args
         .config
@@ -606,7 +606,7 @@ fn sizes_and_times_have_units_wherever_they_are_given() {
             "stall-ms = 1500 ",
         ],
     );
-    // Rounded down, it would mean "for ever".
+    // Rounded down to 0 seconds, this would mean "keep for ever".
     site.set("retention-age-s", "500ms");
     assert_has(&site.only_fault(), &["500ms", "whole number"]);
 }

@@ -1,5 +1,5 @@
-//! What permissions cover: a table of patterns, the narrowing of group grants, and the matcher
-//! against a slow one that is obviously right.
+//! Tests of permissions: a table of patterns, how a grant for some consumer groups narrows a grant for their stream,
+//! and the pattern matcher against a naive one.
 
 use std::time::Duration;
 
@@ -264,12 +264,12 @@ fn group_grants_narrow_stream_grants() {
         both.allows(Action::StreamSubscribe, &stream("s")),
         "other actions are not"
     );
-    // A group grant of an action that implies this one also narrows the stream's grant, as does any pattern that could
-    // match.
+    // A grant on a group also narrows the stream's grant if its action only implies `group.consume`, or if it names the
+    // stream by a wildcard.
     let implied = grant(&[on_all, "stream.subscribe:group:t1/ns/*/g"]);
     assert!(!implied.allows(Action::GroupConsume, &group("s", "h")));
     assert!(implied.allows(Action::GroupConsume, &group("s", "g")));
-    // A group grant of the other action, of another stream, or of no group at all.
+    // These grants narrow nothing: they are for another action, for another stream, or name no group.
     for harmless in [
         "group.manage:group:t1/ns/s/g",
         "group.consume:group:t1/ns/other/g",
@@ -325,7 +325,7 @@ fn permissions_are_parsed_strictly() {
     }
 }
 
-/// Tries every length for every star.
+/// A reference matcher that tries every length for every `*`.
 fn naive(pattern: &[u8], text: &[u8]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
@@ -351,8 +351,7 @@ proptest! {
         pattern in "[ab*]{0,6}",
         prefix in "[ab]{0,4}",
     ) {
-        // A pattern of n bytes that matches anything below a prefix matches something no more
-        // than n bytes longer.
+        // If a pattern of n bytes matches any extension of the prefix, it matches one that adds at most n bytes.
         let mut below = vec![Vec::new()];
         let mut expected = false;
         for _ in 0..pattern.len().max(1) {

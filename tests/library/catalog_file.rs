@@ -291,7 +291,7 @@ fn an_empty_file_asks_for_nodes() {
 }
 
 proptest::proptest! {
-    /// Whatever an editor leaves behind, the answer is a catalog or a list of mistakes.
+    /// However the file is damaged, parsing returns a catalog or a list of mistakes.
     #[test]
     fn damaged_files_never_panic(from in 0usize..1200, len in 0usize..80, insert in "[ -~\n]{0,6}") {
         let text = good();

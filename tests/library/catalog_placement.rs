@@ -1,4 +1,4 @@
-//! Placement and lookups: even, stable, fast, and the same on every broker.
+//! Placement of shards on nodes and cores, and catalog lookups: even, stable, fast, and the same on every broker.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ fn the_order_of_the_nodes_in_the_file_does_not_matter() {
     }
 }
 
-/// The placement is part of the cluster's agreement: brokers of different releases must agree.
+/// Brokers of different releases must place each shard on the same nodes.
 #[test]
 fn placement_does_not_change_between_releases() {
     let nodes = nodes(5);

@@ -1,4 +1,4 @@
-//! A stopwatch for bounds on work, which must also hold while other programs take the CPU.
+//! A CPU-time stopwatch, so that tests' time limits also hold while other programs compete for the CPU.
 
 use std::time::Duration;
 

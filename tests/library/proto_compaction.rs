@@ -26,7 +26,7 @@ const LIMITS: CompactionLimits = CompactionLimits {
     failures: 3,
 };
 
-/// A small generator of its own, so that a seed means the same everywhere.
+/// A small random number generator, so that a seed gives the same history everywhere.
 struct Rng(u64);
 
 impl Rng {
@@ -57,7 +57,7 @@ enum Held {
     Sum(i128),
 }
 
-/// What an operation does to the model once it is durable; nothing for a copy.
+/// What an operation does to the model once it is durable. Compaction's copy of a record changes nothing.
 enum Effect {
     Put(Arc<str>, Bytes),
     Delete(Arc<str>),
@@ -408,7 +408,7 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     index.applied(put, 2, 0);
     assert_eq!(index.get(&key, 0), new);
     index.end_compaction(true);
-    // The put came first.
+    // The reverse order: the put is in flight before compaction tries to copy its key.
     index.begin_compaction();
     let put = index.stage_put(&key, b"newer", None, 0);
     assert!(matches!(index.stage_copy(2, &records[2]), Ok(Copy::Busy)));
@@ -420,8 +420,8 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     ));
 }
 
-/// A trim waits until the log is replicated up to where the last live key below the cut was superseded. That offset
-/// stays fixed through postponements and later writes, and a pass that is postponed for ever ends.
+/// A trim waits until the log is replicated past the records that supersede those below the *cut*, the offset to trim
+/// to. The awaited offset does not move with retries or later writes, and a pass whose trim is always refused ends.
 #[test]
 fn a_trim_waits_for_the_records_that_supersede_the_trimmed_ones() {
     let key = key(0);

@@ -31,7 +31,7 @@ fn shapes() -> Vec<AnswerShape> {
     all
 }
 
-/// The kind table: which answer kinds each request allows, by number.
+/// Checks which answer kinds each request allows against the protocol's table of message kinds.
 #[test]
 fn families_allow_what_the_kind_table_lists_and_unsupported_kind_in_any_shape() {
     let number = |shape| match shape {

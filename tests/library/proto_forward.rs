@@ -1,4 +1,4 @@
-//! The retry table of a forwarded request, row by row, and simulated owners that answer anything.
+//! The retry rules of a forwarded request, one by one, and simulated owners that give every possible answer.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -40,7 +40,7 @@ fn start(op: ForwardOp) -> (Forward, Step<R>) {
     Forward::start(op, target("b", 5), MonoTime::ZERO, ForwardLimits::default())
 }
 
-/// Gives the first attempt `result` at time 0 and returns what follows.
+/// Ends the first attempt with `result` at time 0, and returns the forward and its next step.
 fn after(op: ForwardOp, sent_as: ForwardKind, result: SendResult<R>) -> (Forward, Step<R>) {
     let (mut forward, first) = start(op);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A subscriber's cursor against a simulated log that grows, trims and loses fetches.
+//! A subscription's read position against a simulated log that grows, is trimmed, and loses reads.
 
 use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring::proto::client_session::{

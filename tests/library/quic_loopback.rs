@@ -1,4 +1,4 @@
-//! The QUIC pump over real sockets: two server cores on one port, clients on a third executor.
+//! `Pump`, the QUIC driver, over real sockets: two server cores on one port, clients on a third executor.
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};

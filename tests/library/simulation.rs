@@ -1,5 +1,5 @@
-//! Simulated clusters, seed by seed. `SIM_SEEDS` asks for more than the hundred of the long tests;
-//! `cargo run --release --bin sim -- --seeds 10000` is the tool for many.
+//! Runs simulated clusters, seed by seed. The long tests run a hundred seeds, or `SIM_SEEDS`. For many, use `cargo run
+//! --release --bin sim -- --seeds 10000`.
 
 use std::collections::BTreeMap;
 
@@ -188,11 +188,11 @@ fn clusters_on_etcd_keep_their_invariants() {
     }
 }
 
-/// The checkers notice the loss that promotion by the newest generation alone can cause.
+/// Choosing a new leader only by its log's newest generation can lose records. The simulator's checks must notice that.
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    // A change to the simulator moves such seeds; `sim --unsafe-promotion` finds the next.
+    // A change to the simulator changes which seeds lose records; `sim --unsafe-promotion` finds new ones.
     let lost = (2890..2950).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)

@@ -82,7 +82,7 @@ fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a Str
         .find_map(|len| map.get_key_value(&path[1..len].join("::")))
 }
 
-/// What a module imports from its own row of the map or a higher one. It may name its own submodules.
+/// A module's imports from its own row of the documented order or a higher one. Its own submodules are allowed.
 fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let segments: Vec<&str> = module.split("::").collect();
     let (own, own_row) = place(map, &segments).unwrap_or_else(|| panic!("the map lacks {module}"));

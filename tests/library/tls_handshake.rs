@@ -54,7 +54,7 @@ struct Outcome {
     alpn: Option<Vec<u8>>,
 }
 
-/// Carries bytes both ways until nothing moves.
+/// Runs a handshake by passing bytes between client and server until neither has more to send.
 fn shake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>, dialled: &str) -> Outcome {
     let name = ServerName::try_from(dialled.to_string()).expect("a name");
     let mut client = ClientConnection::new(Arc::clone(client), name).expect("client");
@@ -193,7 +193,7 @@ fn refusals_have_reasons_on_both_sides() {
         year,
     );
     let other_ca = DevCa::generate("other").expect("made");
-    // Loaded while it was valid, long expired when the handshake happens.
+    // A certificate that was valid when loaded, but has long expired at the handshake.
     let then = now_s() - 50 * 86_400;
     let expired = peer(
         dirs[0].path(),

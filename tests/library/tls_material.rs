@@ -106,7 +106,7 @@ fn every_certificate_fault_is_named_alone() {
             TlsFaultKind::NameMissing,
             Box::new(|r| r.names = vec!["broker-2".into()]),
         ),
-        // The common name stays broker-1 and does not help; neither does a wildcard.
+        // A matching common name (broker-1) does not replace the subject alternative name; neither does a wildcard.
         (
             TlsFaultKind::NameMissing,
             Box::new(|r| r.names = Vec::new()),

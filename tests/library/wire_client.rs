@@ -33,7 +33,7 @@ fn is_binary(vector: &Value) -> bool {
     vector["message"].get("type").is_none()
 }
 
-/// Reads bytes as both sides would.
+/// Decodes bytes both as a broker and as a client would.
 fn read_as_either(bytes: &[u8]) -> Vec<ReadEvent> {
     let mut reader = FrameReader::new(ReadLimits::AUTHENTICATED);
     reader.push(Bytes::copy_from_slice(bytes));
@@ -167,7 +167,7 @@ fn no_binary_body_cut_short_is_read() {
     }
 }
 
-/// Every flag word over bodies of several lengths: a layout or a refusal, never a panic.
+/// Every value of the header's flags, with a zeroed body, selects a frame layout or is refused, and never panics.
 #[test]
 fn every_flag_word_is_answered() {
     let mut layouts = 0;
@@ -224,7 +224,7 @@ proptest! {
         read_as_either(&bytes);
     }
 
-    /// Frames of the vectors, some damaged, in one stream cut anywhere.
+    /// Frames of the golden vectors, some damaged, are concatenated and read in chunks of arbitrary size.
     #[test]
     fn what_is_read_survives_being_written(
         step in 1u8..=255,

@@ -49,7 +49,7 @@ fn start(flags: &[&str]) -> Brokers {
     brokers
 }
 
-/// A stream of one tenant.
+/// A QUIC stream that is authenticated for one tenant.
 struct Session {
     stream: Stream,
     tenant: &'static str,
@@ -406,7 +406,7 @@ async fn a_tenant_leaves_places_on_a_link_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
-    // One record waits a second for its commit. Two would fit the queue, but not one tenant's share of it.
+    // One record waits a second for its disk write. Two would fit the queue, but not one tenant's share of it.
     let brokers = start(&[
         "--max-queued-bytes=1MiB",
         "--commit-max-bytes=512KiB",
@@ -439,8 +439,8 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
-    // Each commit is delayed by a second. One commit could hold all six records, but only two may wait for the disk at
-    // once.
+    // Each commit group is delayed by a second. One group could hold all six records, but only two may wait for the
+    // disk at once.
     let brokers = start(&[
         "--commit-max-bytes=4MiB",
         "--peer-request-timeout-ms=9000",

@@ -199,7 +199,8 @@ impl Brokers {
         }
     }
 
-    /// Waits until a node has reloaded its catalog file `count` times. Its cores get the catalog after it is counted.
+    /// Waits until a node has reloaded its catalog file `count` times. Its cores get the new catalog only after the
+    /// metric has counted the reload.
     pub fn wait_reloads(&self, index: usize, count: f64) {
         self.wait_metric_for(
             index,

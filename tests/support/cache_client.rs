@@ -21,7 +21,7 @@ pub struct CacheClient {
     pub cache: &'static str,
 }
 
-/// A refusal's code and class.
+/// A refusal's error code and retry class.
 pub type Refused = (String, RetryClass);
 
 impl CacheClient {

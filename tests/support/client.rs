@@ -139,7 +139,7 @@ pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
     [b"FLX1\0\x01\0\0", &length[..], body.as_bytes()].concat()
 }
 
-/// Asks for shard 0 of a stream of the cluster's tenant.
+/// A request to subscribe to shard 0 of a stream of the cluster's tenant.
 pub fn subscribe_frame(stream: &str, start: StartAt) -> Bytes {
     encode_message(&Subscribe {
         tenant_id: TENANT.into(),
@@ -247,7 +247,7 @@ pub fn refusal(outcome: PublishOutcome) -> (String, RetryClass) {
     }
 }
 
-/// Code and class of a refusal.
+/// A refusal's error code and retry class.
 pub fn code_and_class(refusal: &Refusal) -> (String, RetryClass) {
     let code = refusal.code.as_ref().expect("a code");
     (

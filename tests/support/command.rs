@@ -1,4 +1,4 @@
-//! Single runs of the program, with limits and filters set in the child.
+//! Runs the program once, with a time limit, and captures its output.
 
 use std::io::Read;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -23,7 +23,7 @@ impl Ran {
             .unwrap_or_else(|| panic!("ended by a signal: {self:?}"))
     }
 
-    /// Both outputs.
+    /// Standard output and standard error together.
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }

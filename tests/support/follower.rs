@@ -86,7 +86,7 @@ impl ScriptedFollower {
         next.await.expect("the listener lives")
     }
 
-    /// The next request of that kind; probes of companion logs before it are answered as caught up.
+    /// The next request of that kind. Empty batches for companion logs that come before it are confirmed and skipped.
     pub async fn next_of(&mut self, kind: u16) -> Shipped {
         loop {
             let shipped = self.next().await;

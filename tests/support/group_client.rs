@@ -14,7 +14,7 @@ use super::brokers::Brokers;
 use super::client::{Client, Stream};
 use super::within;
 
-/// A refusal's code and class.
+/// A refusal's error code and retry class.
 pub type Refused = (String, RetryClass);
 
 /// Longer than the longest wait of a poll.
@@ -119,7 +119,7 @@ impl GroupClient {
         Self::records(self.ask(&poll).await)
     }
 
-    /// Offsets and attempts of a poll.
+    /// Polls, and returns each record's offset and delivery attempt.
     pub async fn poll(&mut self, max_records: u32, wait_ms: u64) -> Vec<(u64, u32)> {
         pairs(self.try_poll(max_records, wait_ms).await.expect("a poll"))
     }
@@ -130,7 +130,7 @@ impl GroupClient {
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))
     }
 
-    /// A named member's first poll of this connection.
+    /// Polls as the member named `consumer`, and takes back that member's earlier claims.
     pub async fn poll_as(&mut self, consumer: &str, max_records: u32) -> Vec<(u64, u32)> {
         let poll = self.poll_request(max_records, 0, 0, Some(consumer));
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))
@@ -197,7 +197,7 @@ impl GroupClient {
         settled(self.ask(&request).await)
     }
 
-    /// Moves the group. Returns its position, and whether it moved.
+    /// Sets the group's position. Returns the position, and whether it changed.
     pub async fn seek(&mut self, start: StartAt, if_new: bool) -> Result<(u64, bool), Refused> {
         let seek = request!(
             self,

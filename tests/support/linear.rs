@@ -26,7 +26,7 @@ pub enum Call {
 /// The result of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// A value, what a delete removed, or nothing.
+    /// The value that a get read or a delete removed; `None` if the key had none.
     Value(Option<u64>),
     Stored,
     Sum(Option<i64>),

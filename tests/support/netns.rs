@@ -53,7 +53,7 @@ impl Space {
         vec!["nsenter".into(), format!("--net={}", self.path()).into()]
     }
 
-    /// Moves the calling thread here.
+    /// Moves the calling thread into this namespace.
     fn enter(&self) -> std::io::Result<()> {
         // SAFETY: the descriptor is open as long as `self`; the call changes this thread alone.
         match unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) } {
@@ -62,7 +62,7 @@ impl Space {
         }
     }
 
-    /// Runs lines of `ip` here.
+    /// Runs `ip -batch` with these lines in this namespace.
     fn ip(&self, lines: &str) -> Result<(), String> {
         let mut command = command_of(&self.prefix(), "ip");
         let child = command
@@ -165,7 +165,7 @@ impl Net {
             .collect()
     }
 
-    /// Runs `work` on a thread in the hub, and so every thread and socket that it makes.
+    /// Runs `work` on a thread in the hub's namespace. Threads and sockets that it creates are in that namespace too.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let ended = std::thread::scope(|scope| {
             let inside = scope.spawn(|| {

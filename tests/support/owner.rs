@@ -342,7 +342,7 @@ impl Request {
         self.write(bytes_of(&answer)).await;
     }
 
-    /// Names another owner.
+    /// Answers with a redirect to another owner.
     pub async fn redirect(&self, node: &str, addr: SocketAddr, generation: u64) {
         self.write(redirect_of(self.correlation(), node, addr, generation))
             .await;

@@ -1,5 +1,5 @@
-//! A network of our own between two brokers: a relay for UDP datagrams that loses, delays, reorders,
-//! doubles and cuts them, and changes the port they come from.
+//! A network of our own between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates and
+//! blocks them, and changes the port they come from.
 //!
 //! It stands in front of one listener. Every dialler gets a socket of its own towards that listener, as
 //! behind an address translator.

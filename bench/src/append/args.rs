@@ -12,7 +12,7 @@ use crate::units::{parse_bytes, parse_duration};
 
 /// The shard counts of the `--groups` table.
 const GROUP_SHARDS: [u32; 3] = [1, 64, 10_000];
-/// The commit sizes of the `--groups` table.
+/// The commit group sizes of the `--groups` table.
 const GROUP_BYTES: [u64; 3] = [4 << 10, 64 << 10, 1 << 20];
 /// Records per append in the batched rows of `--matrix`.
 const MATRIX_BATCH: u32 = 64;
@@ -55,25 +55,25 @@ pub struct AppendArgs {
     /// Microseconds that the core polls for completions before it sleeps; the default is a broker's
     #[arg(long, default_value_t = 50, value_name = "US", value_parser = clap::value_parser!(u64).range(0..=100_000))]
     pub spin_us: u64,
-    /// Instead: the table by size of the commits, 4K, 64K and 1M, at 1, 64 and 10,000 shards
+    /// Instead of the default table: commit groups of 4K, 64K and 1M, at 1, 64 and 10,000 shards
     #[arg(long)]
     pub groups: bool,
-    /// Instead: appends with and without readers at the tail of every shard
+    /// Instead of the default table: appends with and without readers at the tail of every shard
     #[arg(long)]
     pub tail_reads: bool,
-    /// Instead: reads from disk, compared with raw reads, and recovery
+    /// Instead of the default table: reads from disk, compared with plain file reads, and recovery
     #[arg(long)]
     pub cold_reads: bool,
-    /// Instead: recovery time and memory of idle shards
+    /// Instead of the default table: recovery time and memory of idle shards
     #[arg(long)]
     pub recovery: bool,
-    /// All tables, and batches of 64 beside single records
+    /// Measure all tables, and batches of 64 as well as single records
     #[arg(long)]
     pub matrix: bool,
     /// Zero segments while they are written to, instead of before
     #[arg(long)]
     pub zeroing: bool,
-    /// CPU of the core and of the raw writes; by default the first
+    /// CPU for the storage engine and for the plain file writes it is compared with; by default the first
     #[arg(long, value_name = "N")]
     pub cpu: Option<usize>,
     /// Length of each measurement
@@ -100,7 +100,7 @@ impl AppendArgs {
         Ok(())
     }
 
-    /// Whether the table by shards and payload is wanted.
+    /// Whether to measure the default table: append rates by shard count and record size.
     pub(super) fn has_cells(&self) -> bool {
         let is_other = self.groups || self.tail_reads || self.cold_reads || self.recovery;
         self.matrix || !is_other
@@ -125,7 +125,7 @@ impl AppendArgs {
         }
     }
 
-    /// Rows of the table by shards and payload.
+    /// The workloads of the default table, by shard count and record size.
     pub(super) fn shapes(&self) -> Vec<AppendBench> {
         let batches = match self.matrix {
             true => vec![self.batch, MATRIX_BATCH],
@@ -141,14 +141,14 @@ impl AppendArgs {
         shapes
     }
 
-    /// The workloads of `--groups`. Each keeps enough records in flight to fill every commit.
+    /// The workloads of `--groups`. Each keeps enough records in flight to fill every commit group.
     pub(super) fn group_shapes(&self) -> Vec<AppendBench> {
         if !self.matrix && !self.groups {
             return Vec::new();
         }
         let mut shapes = Vec::new();
         for bytes in GROUP_BYTES {
-            // A commit of one block holds one record; larger commits hold many.
+            // A commit group of one block holds one record; larger groups hold many.
             let payload = if bytes < 8 << 10 { 3 << 10 } else { 1 << 10 };
             for shards in GROUP_SHARDS {
                 let records = bytes / payload * 3 * u64::from(self.commits_in_flight);
@@ -177,7 +177,8 @@ impl AppendArgs {
             shards,
             payload_bytes: 1024,
             batch,
-            // Unbatched records of many shards are scattered on disk and slow to read, so an eighth is enough.
+            // Unbatched records of many shards are scattered on disk and slow to read, so an eighth of the data is
+            // enough.
             total_bytes: if batch == 1 {
                 COLD_BYTES / 8
             } else {

@@ -1,4 +1,5 @@
-//! Measures one workload, alternating between the storage and raw writes.
+//! Measures one workload, alternating between the broker's storage engine and raw writes: plain durable file writes, as
+//! a baseline.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub struct AppendCell {
     pub batch: u32,
     /// Appends outstanding.
     pub outstanding: u32,
-    /// Bytes after which a commit takes no further record.
+    /// The size at which a commit group takes no further record.
     pub commit_max_bytes: u64,
     /// When the segments were zeroed.
     pub files: FileState,
@@ -42,9 +43,9 @@ pub struct AppendCell {
     pub ratio_to_raw: Spread,
     /// 10^6 bytes a second of the raw writes.
     pub raw_mb_per_s: f64,
-    /// Mean records per commit.
+    /// Mean records per commit group.
     pub group_records: f64,
-    /// Mean bytes per commit.
+    /// Mean bytes per commit group.
     pub group_bytes: f64,
     /// Median latency from an append to its completion, in the median round.
     pub p50_us: f64,
@@ -69,7 +70,7 @@ impl Bench {
     pub(super) fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
         let cpu = args.cpu.or_else(|| super::usable_cpus().first().copied());
         let mut raw = RawFiles::prepare(dir, 2, FILE_BYTES, cpu)?;
-        // Prepare as many files as the largest commits could fill. The raw writes cycle through them.
+        // Prepare as many files as the disk could fill at its rate for 1 MiB writes. The raw writes cycle through them.
         let fastest = raw.write(&[1 << 20], 2, Duration::from_millis(200))?;
         let count = files_for(fastest.mb_per_s, args.duration / 2).min(FILES_MAX);
         drop(raw);
@@ -82,7 +83,7 @@ impl Bench {
         })
     }
 
-    /// One run of the storage.
+    /// Runs the workload once on the storage engine.
     pub(super) fn run(&mut self, shape: &AppendBench, files: FileState) -> Result<AppendReport> {
         let spares = match files {
             FileState::Ready => {

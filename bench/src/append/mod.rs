@@ -1,4 +1,5 @@
-//! `append`: the storage without a broker, compared with raw durable writes of the same sizes as its commits.
+//! `append`: the storage engine without a broker, compared with raw durable writes of the same sizes as its commit
+//! groups.
 
 mod args;
 mod cell;
@@ -36,9 +37,9 @@ const FILES_MAX: usize = 64;
 pub struct AppendReport {
     /// The name and version of the report's format.
     pub schema: String,
-    /// Rates by shards and payload.
+    /// Append rates by shard count and record size.
     pub cells: Vec<AppendCell>,
-    /// Rates by shards and size of the commits.
+    /// Append rates by shard count and commit group size.
     pub groups: Vec<AppendCell>,
     /// Appends with and without readers at the tail.
     pub tails: Vec<TailCell>,

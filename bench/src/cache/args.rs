@@ -84,10 +84,11 @@ pub struct CacheArgs {
     /// Kill and restart the owner at the end, and measure the time to its first answer
     #[arg(long)]
     pub reopen: bool,
-    /// Instead: publishes, puts and conditional puts of one size in turn, all forwarded, and their ratios
+    /// Instead of the mixed load: compare forwarded publishes, puts and conditional puts of one size
     #[arg(long, conflicts_with_all = ["direct", "reopen"])]
     pub beside_publishes: bool,
-    /// Instead: so many watchers, spread over the keys at their owner, and the delay with which they see changes
+    /// Instead of the mixed load: run this many watchers at the owner, spread over the keys, and measure how soon they
+    /// see changes
     #[arg(long, value_name = "N", conflicts_with_all = ["beside_publishes", "reopen", "compaction"],
         value_parser = clap::value_parser!(u32).range(1..))]
     pub watchers: Option<u32>,
@@ -95,7 +96,7 @@ pub struct CacheArgs {
     #[arg(long, default_value_t = 1000, value_name = "N", requires = "watchers",
         value_parser = clap::value_parser!(u32).range(1..))]
     pub changes_per_s: u32,
-    /// Rounds of each with --beside-publishes
+    /// Rounds of each kind of request, with --beside-publishes
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub rounds: usize,
     /// Where data and report go.

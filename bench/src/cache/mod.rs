@@ -69,7 +69,7 @@ pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandE
     )
 }
 
-/// The command with `--addr`.
+/// Runs `cache` against the running cluster that `--addr` names.
 pub(crate) fn run_cache_on(
     args: &CacheArgs,
     remote: &RemoteArgs,
@@ -79,7 +79,7 @@ pub(crate) fn run_cache_on(
     let remote = Remote::connect(remote, OwnedKind::Cache).map_err(load_failed)?;
     let shards = remote.layout.owners.len() as u32;
     let mut targets = remote.targets(args.direct).map_err(load_failed)?;
-    // A worker asks for any key, whichever broker it talks to.
+    // A worker requests keys of every shard, whichever broker it is connected to.
     targets
         .iter_mut()
         .for_each(|target| target.shards = (0..shards).collect());
@@ -174,7 +174,7 @@ fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<C
     })
 }
 
-/// Kills the owner, starts it again, and asks until it answers.
+/// Kills and restarts the owner, then sends gets until it answers.
 fn reopen(
     cluster: &mut Cluster,
     owner: usize,
@@ -218,7 +218,7 @@ pub(crate) struct RunOutcome {
     pub recovery: Option<CacheRecovery>,
     pub compaction: Option<CompactionEffect>,
     pub lone_get: Latency,
-    /// Echo latency from the client to a broker's CPU.
+    /// Latency of QUIC echoes between the client and an echo server on a broker's CPU.
     pub echo_client: Latency,
     pub echo_peer: Latency,
 }

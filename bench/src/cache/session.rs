@@ -74,7 +74,7 @@ pub(crate) async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn:
     Ok((endpoint, connection))
 }
 
-/// Sends a request about a key, with the session's names and its next request id.
+/// Sends a request about a key, with the session's tenant, namespace, cache and next request id.
 macro_rules! request {
     ($self:ident, $name:ident, $key:expr $(, $field:ident: $value:expr)*) => {{
         $self.next_request += 1;

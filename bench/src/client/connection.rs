@@ -13,7 +13,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Longest wait before dialling again.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// One operation: a batch and its later attempts.
+/// The publishing of one batch, including its retries.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Op {
     /// The time from which the operation's latency counts.
@@ -32,7 +32,7 @@ pub(super) struct Pending {
     pub sent_ns: u64,
 }
 
-/// One publish stream: one writer.
+/// A QUIC stream that carries publishes. Each has its own writer id, which its records carry.
 pub(super) struct PublishStream {
     pub stream: StreamId,
     pub decoder: ResponseDecoder,
@@ -51,7 +51,7 @@ pub(super) struct PublishStream {
 impl PublishStream {
     pub(super) fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
         if !self.out.is_empty() {
-            // A failure is followed by the connection's end, which accounts for what is pending.
+            // If the send fails, the connection's close follows, and its pending batches are counted then.
             let _ = pump.send(conn, self.stream, self.out.split().freeze());
         }
     }

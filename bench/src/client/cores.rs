@@ -32,7 +32,7 @@ impl Cores {
     }
 }
 
-/// Runs a load on the CPU of `spec` and on `more_cpus`, as far as it has connections for them.
+/// Runs a load on the CPU of `spec` and on `more_cpus`, using no more CPUs than it has connections.
 pub(crate) fn run_load_on(
     spec: &LoadSpec,
     more_cpus: &[usize],

@@ -1,4 +1,4 @@
-//! The longest time that each shard made no progress.
+//! Tracks the longest time between two successful operations on each shard.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

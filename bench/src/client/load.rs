@@ -3,9 +3,8 @@
 //! A turn reads what came in, sends what is due, and flushes once, so that small publishes of a turn share packets.
 //! Outcomes are only recorded in the ledger here; [`crate::verify`] checks them after the run.
 //!
-//! Invariants: a connection never has more than its bound outstanding; a batch ends in exactly one of
-//! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never be
-//! found later.
+//! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
+//! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never be found later.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -191,7 +190,8 @@ impl Load {
         Ok(self.into_report())
     }
 
-    /// Blocks the core, which has no other task: waiting in its executor takes several system calls.
+    /// Blocks the thread until a datagram arrives, a QUIC timer is due, or `until`. The core has no other task, and
+    /// waiting in its executor would take several system calls.
     fn park(&mut self, until: Instant) {
         if !self.pump.has_work() {
             let until = self.pump.next_timeout().map_or(until, |at| at.min(until));
@@ -345,7 +345,7 @@ impl Load {
     }
 }
 
-/// The published client's transport settings, with a flow-control window for large batches.
+/// The transport settings of the Felix client library, with a flow-control window for large batches.
 pub fn transport_settings() -> TransportSettings {
     TransportSettings {
         idle_timeout: Duration::from_secs(6),

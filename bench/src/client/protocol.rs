@@ -22,7 +22,7 @@ pub enum Protocol {
     Felix(FelixNames),
     /// Brokers, with one cache put per record. [`FelixNames::stream`] names the cache, and a batch is one record.
     Puts(FelixNames),
-    /// Brokers that own the shards, with each stream an idempotent producer.
+    /// Brokers that own the shards, with each QUIC stream acting as an idempotent producer.
     Idempotent(FelixNames),
     /// As [`Self::Puts`], on the condition that the key has the version that the last answer gave it.
     PutsIf(FelixNames),
@@ -60,7 +60,7 @@ impl FelixNames {
 /// A decoded answer.
 #[derive(Debug)]
 pub enum Response {
-    /// The stream may be used.
+    /// The QUIC stream is ready for requests.
     Ready,
     /// A batch was acknowledged.
     Accepted {
@@ -149,7 +149,7 @@ impl Protocol {
                 batch.encode_parts().map_err(|e| e.to_string())
             }
             Self::Puts(names) | Self::PutsIf(names) => {
-                // The section is a count of one, a length and the record.
+                // The payload section holds a record count of 1, the record's length, and the record.
                 let value = section.slice(SECTION_HEAD_BYTES.min(section.len())..);
                 let record = parse_record(&value).map_err(|error| error.to_string())?;
                 let put = CachePut {
@@ -169,7 +169,7 @@ impl Protocol {
     }
 }
 
-/// The conditional put of a section's one record.
+/// Encodes a conditional put of the only record in a payload section.
 pub(super) fn put_if(
     names: &FelixNames,
     request_id: u64,
@@ -199,9 +199,9 @@ pub fn key_of_put(writer: u32, sequence: u64) -> String {
     format!("w{writer}-{}", sequence % KEYS_OF_A_WRITER)
 }
 
-/// The first message of a stream.
+/// The `auth` message that a QUIC stream begins with.
 pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
-    // Offer the published client's flags, except ACK_OWNER: this tool does not switch to a shard's owner.
+    // Offer the same flags as the Felix client library, except ACK_OWNER: this tool does not switch to a shard's owner.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
     Auth {
         tenant_id: names.tenant.clone(),
@@ -283,7 +283,8 @@ impl ResponseDecoder {
     }
 }
 
-/// Idempotent publishes are answered in JSON, and a general parser would make the load the bottleneck.
+/// Parses a JSON `publish_ok`, the answer to an idempotent publish, by hand. A general parser would make the load
+/// generator the bottleneck.
 fn plain_publish_ok(body: &[u8]) -> Option<Response> {
     fn number(text: &[u8]) -> Option<(u64, &[u8])> {
         let (digits, rest) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);

@@ -68,7 +68,7 @@ impl Load {
             writer: self.next_writer,
             next_request: 1,
             next_sequence: vec![0; self.spec.targets[conn.target].shards.len()],
-            // Writers start at different shards, so that few batches spread as well as many.
+            // Each QUIC stream starts at a different shard, so that even a few batches are spread evenly.
             next_shard: self.next_writer as usize,
             pending: Default::default(),
             out: Default::default(),

@@ -30,7 +30,7 @@ pub struct Target {
 pub struct LoadSpec {
     /// The run id, which every record carries.
     pub run: u64,
-    /// Broker or relay.
+    /// Whether the load goes to brokers or to the relay probe, and with which requests.
     pub protocol: Protocol,
     /// Connection `i` goes to target `i` modulo their number.
     pub targets: Vec<Target>,
@@ -66,7 +66,8 @@ pub struct LoadSpec {
     pub cpu: Option<usize>,
     /// The core's scheduling priority.
     pub share: CpuShare,
-    /// The id of the first writer. Each round of a run continues the numbering of the one before.
+    /// The writer id of the first publishing QUIC stream. Each round of a run continues the numbering of the one
+    /// before.
     pub first_writer: u32,
 }
 
@@ -130,7 +131,7 @@ impl Tally {
 pub struct LoadReport {
     /// Latencies and rates.
     pub meter: Meter,
-    /// The schedule of an open loop.
+    /// How well an open loop kept its schedule.
     pub schedule: ScheduleReport,
     /// The outcome of each record.
     pub ledger: Ledger,
@@ -226,7 +227,8 @@ impl Progress {
         let _ = self.started.set(at);
     }
 
-    /// Adds what a core has counted since `published`.
+    /// Adds the growth of one core's counts to the shared counters. `published` holds its counts from the previous
+    /// call.
     pub(super) fn publish(&self, records: u64, tally: &Tally, published: &mut [u64; 3]) {
         let counts = [
             (&self.records, records),

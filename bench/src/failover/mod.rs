@@ -46,7 +46,7 @@ const AFTERMATH: Duration = Duration::from_millis(300);
     Cache requests, commits, a group and new subscriptions each have a client that does the same,\n\
     on a shard that the victim leads; their pause is the longest time between two successes.")]
 pub(crate) struct FailoverArgs {
-    /// How often a broker is killed and started again
+    /// How many times a broker is killed and started again
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = value_parser!(u32).range(1..=10_000))]
     kills: u32,
     /// Broker processes to start
@@ -114,7 +114,7 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
     };
     let cpus = usable_cpus();
     let mut plan = plan_cpus(&cpus, args.brokers.into(), 1);
-    // All brokers have the same work here.
+    // All brokers have the same work here, so assign the CPUs round-robin.
     plan.brokers = cpus
         .iter()
         .cycle()
@@ -202,7 +202,7 @@ impl Run {
             batch: BATCH,
             payload_bytes: PAYLOAD_BYTES,
             pace: self.pace,
-            // Only an upper bound: the round ends the load.
+            // Only an upper bound: the load is stopped when the round is over.
             duration: 10 * PATIENCE,
             first_writer: self.next_writer,
             ..self.destination.load_spec(self.ledger.run(), &self.plan)

@@ -30,7 +30,7 @@ const VALUE: &str = "dmFsdWU=";
 const PERIOD: Duration = Duration::from_millis(50);
 /// The timeout of a handshake or request, after which the client reconnects to the surviving broker.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// Records that the group's client publishes when it has none left.
+/// Records that the consumer group's client publishes when it has none left to consume.
 const BACKLOG: usize = 500;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -228,7 +228,8 @@ impl Client {
                 let ack = json!({"shard": 0, "group": "group", "offset": record.offset});
                 self.send("group_ack", ack).await?
             } else {
-                // The group's client publishes its own records, so that it does not depend on the commits.
+                // The consumer group's client publishes its own records, so that it does not depend on the client that
+                // sends commits.
                 let batch = json!({"payloads": vec![VALUE; BACKLOG], "ack": "per_batch"});
                 self.send("publish_batch", batch).await?
             };

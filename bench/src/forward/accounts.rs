@@ -73,7 +73,7 @@ impl Usage {
         self.group_records += to.group_records.saturating_sub(from.group_records);
     }
 
-    /// Mean bytes per commit group; `None` without commits.
+    /// Mean bytes per commit group; `None` if none was written.
     pub(super) fn group_bytes(&self) -> Option<u64> {
         self.appended_bytes.checked_div(self.fsyncs)
     }

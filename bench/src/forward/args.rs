@@ -45,7 +45,7 @@ impl Ack {
 /// How the log is read back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Verify {
-    /// From the files of the stopped brokers; for a cluster of this tool's own.
+    /// From the files of the stopped brokers; only for a cluster that this tool started.
     Log,
     /// By subscribing to the running brokers.
     Subscribe,
@@ -80,7 +80,7 @@ pub struct ForwardArgs {
     /// Data cores of each broker; if there are too few CPUs, cores share them and get small segments
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub cores_per_broker: u16,
-    /// Submissions in flight a core's ring can hold
+    /// Submission queue entries of each core's io_uring
     #[arg(long, default_value_t = 128, value_name = "N", value_parser = clap::value_parser!(u32).range(32..=32_768))]
     pub queue_depth: u32,
     /// Shards of the stream; with --addr, the cluster is asked
@@ -110,7 +110,7 @@ pub struct ForwardArgs {
     /// Unmeasured time before each measurement
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     pub warmup: Duration,
-    /// Measured rounds, each between two of the relay probe
+    /// Measured rounds; the relay probe runs before and after each
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
     /// Publish to the owner of a shard instead of a broker that has to forward
@@ -119,7 +119,7 @@ pub struct ForwardArgs {
     /// Publish as idempotent producers, which only a shard's owner serves
     #[arg(long, requires = "direct")]
     pub idempotent: bool,
-    /// Leave out the relay probe and the limits
+    /// Skip the relay probe and the measurements of the host's disk and CPU limits
     #[arg(long)]
     pub no_probe: bool,
     /// How a record is made durable

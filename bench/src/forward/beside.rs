@@ -24,7 +24,7 @@ use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::parse_duration;
 use crate::verify::Ledger;
 
-/// Fifteen records of a MiB: as large as a client's frame may be.
+/// The record size of the large batches. Fifteen such records nearly fill the largest client frame.
 const LARGE_RECORD_BYTES: usize = 1 << 20;
 const LARGE_BATCH: u32 = 15;
 /// The shard of the small publishes, and that of the large batches.

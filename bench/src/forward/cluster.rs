@@ -172,7 +172,7 @@ impl Destination {
         Self::launch(args, spec, owners)
     }
 
-    /// Starts brokers that all lead shards, with `beside` as one more stream and as a cache.
+    /// Starts brokers that all lead shards. `beside` describes an additional stream and a cache.
     pub(crate) fn start_beside(
         args: &ForwardArgs,
         dir: &Path,
@@ -186,7 +186,7 @@ impl Destination {
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
-        // A broker avoids the CPUs of all other entries, so an extra entry reserves CPUs.
+        // A broker avoids the CPUs of all other entries of `spec.cpus`, so an extra entry keeps every broker off these.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
             ensure!(

@@ -51,14 +51,14 @@ pub(crate) use tail::Tail;
 
 /// How long followers may take to catch up after the load.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Length of each measurement of the limits.
+/// Length of each measurement of the host's disk and CPU limits.
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
-/// The size of each relay journal, and of the disk measurement's file.
+/// The size of each file that the relay probe or the disk measurement writes.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
 /// The write rate assumed for a slow disk.
 const SLOW_BYTES_PER_S: f64 = 100e6;
 const SLOW_COMMITS_PER_S: f64 = 100.0;
-/// The write size of the disk measurement if no broker reports its commit size.
+/// The write size of the disk measurement if no broker reports its commit group size.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
 /// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;

@@ -21,7 +21,7 @@ const PROBE_DURATION: Duration = Duration::from_millis(500);
 const FILE_BYTES: u64 = 32 << 20;
 /// A commit group is written in blocks of this size, its header included.
 const BLOCK_BYTES: usize = 4096;
-/// More than the header of a group and of a record.
+/// An upper bound on the headers of a commit group and its one record.
 const GROUP_OVERHEAD_BYTES: usize = 256;
 
 /// One round of both measurements.

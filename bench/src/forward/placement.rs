@@ -15,13 +15,15 @@ pub(crate) struct Launch {
     /// Run the brokers from this felix-uring program, to measure another build
     #[arg(long, value_name = "FILE")]
     pub broker_program: Option<PathBuf>,
-    /// Run brokers of this felix-uring program in turns with the others, a pair for each of --rounds, and report the ratios
+    /// Alternate with brokers run from this felix-uring program, one pair of runs for each of --rounds, and report the
+    /// ratios
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
-    /// Replay up to eight shards from their start beside every second of at least three --rounds, and report what the publishers lose
+    /// Replay up to eight shards from their start during every other round, and report the drop in publish rate; needs
+    /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
-    /// Keeps the brokers' helper threads off spare CPUs too.
+    /// Keeps the brokers' helper threads off unused CPUs, as well as off the load generator's.
     #[arg(skip)]
     pub is_confined: bool,
 }
@@ -33,12 +35,13 @@ pub(crate) struct Placement {
     /// CPUs that a broker uses only if it has a core there.
     pub reserved: Vec<usize>,
     pub program: Option<PathBuf>,
-    /// Subscribers replay the stream beside every second round.
+    /// Subscribers replay the stream during every other round.
     pub replays: bool,
 }
 
 impl Placement {
-    /// The load takes free CPUs, then those of a broker that neither owns nor forwards, then the owners'.
+    /// Assigns the CPUs. The load generator takes free ones first, then those of a broker that neither owns shards nor
+    /// forwards, then the owners'.
     pub(crate) fn new(args: &ForwardArgs, launch: &Launch, cpus: &[usize]) -> Self {
         let cpus = if cpus.is_empty() { &[0] } else { cpus };
         let mut plan = plan_cpus(
@@ -84,7 +87,8 @@ impl Placement {
         }
     }
 
-    /// The CPU plan, reordered so that its first broker is one that the load connects to. Probes of that hop use it.
+    /// The CPU plan, reordered so that its first broker is one that the load generator connects to. Probes of the
+    /// client-to-broker hop use it.
     pub(crate) fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
         let mut plan = self.plan.clone();
         if args.direct && plan.brokers.len() > 1 {

@@ -101,7 +101,7 @@ fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCou
         read_shard(&plan, shard, from, check, ShardCheck::on_record)
             .with_context(|| format!("shard {shard} cannot be read back"))
     };
-    // Where nothing was acknowledged, there is nothing that must be found.
+    // Skip the shards on which no record was acknowledged.
     let shards = (0..).zip(ledger.shards());
     let starts: Vec<_> = shards
         .filter_map(|(shard, it)| Some((shard, it.first_offset?)))

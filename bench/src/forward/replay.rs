@@ -1,4 +1,4 @@
-//! Subscribers that read the stream from its start, over and over, beside every second round of a load.
+//! Subscribers that read the stream from its start, over and over, during every other round of a load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -21,7 +21,8 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// `rates` are those of all rounds, and `replayed` the MB/s of each second one. `None` with fewer than three rounds.
+    /// `rates` are the publish rates of all rounds, and `replayed` the subscribers' MB/s in the rounds with a replay.
+    /// `None` with fewer than three rounds.
     pub(super) fn of(rates: &[f64], replayed: &[f64]) -> Option<Self> {
         let ratios = rates.windows(3).step_by(2);
         let ratios = ratios.map(|it| 2.0 * it[1] / (it[0] + it[2]));

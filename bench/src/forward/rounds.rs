@@ -242,12 +242,12 @@ impl<'a> Rounds<'a> {
         Replay::of(&rates, &self.replayed_mb_per_s)
     }
 
-    /// Bytes of a commit group of the busiest owner.
+    /// The highest mean commit group size of any broker, in bytes.
     pub(super) fn group_bytes(&self) -> Option<u64> {
         self.accounts.iter().filter_map(Usage::group_bytes).max()
     }
 
-    /// Builds the report, except for the verification, the separately measured limits and the host.
+    /// Builds the report, except for the verification, the host's description, and its disk and CPU limits.
     pub(super) fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
         let result = self.result(&rounds, destination.shards);

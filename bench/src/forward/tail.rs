@@ -16,7 +16,7 @@ use crate::report::micros;
 
 const COMMIT: &str = "felix_storage_commit_seconds";
 const FILE_BYTES: u64 = 64 << 20;
-/// The approximate size of the headers in a commit of one batch.
+/// The approximate size of the headers in a commit group of one batch.
 const HEADER_BYTES: usize = 256;
 
 /// 99th percentiles in microseconds. The brokers' include the warm-up, and are those of the slowest broker.
@@ -24,20 +24,21 @@ const HEADER_BYTES: usize = 256;
 pub(crate) struct Tail {
     /// From reading a publish to writing its answer.
     broker_p99_us: f64,
-    /// From handing a commit to the kernel to its completion.
+    /// From handing a commit group to the kernel to its completion.
     commit_p99_us: f64,
     /// Without a broker: from when a batch is due until a sleeping thread has woken and written it durably.
     raw_p99_us: f64,
 }
 
 impl Tail {
-    /// Asks the running brokers. The raw writes follow once they have stopped.
+    /// Reads the percentiles from the running brokers' metrics. The raw writes are measured later, once the brokers
+    /// have stopped.
     pub(super) fn of_brokers(cluster: &Cluster) -> Result<Self> {
         std::thread::sleep(SETTLE);
         let (mut broker_p99_us, mut commit_p99_us) = (0f64, 0f64);
         for node in cluster.nodes() {
             let metrics = node.metrics()?;
-            // A baseline program may lack a histogram.
+            // Another build of the broker (`--baseline-program`) may lack a histogram.
             let p99_us =
                 |name| Buckets::read(&metrics, name).map_or(0.0, |it| it.quantile(0.99) * 1e6);
             broker_p99_us = broker_p99_us.max(p99_us(INGRESS));
@@ -50,7 +51,8 @@ impl Tail {
         })
     }
 
-    /// Writes for as long as a round took. Batches that are overdue share a write, as they would share a commit.
+    /// Measures raw durable writes for the length of a round. Overdue batches share a write, as they would share a
+    /// commit group.
     pub(super) fn with_raw_writes(self, dir: &Path, args: &ForwardArgs, rate: f64) -> Result<Self> {
         let batch_bytes = args.payload_bytes as usize * args.batch as usize + HEADER_BYTES;
         let file_bytes = FILE_BYTES.max(2 * batch_bytes as u64);

@@ -67,7 +67,7 @@ pub struct LimitsReport {
     pub quic_cpu_s_per_gb: f64,
     /// Rate of that hop.
     pub quic_mb_per_s: f64,
-    /// CPUs taken into account.
+    /// The number of CPUs that the throughput bounds assume.
     pub cpus: u64,
     /// Upper bound on the throughput of publishes sent to the owner.
     pub direct_bound_mb_per_s: f64,
@@ -103,7 +103,7 @@ pub fn disk(dir: &Path, write_bytes: u64, depth: usize, duration: Duration) -> R
     Ok(rate?)
 }
 
-/// Measures one bare hop between two CPUs.
+/// Measures a bulk QUIC transfer between two CPUs, without a broker.
 pub fn hop(
     dir: &Path,
     sender_cpu: usize,

@@ -100,7 +100,7 @@ pub(super) fn stored(peer: Peer, addr: SocketAddr, streams: u32, timeout: Durati
 
 struct Writer {
     conn: Connection,
-    /// What precedes a record, for each stream.
+    /// For each stream, the protocol header that precedes a record.
     headers: Vec<String>,
     sent: u64,
     acked: u64,
@@ -185,7 +185,8 @@ pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
     let (mut records, mut seconds, mut latency) =
         (meter.records(), meter.seconds(), meter.latency().clone());
-    // NATS acknowledges a long queue in bursts that the measured time can miss, so its whole run counts then.
+    // NATS acknowledges a long queue in bursts, which the measured time can miss. In that case measure the whole run,
+    // warm-up included.
     if latency.count() == 0 || latency.at(0.5) / 1e6 > seconds / 10.0 {
         (records, seconds) = (acked, start.elapsed().as_secs_f64());
         cpu = vec![cpu_at_start, cpu_now()];

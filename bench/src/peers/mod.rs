@@ -51,10 +51,10 @@ pub(crate) struct PeersArgs {
         default_value = "direct,forwarded,redis,nats"
     )]
     systems: Vec<System>,
-    /// Turns of each server in each shape; the median is reported
+    /// Runs of each server with each workload; the median is reported
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Measured length of a turn
+    /// Measured length of each run
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
     /// Unmeasured time before each measurement
@@ -77,13 +77,13 @@ enum Shape {
     /// One 100 B record at a time
     #[value(name = "1x1")]
     Single,
-    /// The same on 16 connections
+    /// One 100 B record at a time on each of 16 connections
     #[value(name = "16x1")]
     Concurrent,
     /// Single 100 B records, pipelined
     #[value(name = "8x64")]
     Pipelined,
-    /// Batches of 64 records of 1 KiB, 4x16
+    /// Batches of 64 records of 1 KiB, on 4 connections with 16 in flight on each
     Batches,
     /// As 8x64, each record to the next of 256 shards or streams
     #[value(name = "keyed-8x64")]
@@ -97,7 +97,7 @@ enum Shape {
 enum System {
     /// One broker
     Direct,
-    /// Two brokers, one forwarding to the other, which on two CPUs shares the load's
+    /// Two brokers, one forwarding to the other; with only two CPUs, the owner shares the load generator's
     Forwarded,
     /// Redis Streams with appendfsync always
     Redis,

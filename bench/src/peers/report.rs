@@ -17,10 +17,10 @@ pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 pub(super) struct Sample {
     pub records_per_s: f64,
     pub latency_us: LatencySummary,
-    /// CPUs kept busy.
+    /// The server's CPU seconds per second.
     pub server_cpus: f64,
     pub load_cpus: f64,
-    /// Records found afterwards, warm-up included.
+    /// Records that the server held after the round, warm-up included.
     pub stored: u64,
 }
 

@@ -47,7 +47,7 @@ impl Peer {
 
     fn config(self, dir: &Path, port: u16) -> String {
         match self {
-            // Snapshots and rewrites would only slow it down.
+            // Turn off snapshots and rewrites of the append-only file, which would only slow Redis down.
             Self::Redis => format!(
                 "bind 127.0.0.1\nport {port}\ndir {dir:?}\nappendonly yes\nappendfsync always\n\
                  save \"\"\nauto-aof-rewrite-percentage 0\n"
@@ -57,7 +57,7 @@ impl Peer {
     }
 }
 
-/// Killed when dropped.
+/// A running server process; killed when dropped.
 pub(super) struct Server {
     pub peer: Peer,
     pub addr: SocketAddr,

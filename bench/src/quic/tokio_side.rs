@@ -1,7 +1,7 @@
 //! The transport probe over tokio and quinn, for comparison with `felix_uring::driver::quic::probe`.
 //!
-//! Same certificate, cipher order, transport settings, message shapes and reports; one current-thread
-//! runtime, as the other side has one core.
+//! Same certificate, cipher order, transport settings, message shapes and reports; one current-thread runtime, as that
+//! probe runs on one core.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
@@ -39,8 +39,8 @@ pub(crate) fn block_on_cpu<T: Send>(
         .map_err(|_| anyhow::anyhow!("the load generator panicked"))?
 }
 
-/// quinn offers to receive 1472 bytes unless told otherwise, which would keep it from larger packets.
-/// It gets 4096 at most: at 6550 and 8952 it measured less than half as fast.
+/// By default quinn advertises a UDP payload limit of 1472 bytes. This raises it, but to 4096 at most: at 6550 and 8952
+/// quinn measured less than half as fast.
 fn endpoint(socket: UdpSocket, settings: &TransportSettings) -> Result<quinn::Endpoint> {
     let mut config = quinn::EndpointConfig::default();
     config

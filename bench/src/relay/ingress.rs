@@ -15,7 +15,7 @@ use crate::client::wait;
 /// Reading from a stream pauses while this many of its bytes wait to be sent.
 const AHEAD_BYTES: usize = 8 << 20;
 
-/// Flags of the hidden command.
+/// Flags of the hidden subcommand that runs the relay's ingress.
 #[derive(Debug, Clone, Args)]
 pub struct IngressArgs {
     /// The relay's owner
@@ -48,7 +48,7 @@ type End = (ConnId, StreamId);
 struct Relay {
     pump: Pump,
     owner: ConnId,
-    /// The other side of each stream, in both directions.
+    /// Maps each client stream to its stream to the owner, and the reverse.
     twin: HashMap<End, End>,
     /// Maps a stream whose send buffer is full to the stream whose reading is paused for it.
     paused: HashMap<End, End>,
@@ -119,7 +119,7 @@ impl Relay {
             .pump
             .read_each(from.0, from.1, usize::MAX, |chunk| chunks.push(chunk));
         if !chunks.is_empty() {
-            // Fails only when the other side has just ended, which has its own event.
+            // Fails only if the destination stream has just ended, which a separate event reports.
             let _ = self.pump.send_parts(to.0, to.1, chunks);
         }
         match end {
@@ -128,7 +128,7 @@ impl Relay {
         }
     }
 
-    /// Ends both sides of a stream.
+    /// Finishes a stream and the stream that it is paired with.
     fn finish(&mut self, end: End) {
         let Some(twin) = self.twin.remove(&end) else {
             return;

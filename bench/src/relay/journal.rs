@@ -152,7 +152,7 @@ impl<A: 'static> Journal<A> {
         Ok(())
     }
 
-    /// Whether a write finished whose answers were not taken; costs no system call.
+    /// Whether a completed write waits for `take_durable`; costs no system call.
     pub(super) fn has_finished(&self) -> bool {
         self.ring.has_finished()
     }

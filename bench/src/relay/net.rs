@@ -45,7 +45,7 @@ pub struct ListenerArgs {
     /// CPU of the core
     #[arg(long)]
     pub cpu: Option<usize>,
-    /// File to write the address to once it serves
+    /// File to which the process writes its address once it is listening
     #[arg(long)]
     pub ready: PathBuf,
     /// Certificate towards clients
@@ -67,7 +67,7 @@ impl ListenerArgs {
         client_listener(&self.client_cert, &self.client_key)
     }
 
-    /// The core it runs on.
+    /// The specification of the process's one core.
     pub fn core(&self, name: &str) -> rt::CoreSpec {
         let mut core = rt::CoreSpec::new(0);
         core.cpu = self.cpu;
@@ -181,7 +181,7 @@ pub(crate) fn add_endpoint(
     })?)
 }
 
-/// Waits for network input, for `more`, or for the deadline.
+/// Waits until there is network input, `more` is ready, or the deadline passes.
 pub(crate) async fn wait(
     pump: &mut Pump,
     alarm: &mut rt::Alarm,

@@ -29,7 +29,7 @@ const GROUPS_IN_FLIGHT: usize = 2;
 /// The size of the journal, which is pre-written and wraps around.
 const FILE_BYTES: u64 = 256 << 20;
 
-/// Flags of the hidden command.
+/// Flags of the hidden subcommand that runs the relay's owner.
 #[derive(Debug, Clone, Args)]
 pub struct OwnerArgs {
     /// Where to listen
@@ -41,7 +41,7 @@ pub struct OwnerArgs {
     /// Directory of the journal
     #[arg(long)]
     pub dir: PathBuf,
-    /// File to write the address to once it serves
+    /// File to which the process writes its address once it is listening
     #[arg(long)]
     pub ready: PathBuf,
     /// Certificate towards clients; with it, clients connect here and there is no ingress
@@ -53,7 +53,7 @@ pub struct OwnerArgs {
     /// Other owners that are handed every durable batch
     #[arg(long)]
     pub replica: Vec<SocketAddr>,
-    /// Answer only once one of them has a batch durably
+    /// Answer a batch only once a replica has made it durable
     #[arg(long)]
     pub await_replica: bool,
     /// Microseconds to poll for work before sleeping, as in the brokers

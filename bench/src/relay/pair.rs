@@ -15,7 +15,7 @@ use crate::cpu::process_cpu_seconds_of;
 /// The start-up timeout. Most of a start is spent pre-writing the journal.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the relay's processes run, and how they wait.
+/// The CPUs of the relay's processes, and their settings for acknowledging and polling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayPlan {
     /// The ingress's CPU. With `None` there is no ingress, and clients connect to the owner.

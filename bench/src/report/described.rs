@@ -15,7 +15,7 @@ pub(crate) struct BrokerFacts {
     pub node_id: String,
     pub cores: u64,
     queue_depth: Option<u64>,
-    /// The largest UDP payload on its links to other brokers; none without links.
+    /// The largest UDP payload on the broker's links to other brokers; `None` without links.
     packet_bytes: Option<u64>,
     version: Value,
     commit: Value,
@@ -58,13 +58,14 @@ pub(crate) struct Described<R> {
     #[serde(flatten)]
     pub report: R,
     pub cluster: Vec<BrokerFacts>,
-    /// The largest UDP payload from the load to the brokers, where a command measures it.
+    /// The largest UDP payload from the load generator to the brokers, if the command measures it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packet_bytes: Option<u16>,
-    /// Tail latency by stage, for a run at a fixed rate.
+    /// For a run at a fixed rate: the p99 latency of a publish inside the broker, of a disk write, and of a raw write
+    /// without a broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail: Option<crate::forward::Tail>,
-    /// The effect of the replays, for a run with `--replay`.
+    /// For a run with `--replay`: how subscribers that reread the stream affected the publishers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<crate::forward::Replay>,
     /// Fields that could not be found out. Numbers among them are 0.

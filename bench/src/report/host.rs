@@ -45,7 +45,7 @@ pub fn utc_now() -> String {
         .unwrap_or_default()
 }
 
-/// The commit of the build, with `+` when files were changed; empty when built outside a checkout.
+/// The git commit of the build, with `+` for uncommitted changes; empty when built outside a checkout.
 pub fn commit() -> String {
     felix_uring::version::commit().to_owned()
 }

@@ -30,7 +30,7 @@ pub struct RunReport {
     pub copies: Option<ReplicaCounts>,
     /// Each broker's resource usage during the measured time.
     pub brokers: Vec<BrokerAccount>,
-    /// The host's limits, measured in the same run.
+    /// The host's disk and network baselines without a broker, measured in the same run.
     pub limits: Limits,
     /// The host on which the run was measured.
     pub host: Host,
@@ -63,7 +63,8 @@ impl ReplicaCounts {
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Workload {
-    /// `forward` or `direct`; of a running cluster also `mixed` or `unknown`.
+    /// How publishes reached the owner: `forward` or `direct`; for a cluster that was already running also `mixed` or
+    /// `unknown`.
     pub mode: String,
     /// Bytes of a record.
     pub payload_bytes: u64,
@@ -85,9 +86,9 @@ pub struct Workload {
     pub replicas: u64,
     /// Shards of the stream.
     pub shards: u64,
-    /// `fsync`.
+    /// The durability of acknowledged writes: `fsync`.
     pub durability: String,
-    /// `leader`, `quorum` or `unknown`.
+    /// The stream's consistency: `leader`, `quorum` or `unknown`.
     pub ack: String,
     /// Length of each measured round.
     pub duration_s: f64,
@@ -124,7 +125,7 @@ pub struct RunResult {
     pub unsent: u64,
     /// Whether the tool itself kept the schedule.
     pub schedule_kept: bool,
-    /// Batches the tool sent over a millisecond late although nothing held it back.
+    /// Batches that the tool sent over a millisecond late although it was below its limit of batches in flight.
     pub self_late: u64,
     /// The longest such delay.
     pub self_late_max_us: f64,
@@ -149,7 +150,7 @@ pub struct Round {
     pub mb_per_s: f64,
     /// Latency of a batch.
     pub latency_us: LatencySummary,
-    /// The relay probe's payload rate before and after; empty without a probe.
+    /// The relay probe's payload rate before and after this round; empty without a probe.
     pub relay_mb_per_s: Vec<f64>,
     /// This round's rate divided by the mean of the relay probe's two rates.
     pub ratio: Option<f64>,
@@ -178,7 +179,7 @@ pub struct BrokerAccount {
     pub cpu_s_per_gb: f64,
 }
 
-/// The host's limits, measured in the same run.
+/// The host's disk and network baselines without a broker, measured in the same run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Limits {
     /// Throughput of raw durable writes of the size of the owner's commit groups.
@@ -193,7 +194,7 @@ pub struct Limits {
     pub ratio: Option<f64>,
     /// The spread of `ratio` over the rounds.
     pub ratio_spread: Option<Spread>,
-    /// The run's rate divided by the bound.
+    /// The run's rate divided by `bound_mb_per_s`.
     pub bound_ratio: Option<f64>,
     /// The relay probe: median payload rate and its spread.
     pub relay_mb_per_s: Option<Spread>,
@@ -203,21 +204,23 @@ pub struct Limits {
     pub relay_latency_us: Option<LatencySummary>,
     /// The relay probe: CPU seconds of ingress and owner per 10^9 payload bytes.
     pub relay_cpu_s_per_gb: Option<[f64; 2]>,
-    /// With one record in flight, its latency compared with the lower bound; null for other workloads.
+    /// With one record in flight, its latency compared with that of the network round trips and the disk write alone;
+    /// null for other workloads.
     #[serde(default)]
     pub one_outstanding: Option<OneOutstanding>,
 }
 
-/// The latency with one record in flight, and the echoes and writes measured in the same rounds, in microseconds.
+/// The latency with one record in flight, and that of QUIC round trips (echoes) and raw disk writes in the same rounds,
+/// in microseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OneOutstanding {
     /// Median latency of a publish, over the rounds.
     pub p50_us: Spread,
     /// Network hops of its path.
     pub hops: u64,
-    /// Median of an echo of the record's size, both ends asleep in between.
+    /// Median round-trip time of a message of the record's size, with both ends sleeping while they wait.
     pub echo_p50_us: Spread,
-    /// Median of one durable write of the record's blocks.
+    /// Median latency of one durable write of as many disk blocks as the record needs.
     pub write_p50_us: Spread,
     /// Latency divided by (hops x echo + write), round by round.
     pub ratio: Spread,

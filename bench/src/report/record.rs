@@ -14,7 +14,7 @@ struct WithSettings<R, S> {
     settings: S,
 }
 
-/// Writes one JSON object, whole or not at all. The program adds its flags as `settings`.
+/// Writes a report as JSON, atomically. The command's flags are added as `settings`.
 pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
     let mut text = match crate::invocation::settings() {
         Some(settings) if serde_json::to_value(report)?.is_object() => {

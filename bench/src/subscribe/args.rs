@@ -57,7 +57,7 @@ pub struct SubscribeArgs {
     /// Data cores of the broker
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub cores_per_broker: u16,
-    /// Instead: measure this many idle connections
+    /// Measure this many idle connections instead of the fan-out
     #[arg(long, value_name = "N", requires = "subscriptions")]
     pub idle_connections: Option<u32>,
     /// With --idle-connections: subscriptions, spread evenly over them

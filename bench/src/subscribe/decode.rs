@@ -1,6 +1,6 @@
 //! Decodes what a subscriber receives: a broker's event stream, or the frames of the fan-out probe.
 //!
-//! Sans-IO, so that both cost the load loop the same.
+//! Sans-IO, so that both formats share the load generator's receive path.
 
 use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};

@@ -89,7 +89,7 @@ fn finish(
     args.output.finish(out, &text, run, is_clean)
 }
 
-/// A broker of our own and how to reach it.
+/// A broker that this command started, and how to reach it.
 struct Broker {
     cluster: Cluster,
     spec: FanSpec,
@@ -134,7 +134,7 @@ fn spec_of(args: &SubscribeArgs, plan: &CpuPlan, broker: ReadPlan) -> FanSpec {
     }
 }
 
-/// One record at a time to one subscriber.
+/// The same load with one subscriber and one record in flight.
 fn lone(spec: &FanSpec, args: &SubscribeArgs) -> FanSpec {
     FanSpec {
         connections: 1,

@@ -11,7 +11,7 @@ use crate::meter::Latency;
 
 #[derive(Clone)]
 pub(super) struct FanSpec {
-    /// Broker or bare fan-out.
+    /// Whether the server is a broker or the fan-out probe.
     pub protocol: Protocol,
     /// The server's address.
     pub addr: SocketAddr,
@@ -41,7 +41,7 @@ pub(super) struct FanSpec {
     pub warmup: Duration,
     /// Measured time. If it is zero, a single batch is published.
     pub duration: Duration,
-    /// The CPU of the core.
+    /// The CPU that the load generator is pinned to.
     pub cpu: usize,
 }
 

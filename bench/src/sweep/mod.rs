@@ -59,7 +59,7 @@ pub(crate) struct SweepArgs {
     /// Cores of the load generator [default: as many as the largest broker has, if they are free]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=256))]
     load_cores: Option<u16>,
-    /// Runs of each point, in turns; the median is reported
+    /// Runs of each configuration, interleaved with the others; the median is reported
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Measured length of a run
@@ -132,7 +132,7 @@ impl Sweep {
         })
     }
 
-    /// Measures the configurations in turns, so that a change in the host's speed affects all alike.
+    /// Interleaves the runs of the configurations, so that a change in the host's speed affects all alike.
     fn measure(&self, configs: impl Iterator<Item = Config>) -> Result<Vec<Point>, CommandError> {
         let mut runs: Vec<_> = configs.map(|config| (config, Vec::new())).collect();
         for round in 1..=self.rounds {

@@ -1,4 +1,5 @@
-//! What a sweep found: knees, the recommendation and the cost of crossing cores, as JSON, table and plot.
+//! The results of the `sweep` command as JSON, table and plot: each configuration's *knee* (its highest rate before
+//! latency climbs), the recommended configuration, and the CPU cost of passing records between cores.
 
 use std::io::Write;
 
@@ -10,16 +11,16 @@ use crate::report::{count, micros, Host, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 const DEFAULT_DEPTH: u32 = 128;
-/// A rate this close to another counts as reaching it.
+/// A rate counts as reaching another if it is at least this fraction of it.
 const NEARLY: f64 = 0.95;
-/// The p99 at the knee, in multiples of the lowest.
+/// The highest p99 allowed at the knee, as a multiple of the lowest p99 of its curve.
 const KNEE_FACTOR: f64 = 3.0;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Config {
     pub cores: u16,
     pub queue_depth: u32,
-    /// Null for a closed loop.
+    /// The offered rate in records a second; null for a closed loop.
     pub offered_per_s: Option<f64>,
 }
 
@@ -110,7 +111,7 @@ pub(super) fn best(points: &[Point]) -> Option<&Point> {
 pub(crate) struct Curve {
     config: Config,
     points: Vec<Point>,
-    /// Index of the knee; null if no rate was served.
+    /// Index of the knee in `points`; null if the broker kept up with none of the offered rates.
     knee: Option<usize>,
 }
 
@@ -161,8 +162,9 @@ pub(crate) struct SweepReport {
     pub host: Host,
 }
 
-/// The extra CPU of a record that crosses cores. Every connection publishes to every shard, so of n cores' records
-/// (n - 1) / n do. It includes the smaller commits and packets that more cores bring.
+/// The extra CPU microseconds of a record that is passed between cores. Every connection publishes to every shard, so
+/// with n cores that is (n - 1) / n of the records. Includes the cost of the smaller commit groups and packets that
+/// more cores bring.
 fn crossing_us(one: &Point, more: &Point) -> f64 {
     (more.cpu_us_per_record.median - one.cpu_us_per_record.median)
         / (1.0 - 1.0 / f64::from(more.config.cores))

@@ -7,10 +7,10 @@ use felix_uring::wire::client::{AckGranularity, AckRequest, PublishBatch};
 use felix_uring::wire::internal::Payloads;
 use serde_json::{json, Value};
 
-/// The stream and the cache that are filled before the run, and those that are written during it.
+/// Each names a stream and a cache: `STORED` is filled before the run, `FLOODED` is written during it.
 pub(super) const STORED: &str = "stored";
 pub(super) const FLOODED: &str = "flooded";
-/// Large values and records that are stored.
+/// The number of large values, and of large records, that are stored before the run.
 pub(super) const LARGE_COUNT: u64 = 32;
 const SMALL: [u8; 100] = [7; 100];
 
@@ -19,7 +19,7 @@ pub(super) struct Kind {
     pub name: &'static str,
     /// Whether a broker that does not lead the shard forwards the request.
     pub is_forwardable: bool,
-    /// Whether a stream carries only one request, as with the published clients.
+    /// Whether each request gets its own QUIC stream, as with the published clients.
     pub is_one_shot: bool,
     /// Encodes the nth request.
     pub frame: fn(&Data, u64) -> Bytes,
@@ -43,7 +43,7 @@ impl Data {
         }
     }
 
-    /// What is stored before the run.
+    /// The requests that store the initial data before the run.
     pub(super) fn stored(&self) -> impl Iterator<Item = Bytes> + '_ {
         let put =
             |key: String, value: &str| stored("cache_put", json!({"key": key, "value": value}));

@@ -29,7 +29,8 @@ use kinds::{Data, Kind, KINDS};
 use noise::Achieved;
 use scene::{BROKERS, LEADER};
 
-/// The noise runs this long before the measurement, and the brokers get as long to finish it afterwards.
+/// The noisy tenant starts this long before the measurement, and the brokers get as long afterwards to finish its
+/// requests.
 const LEAD: Duration = Duration::from_millis(300);
 /// The longest wait for the noisy tenant's first answer. Until then it may only be filling its send buffers.
 const FIRST_ANSWER: Duration = Duration::from_secs(10);
@@ -48,10 +49,10 @@ pub(crate) struct TenantsArgs {
     /// Kinds of requests of the noisy tenant [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PossibleValuesParser::new(KINDS.map(|it| it.name)))]
     kinds: Vec<String>,
-    /// Records of 100 bytes a second of the quiet tenant
+    /// Records a second that the quiet tenant publishes, each of 100 bytes
     #[arg(long, default_value = "1k", value_name = "R/s", value_parser = parse_rate)]
     rate: f64,
-    /// Length of each measurement, alone and beside the noise
+    /// Length of each measurement, without and with the noisy tenant
     #[arg(long, default_value = "1s", value_name = "TIME", value_parser = parse_duration)]
     duration: Duration,
     /// Measurements of each kind; their median counts
@@ -113,7 +114,7 @@ struct Run<'a> {
     quiet: Destination,
     plan: CpuPlan,
     data: Arc<Data>,
-    /// Keeps the requests of one round apart from those of the others.
+    /// Rounds so far; gives each round its own range of request numbers.
     rounds_run: u64,
 }
 
@@ -229,7 +230,7 @@ impl Run<'_> {
                 let (answered, first_answer) = std::sync::mpsc::sync_channel(1);
                 let noise =
                     scope.spawn(|| noise::make(&plan, kind, data, first, &is_over, answered));
-                // A kind that gets no answer is reported as such.
+                // Ignore a timeout: the report shows that this kind of request got no answer.
                 let _ = first_answer.recv_timeout(FIRST_ANSWER);
                 std::thread::sleep(LEAD);
                 let p99 = self.publish(&mut tally);

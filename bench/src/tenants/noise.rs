@@ -21,13 +21,13 @@ use crate::quic::tokio_side::block_on;
 
 pub(super) const CONNECTIONS: usize = 4;
 const STREAMS: usize = 16;
-/// Small requests are written in runs of about this size.
+/// Small requests are concatenated into writes of about this size.
 const RUN_BYTES: usize = 16 << 10;
 /// The most requests in flight while the initial data is stored.
 const FILL_WINDOW: usize = 1000;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the noisy tenant achieved, which shows that its requests were real.
+/// What the noisy tenant achieved, which shows that the brokers worked on its requests.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Achieved {
     pub answers: u64,

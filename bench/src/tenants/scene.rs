@@ -1,4 +1,4 @@
-//! Three brokers on etcd with two tenants, and their memory.
+//! Starts three brokers on etcd with two tenants, and limits and measures the brokers' memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +28,7 @@ const CLIENT_MIB: u64 = 64;
 /// The memory allowed for the noisy tenant's keys, producers and groups.
 const DATA_MIB: u64 = 256;
 
-/// The bound of `docs/tuning.md` for one broker of this cluster, whose other settings are the defaults.
+/// The memory bound that `docs/tuning.md` gives for one broker of this cluster, whose other settings are the defaults.
 pub(super) fn memory_bound_bytes() -> u64 {
     let full_buffers = 43 + 40 + 64 + 64 + CLIENT_MIB + CLIENT_MIB;
     let requests = CLIENT_MIB + CLIENT_MIB.max(128) + 32 * 11 + 64;

@@ -11,10 +11,10 @@ use crate::client::any_local;
 use crate::cpu::on_executor;
 use crate::quic::tokio_side;
 
-/// Not measured at the start of a bulk transfer.
+/// The unmeasured time at the start of a bulk transfer.
 const BULK_WARM_UP: Duration = Duration::from_millis(500);
 
-/// One measurement.
+/// The traffic pattern of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// One stream, as fast as it goes.

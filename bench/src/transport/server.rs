@@ -20,7 +20,7 @@ use crate::relay::start_server;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The driver under measurement.
+/// The QUIC driver under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
@@ -40,7 +40,7 @@ impl Side {
     }
 }
 
-/// Flags of the hidden command.
+/// Flags of the hidden subcommand that runs the server.
 #[derive(Debug, Clone, Args)]
 pub struct ServerArgs {
     /// Which driver

@@ -1,4 +1,4 @@
-//! Checks the records in a log against the outcomes in the ledger.
+//! Checks the records in a log against the publish outcomes in the run's `Ledger`.
 //!
 //! Every acknowledged record must be there exactly once, unchanged, and in the order its writer sent
 //! it; a record whose outcome is not known may be there or not, but also once and in order; a record
@@ -199,7 +199,8 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
             k.placed_batches * u64::from(ledger.batch()) == k.acked_records
                 && k.placement_sum != self.placement_sum
         });
-        // Missing or duplicated records also change the placement sum, so report it only if it is the sole failure.
+        // Missing or duplicated records also change `placement_sum`, the checksum of the batches' offsets, so report a
+        // mismatch only if it is the sole failure.
         if moved && self.counts.is_clean() {
             self.counts.misplaced += 1;
             self.counts.find(format!(

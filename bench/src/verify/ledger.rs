@@ -10,7 +10,7 @@ use super::ranges::RangeSet;
 /// The outcomes of one writer's records in one shard.
 #[derive(Debug, Clone, Default)]
 pub struct WriterLedger {
-    /// Sequences from 0 to here were sent.
+    /// All sequences below this one were sent.
     pub sent_to: u64,
     /// Sequences that were acknowledged.
     pub acked: RangeSet,
@@ -34,7 +34,8 @@ pub struct ShardLedger {
     pub placement_sum: u64,
 }
 
-/// All outcomes of a run. Memory grows with gaps, not with records.
+/// All publish outcomes of a run. Memory grows with the gaps between ranges of sequences, not with the number of
+/// records.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     run: u64,

@@ -76,7 +76,7 @@ impl<'a> Document<'a> {
         Self { text, rest, pieces }
     }
 
-    /// Visits the tables of `title` in the order of the file, until no more errors would be shown.
+    /// Visits the tables named `title` in file order. Stops early once `faults` has reached its limit of errors.
     pub(super) fn visit(
         &self,
         root: &mut Section,

@@ -1,7 +1,7 @@
 //! Refuses an assignment whose generation is below the one that this broker's log has accepted.
 //!
-//! Such a file is an old one that was put back by mistake, or declares a shard again under an old name. Its leader
-//! would accept writes that the other replicas refuse for good.
+//! A catalog file with such an assignment is an old one that was put back by mistake, or declares a shard again under
+//! an old name. Its leader would accept writes that the other replicas refuse for good.
 
 use crate::ids::{Generation, ShardId};
 
@@ -38,8 +38,8 @@ pub fn check_accepted(
 
 #[cfg(feature = "runtime")]
 impl Catalog {
-    /// The rule of [`check_accepted`] for etcd, where a catalog cannot be refused: this broker does not lead such
-    /// shards. Returns one of them.
+    /// The rule of [`check_accepted`] for etcd, where a catalog cannot be refused: keeps this broker from leading the
+    /// shards that are assigned below their accepted generation. Returns one of them.
     #[doc(hidden)]
     pub fn withhold_below(&mut self, accepted: &super::guard::Stored) -> Option<ShardId> {
         let view = self.view()?;

@@ -76,7 +76,7 @@ pub struct ShardChange<'a> {
     pub shard: u32,
     pub was: &'a Placement,
     pub is: Placement,
-    /// The shard leaves a node although no assignment asks for that.
+    /// Hashing changes the shard's leader or drops a follower, although no explicit assignment asks for that.
     pub is_drift: bool,
 }
 

@@ -176,7 +176,7 @@ impl Assignment {
 pub struct ShardedSpec {
     /// Stream or cache; the two may share a name.
     pub kind: ShardKind,
-    /// The owner of the name.
+    /// The tenant that owns the stream or cache.
     pub tenant: TenantId,
     /// The namespace inside the tenant.
     pub namespace: Namespace,
@@ -188,7 +188,7 @@ pub struct ShardedSpec {
     pub replicas: u16,
     /// When a write is acknowledged.
     pub consistency: Consistency,
-    /// How long records are kept; caches keep what is set and not deleted.
+    /// How long a stream keeps its records. It does not apply to caches.
     pub retention: StreamRetention,
     /// One entry a shard, in order.
     pub assignments: Box<[Assignment]>,
@@ -235,7 +235,7 @@ pub struct Catalog {
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,
     pub(super) by_hand: ByHandMap,
-    /// Shards that their leader must not serve yet; set by the guard, never by a file.
+    /// Shards that their leader must not serve yet. The broker's own safety checks set this, never a catalog file.
     pub(super) withheld: HashSet<ShardId>,
     pub(super) view: Option<Arc<View>>,
 }

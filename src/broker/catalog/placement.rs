@@ -66,7 +66,8 @@ fn hash_of(shard: &ShardId) -> u64 {
     shard_hash(shard.kind, names, shard.shard)
 }
 
-/// The best of `weight` scores, of which the first is the one that [`rank`] uses.
+/// A node's weighted score for a shard: the highest of `weight` hashes. With weight 1 it is the score that [`rank`]
+/// uses.
 pub(super) fn weighted_score(shard: &ShardId, node: &NodeId, weight: u8) -> u64 {
     let hash = hash_of(shard) ^ node_hash(node);
     (0..weight).fold(0, |best, draw| best.max(mix(hash ^ mix(draw.into()))))

@@ -15,7 +15,7 @@ use crate::ids::TenantId;
 
 /// The largest whole number of TOML, so that every quota can be exported to a file.
 pub const MAX_QUOTA: u64 = i64::MAX as u64;
-/// Revoked subjects of one tenant. With etcd they share one value.
+/// The most revoked token subjects of one tenant. In etcd they must all fit in one value.
 pub const MAX_REVOKED_SUBJECTS: usize = 4096;
 /// The end of the year 9999. A time in milliseconds, given by mistake, is later.
 const LATEST_TIME_S: u64 = 253_402_300_799;
@@ -231,7 +231,7 @@ mod tests {
             });
         }
         assert!(view.tenants.values().all(|it| it.unknown.is_empty()));
-        // Older commands compare this text to decide whether an identical tenant exists.
+        // Commands of older releases compare this JSON text to decide whether an identical tenant exists.
         assert!(view.tenants["plain"].text.ends_with("\"}]}"));
         let exported = parse_whole(&export::to_toml(&view).unwrap()).unwrap();
         for other in [view.catalog("etcd".into()), exported] {

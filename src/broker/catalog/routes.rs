@@ -46,14 +46,14 @@ pub struct StreamRoute {
     pub shards: Box<[ShardRoute]>,
 }
 
-/// The three names a stream or cache is found by.
+/// The tenant, namespace and name that identify a stream or cache.
 trait FullName {
     fn parts(&self) -> (ShardKind, [&str; 3]);
 }
 
 #[derive(Debug)]
 struct StoredName {
-    /// Shard 0 of the stream: its names are the key, so no text is stored twice.
+    /// Shard 0 of the stream. Its tenant, namespace and name serve as the lookup key, so no text is stored twice.
     first: Arc<ShardId>,
 }
 

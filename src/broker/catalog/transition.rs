@@ -11,9 +11,9 @@ use crate::wire::routing::Routing;
 /// A cause and its remedy.
 type Fault = (String, String);
 
-/// Refuses `next` as the successor of `running` when a generation goes down, a leader or the
-/// replicas of a shard change without a higher generation, a stream changes its number of
-/// shards or its routing, or a stream or cache goes without a higher generation of the file.
+/// Refuses to replace `running` with `next` if a generation goes down, a shard's leader or replicas change without a
+/// higher generation, a stream changes its shard count or routing, or a stream or cache is removed without raising the
+/// file's generation.
 pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), CatalogErrors> {
     CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
 }

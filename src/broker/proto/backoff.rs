@@ -14,13 +14,13 @@ use super::MonoTime;
 /// The bounds of the schedules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackoffLimits {
-    /// First ceiling of the short schedule; doubles with each failure.
+    /// The upper bound of the short schedule's first delay; it doubles with each failure.
     pub base: Duration,
-    /// Highest ceiling of the short schedule.
+    /// The longest delay of the short schedule.
     pub max: Duration,
-    /// First ceiling of the long schedule.
+    /// The upper bound of the long schedule's first delay.
     pub refused_base: Duration,
-    /// Highest ceiling of the long schedule.
+    /// The longest delay of the long schedule.
     pub refused_max: Duration,
     /// How long a link must stay up to count as a recovery.
     pub stable_after: Duration,

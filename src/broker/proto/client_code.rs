@@ -73,7 +73,7 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 let message = format!("the owner is shedding load: {}", error.detail);
                 Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
             }
-            // The owner has the new catalog, or sees the token expire, before this broker does.
+            // This broker accepted the token, but the owner has a newer catalog or saw the token expire first.
             PeerCode::Unauthorized if &*error.detail == INVALID_CREDENTIAL => Refusal::new(
                 ErrorCode::Unauthenticated,
                 "the owner no longer accepts the token; get a new one",
@@ -158,7 +158,7 @@ pub fn draining() -> Refusal {
     Refusal::new(ErrorCode::Draining, "the broker is shutting down")
 }
 
-/// What a client is told by a broker that is cut off. With this code it tries the next broker.
+/// The error from a broker that is cut off from its cluster. Its code makes the client try the next broker.
 pub(crate) fn isolated() -> Refusal {
     let why = "the broker is cut off from its cluster";
     Refusal::new(ErrorCode::Draining, why)

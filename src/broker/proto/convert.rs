@@ -23,7 +23,8 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// `None` is a miss, and the answer to every put. A report on clocks and limits is also passed on as this.
+    /// The value of a cache operation; `None` for a miss and for every put. Also carries a peer's encoded clocks and
+    /// retention limits.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
@@ -70,7 +71,7 @@ pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)>
     Some((correlation, answer))
 }
 
-/// Why a frame on a link is no answer. The link is closed.
+/// Why a frame from a peer is not a valid answer. Any of these closes the link.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BadAnswer {
     #[error(transparent)]
@@ -168,7 +169,7 @@ pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     }
 }
 
-/// The family of a request's kind; `None` for an answer.
+/// The request family of a message kind, which decides the answers that it allows; `None` if the kind is an answer.
 pub fn family_of(kind: Kind) -> Option<Family> {
     match kind {
         Kind::Hello => Some(Family::Hello),
@@ -276,7 +277,7 @@ mod tests {
         assert_eq!(answer_of(hello), None);
     }
 
-    /// The link's table and the codec's agree on every pair of request and answer.
+    /// `Family::allows` and the codec agree on which answers each request may get.
     #[test]
     fn both_answer_tables_agree() {
         let mut answers = vec![

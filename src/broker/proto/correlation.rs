@@ -4,11 +4,11 @@
 //! does not send anything and knows nothing of what a request means beyond the answers it allows.
 //!
 //! Invariants:
-//! * An id is slot and generation. The generation grows each time a slot is freed, so a late or
-//!   repeated answer never reaches another request (48 bits: no wrap in the life of a connection).
+//! * An id is a slot's index and its reuse counter. The counter grows each time a slot is freed, so a late or repeated
+//!   answer never reaches another request (48 bits: no wrap in the life of a connection).
 //! * Each reserved context comes out exactly once: by `complete`, `take`, `expire` or `fail_all`.
-//! * All operations are O(1) apiece: the live slots form a list in the order of their deadlines.
-//! * Id 0 is never handed out; the greeting uses it.
+//! * All operations are O(1) apiece: the occupied slots form a list in the order of their deadlines.
+//! * Id 0 is never handed out; the Hello handshake uses it.
 
 use super::outcome::PeerCode;
 use super::MonoTime;
@@ -51,9 +51,9 @@ pub enum AnswerShape {
 impl Family {
     /// Whether a request of this family may be answered by `shape`.
     ///
-    /// A peer that does not know a kind cannot know its family, so `UnsupportedKind` is taken in
-    /// any of the three error shapes. Every other code must come in the request's own shape. A
-    /// refused Hello has no shape of its own and takes any error.
+    /// A peer that does not know a kind cannot know its family, so `UnsupportedKind` is accepted in any of the three
+    /// error messages. Every other code must come in the error message of the request's family. Hello has no error
+    /// message of its own, and accepts any.
     pub const fn allows(self, shape: AnswerShape) -> bool {
         use AnswerShape::*;
         match shape {
@@ -97,7 +97,7 @@ pub enum Completion<C> {
 #[derive(Debug)]
 struct Slot<C> {
     generation: u64,
-    /// Links of the deadline list while taken; `next` alone links the free list otherwise.
+    /// An occupied slot's neighbours in the deadline list. A free slot uses only `next`, for the free list.
     prev: u32,
     next: u32,
     live: Option<Live<C>>,

@@ -7,8 +7,8 @@
 //! * FWD-1: exactly one [`Step::Finish`] per request, and nothing after it.
 //! * FWD-2: after an attempt that may have been applied, a publish, a put or an add is never sent
 //!   again, and no later answer turns it into "not applied".
-//! * FWD-3: at most [`ForwardLimits::max_attempts`] attempts, none begun after the span and what
-//!   owners used of the hold allowance. Attempts made while a failover is awaited are added.
+//! * FWD-3: at most [`ForwardLimits::max_attempts`] attempts, none begun later than `span` plus the used part of
+//!   `hold_allowance`. Attempts made while waiting for a failover do not count.
 //! * FWD-4: a redirect to a (broker, generation) already sent to is never followed.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::outcome::{
 };
 use super::MonoTime;
 
-/// How long a request waits for a new leader, and how often it looks meanwhile.
+/// How long a request waits for a new leader, and how often it is retried meanwhile.
 const FAILOVER_WAIT: Duration = Duration::from_secs(3);
 const FAILOVER_POLL: Duration = Duration::from_millis(25);
 
@@ -63,7 +63,7 @@ impl ForwardOp {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardLimits {
-    /// Attempts in all: redirects, the legacy fallback and attempts that were shed count.
+    /// The most attempts, including redirects, a resend in the legacy format, and attempts refused for overload.
     pub max_attempts: u8,
     /// No attempt begins later than this after the first, not counting `hold_allowance`.
     pub span: Duration,
@@ -124,7 +124,7 @@ pub struct Forward {
     doubt: Option<UnknownCause>,
     /// The refusal to report if the attempts or the time run out during a wait.
     last: Option<Refused>,
-    /// Until then a shard without a reachable leader is expected to get one.
+    /// Until this time, the request waits for a failover if its shard has no reachable leader.
     failover_until: MonoTime,
 }
 
@@ -271,7 +271,8 @@ impl Forward {
 
     fn after_not_leader<R>(&mut self, now: MonoTime, answer: NotLeader) -> Step<R> {
         if answer.owner.generation < self.target.generation {
-            // The owner of an older generation cannot correct a newer route: the peer lags.
+            // The redirect names an older generation than the one used, so the peer's catalog lags: retry the same
+            // peer.
             return self.retry_same(now, PeerError::bare(PeerCode::StaleRoute));
         }
         if self.visited.contains(&answer.owner) {
@@ -362,8 +363,8 @@ impl Forward {
         Step::WaitUntil(until)
     }
 
-    /// Whether the last failure may be due to a failover. Overload is not waited out, which would only
-    /// move the queue here.
+    /// Whether the last failure may be due to a failover. Overload does not count: waiting for it to end would only
+    /// queue the requests on this broker.
     fn lacks_leader(&self) -> bool {
         match &self.last {
             Some(Refused::NotSent(cause)) => *cause != NotSentCause::InFlightFull,
@@ -428,7 +429,7 @@ mod tests {
     use super::*;
     use crate::ids::{Generation, NodeId};
 
-    /// When a publish that expects a failover ends, if every attempt has this result.
+    /// The milliseconds until a publish that expects a failover ends, if every attempt has this result.
     fn ends_after_ms(result: SendResult<()>) -> u64 {
         let target = Target {
             node: NodeId::new("a").unwrap(),

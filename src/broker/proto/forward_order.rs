@@ -31,16 +31,16 @@ pub enum Turn {
 enum State {
     /// Sent and not answered.
     Sent,
-    /// Refused; its next attempt has not come yet.
+    /// The request was refused, and its retry is not due yet.
     Waiting,
-    /// Its next attempt (or its first) has come and must wait for others.
+    /// The request is due to be sent, but must wait for other requests.
     Held,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     token: u64,
-    /// Its place in the order of the stream; entries ascend.
+    /// The request's sequence number within its client stream; entries are sorted by it.
     sequence: u64,
     /// The route (broker and stream) that the request uses, or used last.
     way: u64,
@@ -57,7 +57,7 @@ pub struct OrderChain {
     next_sequence: u64,
     /// Sequences of entries that are not `Sent`.
     unsent: BTreeSet<u64>,
-    /// The first so many entries have been overtaken: a later request of the chain may have been applied.
+    /// How many leading entries are *overtaken*: a later request of the chain may have been applied.
     overtaken: usize,
     /// `Held` entries among the overtaken ones.
     overtaken_held: usize,
@@ -122,7 +122,7 @@ impl OrderChain {
         }
     }
 
-    /// The next attempt of a refused request has come, to the broker `way` names.
+    /// The retry of a refused request is due, on route `way`. Returns whether it may be sent.
     pub fn on_retry(&mut self, token: u64, way: u64) -> Turn {
         let Some(at) = self.position(token) else {
             return Turn::Send;
@@ -363,7 +363,7 @@ mod tests {
         }
     }
 
-    /// Any sequence of calls gives what the plain rules give.
+    /// For any sequence of calls, `OrderChain` gives the same results as the naive model.
     #[test]
     fn the_indexes_agree_with_the_plain_rules() {
         for seed in 0..3_000u64 {

@@ -36,7 +36,8 @@ pub struct PeerError {
     pub code: PeerCode,
     /// The peer's words, for logs only.
     pub detail: Box<str>,
-    /// Meaningful with [`PeerCode::LogGap`] and with `Malformed` to a records batch.
+    /// The offset in a replication error, such as where to resend from with [`PeerCode::LogGap`], or the first
+    /// differing record with `LogConflict`.
     pub expected_offset: Offset,
 }
 
@@ -58,13 +59,13 @@ pub enum NotSentCause {
     Backoff { until: MonoTime },
     /// The connection could not be set up, or went away before the request was written.
     Unreachable,
-    /// The peer already holds as many unanswered requests, or bytes, as it may.
+    /// The link to the peer has reached its limit of unanswered requests or bytes.
     InFlightFull,
     /// The link is being closed gracefully.
     Draining,
     /// The catalog knows no address for that broker.
     UnknownPeer,
-    /// The request does not fit the internal wire (a name or key of more than 512 bytes).
+    /// The request cannot be encoded for a peer: a name or key has more than 512 bytes.
     Unencodable,
 }
 
@@ -88,7 +89,7 @@ named_enum! {
     pub enum UnknownCause {
         Disconnect = "disconnect",
         Timeout = "timeout",
-        /// The answer was of a family the request does not allow, or could not be read.
+        /// The answer's message kind does not fit the request, or the answer could not be decoded.
         ProtocolViolation = "protocol_violation",
     }
     /// The cause's name as written in logs and metrics.

@@ -1,7 +1,7 @@
 //! How fast the subscribers of one core may replay old records.
 //!
-//! A replay uses the time that requests leave. While requests arrive and the core is saturated, its rate is halved in
-//! each period, down to a sixteenth of the bytes that arrive; otherwise it grows.
+//! Replays get the CPU time that requests leave unused. While requests arrive and the core is saturated, the replay
+//! rate is halved in each period, down to a sixteenth of the bytes that arrive; otherwise it grows.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const UNLIMITED: u64 = 64 << 20;
 /// If fewer bytes arrive in a period, the load is too light to throttle replays for.
 const QUIET_BYTES: u64 = 16 << 10;
 const LEAST_SHARE: u64 = 16;
-/// What a record costs beyond its payload, in bytes: a small one is read with much of its block.
+/// The bytes charged for a record beyond its payload, because reading a small record also reads much of its disk block.
 const RECORD_COST: u64 = 512;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct ReplayBudget {
     received_before: u64,
     /// Bytes for each period.
     rate: u64,
-    /// Negative after a batch that was larger than what was left.
+    /// The bytes that may still be replayed in this period; negative after a batch that exceeded them.
     credit: i64,
 }
 
@@ -48,7 +48,8 @@ impl ReplayBudget {
         }
         let elapsed = now.since(std::mem::replace(&mut self.period_start, now));
         let received = received - std::mem::replace(&mut self.received_before, received);
-        // The storage's tasks and the reactor run between the turns and need the last third.
+        // Two thirds of the time in turns means saturation: storage tasks and the I/O reactor need the rest between
+        // turns.
         let is_saturated = std::mem::take(&mut self.busy) * 3 >= elapsed * 2;
         let least = received / LEAST_SHARE;
         self.rate = match is_saturated {

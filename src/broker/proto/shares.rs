@@ -1,4 +1,5 @@
-//! How tenants share what a core has: [`Pool`] for amounts, [`Queues`] for order, [`Slices`] for time.
+//! How tenants share a core: [`Pool`] divides a limited resource, [`Queues`] orders their work, [`Slices`] divides CPU
+//! time.
 //!
 //! A pool uses dynamic thresholds: a tenant may take more while it holds less than [`HELD_TO_FREE`] times what is
 //! free. The first tenant to take all it can gets three quarters of a limit, the next three quarters of the rest, and
@@ -15,7 +16,7 @@ const CONTENDED_SLICE: Duration = Duration::from_micros(100);
 const SOLE_SLICE: Duration = Duration::from_millis(10);
 /// How long after its last work a tenant counts as using the core.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// A longer overrun is not charged: the process has probably been stopped.
+/// The most time that a tenant can owe. A longer overrun of its slice probably means that the process was suspended.
 const MAX_DEBT: Duration = Duration::from_millis(50);
 
 /// A tenant's number on one core.
@@ -35,7 +36,7 @@ pub(crate) struct Cap {
 }
 
 impl Cap {
-    /// Whether a tenant that holds `own` of `total` may take more.
+    /// Whether a tenant that holds `own`, while all tenants together hold `total`, may take more.
     pub(crate) fn admits(self, own: usize, total: usize) -> bool {
         let free = self.max.saturating_sub(total);
         free > 0 && (!self.is_shared || own < free.saturating_mul(HELD_TO_FREE))
@@ -49,7 +50,7 @@ fn entry<T: Default>(by_tenant: &mut Vec<T>, Tenant(index): Tenant) -> &mut T {
     &mut by_tenant[index]
 }
 
-/// What each tenant holds of one limit.
+/// How much each tenant holds of one limited resource.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     total: usize,
@@ -168,7 +169,7 @@ impl<T> Queues<T> {
         self.len = self.by_tenant.iter().map(VecDeque::len).sum();
     }
 
-    /// Puts back an item that is not done.
+    /// Puts an unfinished item back at the front of its tenant's queue.
     pub(crate) fn push_front(&mut self, tenant: Tenant, item: T) {
         self.count_one_more(tenant).push_front(item);
     }
@@ -182,7 +183,7 @@ impl<T> Queues<T> {
         queue
     }
 
-    /// The oldest item of the next tenant that `may_go`.
+    /// Removes the oldest item of the next tenant for which `may_go` returns true.
     pub(crate) fn pop(&mut self, mut may_go: impl FnMut(Tenant) -> bool) -> Option<T> {
         for _ in 0..self.waiting.len() {
             let tenant = self.waiting.pop_front()?;

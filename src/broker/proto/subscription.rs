@@ -1,9 +1,8 @@
 //! A subscriber's place in a log: where it starts, what it may be sent next, why it ends.
 //!
-//! The machine does not hold records. It is told of records that became durable and of room at
-//! the client, and says what to fetch: records just written are taken from memory while the
-//! subscriber keeps up, and read from the log once it does not. A slow subscriber therefore costs
-//! one cursor, never a queue, and never holds up a publisher.
+//! The machine does not hold records. It is told when records become readable and when the client can take more, and
+//! says what to fetch: records just written are taken from memory while the subscriber keeps up, and read from the log
+//! once it does not. A slow subscriber therefore costs one cursor, never a queue, and never holds up a publisher.
 //!
 //! Invariants:
 //! * SUB-1: offsets are delivered in order, each once, without a gap the client is not told of.
@@ -20,7 +19,7 @@ use crate::ids::Offset;
 /// Where a subscription starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StartPosition {
-    /// Only what is appended after registration.
+    /// Only records that become readable after the subscription opens.
     Latest,
     /// The oldest record kept.
     Earliest,
@@ -51,7 +50,7 @@ pub enum StartRefusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Readable {
     pub oldest: Offset,
-    /// One past the newest.
+    /// The readable end: one past the newest record that readers may see.
     pub end: Offset,
     /// One past the newest stored record, committed or not; at least `end`.
     pub held_end: Offset,
@@ -62,14 +61,14 @@ pub struct Readable {
 pub struct Opened {
     /// The first offset that will be delivered.
     pub start: Offset,
-    /// The readable end at registration.
+    /// The readable end of the log when the subscription opened.
     pub live: Offset,
 }
 
 /// Why a subscription ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndReason {
-    /// The shard is led elsewhere now, or by nobody known.
+    /// This broker no longer leads the shard. `owner` is the new leader, if known.
     ShardMoved { owner: Option<Target> },
     /// The stream no longer exists.
     StreamDeleted,
@@ -77,7 +76,7 @@ pub enum EndReason {
     StoppedByClient,
     /// Records the subscriber had not read were trimmed.
     Lagged,
-    /// The credential no longer allows it.
+    /// The client's credential no longer allows the subscription.
     Revoked,
     /// The log cannot be read.
     StorageFailed,
@@ -85,7 +84,7 @@ pub enum EndReason {
     Draining,
 }
 
-/// An end, with the offset from which the client may resume.
+/// Why a subscription ended, and the offset from which the client may resume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
     pub reason: EndReason,
@@ -94,8 +93,8 @@ pub struct Ended {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SubscriptionStep {
-    /// Fetch records from memory or from the log, at most so many bytes but at least one record,
-    /// all below `before`; report with [`Subscription::on_records`] or `on_trimmed`.
+    /// Fetch records from memory or from the log, at most `max_bytes` but at least one record, all below `before`;
+    /// report with [`Subscription::on_records`] or `on_trimmed`.
     Fetch {
         from: Offset,
         before: Offset,
@@ -107,18 +106,19 @@ pub enum SubscriptionStep {
     AwaitRoom,
     /// A fetch is in flight.
     AwaitFetch,
-    /// The end, reported once; write its frame, if it has one, and finish the event stream.
+    /// The subscription has ended; returned once. Send the final frame, if the reason has one, and finish the event
+    /// stream.
     Ended(Ended),
-    /// The end was reported.
+    /// The subscription has ended, and `Ended` was already returned.
     Done,
 }
 
 /// What to do with fetched records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// Send them, saying that so many offsets just below them hold no event.
+    /// Send the records, and tell the client that the `skipped_before` offsets just below them hold no event.
     Send { skipped_before: u64 },
-    /// They are not what was asked for, or the subscription ended meanwhile.
+    /// Drop the records: they are not the requested ones, or the subscription ended meanwhile.
     Discard,
 }
 
@@ -129,7 +129,8 @@ pub struct SubscriptionLimits {
     pub in_flight_bytes: usize,
     /// Bytes of one event batch.
     pub batch_bytes: usize,
-    /// Bytes of one event batch while the subscriber is held back; then only one batch is in flight.
+    /// Bytes of one event batch while the subscribers together exceed their shared limit; each then has only one batch
+    /// in flight.
     pub held_back_batch_bytes: usize,
 }
 
@@ -149,7 +150,7 @@ impl SubscriptionLimits {
         (self.in_flight_bytes / self.batch_bytes).max(1)
     }
 
-    /// These limits with the capacity nearest to what a client asked for.
+    /// These limits, lowered to the number of batches in flight that a client asked for (at least one).
     pub(crate) fn with_capacity(self, asked: u32) -> Self {
         let in_flight_bytes = (asked as usize).clamp(1, self.capacity()) * self.batch_bytes;
         Self {
@@ -164,7 +165,7 @@ impl SubscriptionLimits {
 pub struct Subscription {
     limits: SubscriptionLimits,
     next: Offset,
-    /// Offsets just below `next` without an event, of which the client has not been told.
+    /// How many offsets just below `next` hold no event and have not been reported to the client as skipped.
     skipped: u64,
     readable_end: Offset,
     in_flight_bytes: usize,
@@ -179,8 +180,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Fixes the subscriber's place. Register it for [`Self::on_readable`] in the same turn, so
-    /// that stored records and new ones join without a gap.
+    /// Opens a subscription at `start`. Register it for [`Self::on_readable`] in the same turn, so that stored records
+    /// and new ones join without a gap.
     pub fn open(
         start: StartPosition,
         log: Readable,
@@ -231,7 +232,7 @@ impl Subscription {
         self.next
     }
 
-    /// Whether stored records are being caught up with.
+    /// Whether the subscriber is catching up on stored records.
     pub fn is_behind(&self) -> bool {
         self.behind
     }
@@ -286,7 +287,8 @@ impl Subscription {
         self.end.is_some()
     }
 
-    /// Whether another batch may be sent. One always may, so that slow clients cannot starve this one.
+    /// Whether another batch may be sent. Always true with nothing in flight, so that slow clients cannot starve this
+    /// subscriber.
     fn has_room(&self) -> bool {
         let fits = self.in_flight_bytes + self.limits.batch_bytes <= self.limits.in_flight_bytes;
         self.in_flight_bytes == 0 || fits && !self.held_back
@@ -298,13 +300,13 @@ impl Subscription {
         self.held_back = held_back;
     }
 
-    /// Records below `end` may be read now. An end that moves back changes nothing.
+    /// Records below `end` may be read now. An `end` lower than an earlier one is ignored.
     pub fn on_readable(&mut self, end: Offset) {
         self.readable_end = self.readable_end.max(end);
     }
 
-    /// A fetch brought the records `offsets`, `bytes` long when encoded. An empty range says that
-    /// nothing was there after all.
+    /// Completes a fetch that returned the records at `offsets`, `bytes` long when encoded. An empty range means that
+    /// it found none.
     pub fn on_records(&mut self, offsets: Range<Offset>, bytes: usize) -> Delivery {
         let expected = std::mem::replace(&mut self.fetching, false);
         let is_wanted = expected
@@ -340,12 +342,12 @@ impl Subscription {
         self.limits
     }
 
-    /// The client's transport has taken so many of the bytes handed over.
+    /// The client's transport has taken `bytes` of the bytes in flight.
     pub fn on_taken(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
     }
 
-    /// The client's transport has taken all but so many of the bytes handed over.
+    /// The client's transport has taken all but `bytes` of the bytes in flight.
     pub fn on_untaken(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.min(bytes);
     }
@@ -360,7 +362,7 @@ impl Subscription {
         }
     }
 
-    /// Ends the subscription; the first reason stands.
+    /// Ends the subscription. If it is already ending, the earlier reason is kept.
     pub fn end(&mut self, reason: EndReason) {
         if self.end.is_none() {
             self.end = Some(reason);

@@ -1,8 +1,8 @@
 //! An operator's edits and mix-ups against the real catalog rules: one history for each seed.
 //!
-//! Catalogs are text that goes through the real parser, [`Guard`], pinning and route table. A log is modelled only
-//! by its length at its leader. So the checks cover which broker serves a shard and which retention applies (CAT-1
-//! to CAT-4), and that the documented remedy for each mistake brings every shard back.
+//! Catalogs are text that goes through the real parser, [`Guard`], pinning of shards to their brokers, and route table.
+//! A log is modelled only by its length at its leader. So the checks cover which broker serves a shard and which
+//! retention applies (CAT-1 to CAT-4), and that the documented remedy for each mistake brings every shard back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,11 +18,13 @@ use crate::home::{expand_in, relative_data_dir};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::MonoTime;
 
-/// Id of this module's random stream, so that it does not disturb the choices of the seed's cluster.
+/// Id of this module's own random number stream, so that its draws do not change the cluster simulation of the same
+/// seed.
 const STREAM: u64 = 0xCA7;
 const ACTS: usize = 4;
 const MOST_STEPS: u64 = 8;
-/// The retention grace period. A step takes a second, so every mistake is corrected before it ends.
+/// How long a broker waits before it applies a lowered retention limit. A step takes a second, so every mistake is
+/// corrected before then.
 const GRACE: Duration = Duration::from_secs(3 * MOST_STEPS);
 const RETENTION_BYTES: u64 = 10_737_418_240;
 
@@ -81,11 +83,12 @@ struct History {
     file: Arc<Catalog>,
     brokers: Vec<Broker>,
     acknowledged: BTreeMap<ShardId, u64>,
-    /// Brokers forget their identity at a restart: a defect that the checkers must notice.
+    /// At a restart, brokers forget which node and cluster their data directory belongs to: a defect that the checkers
+    /// must notice.
     is_forgetful: bool,
 }
 
-/// Runs the history of a seed; `Err` names the act and what it broke.
+/// Runs the history of a seed; `Err` names the operator's action and the invariant that it broke.
 pub(super) fn run(seed: u64) -> Verdict {
     let mut history = History::new(seed, 1)?;
     (0..ACTS).try_for_each(|_| {
@@ -316,7 +319,8 @@ impl History {
         None
     }
 
-    /// Models the control thread: confirms placement with running peers, ends grace periods, stores the identity.
+    /// Models the control thread: asks running peers to confirm which shards this broker leads, ends grace periods, and
+    /// stores the data directory's identity.
     fn tick(&mut self, node: usize) {
         let Some(mut process) = self.brokers[node].process.take() else {
             return;

@@ -23,7 +23,7 @@ const SLACK_US: u64 = 600_000;
 #[derive(Debug)]
 pub(super) struct Ageing {
     choices: Choices,
-    /// The default age limit of the brokers; 0 is none.
+    /// The brokers' default retention age; 0 means no limit.
     age_us: u64,
     odd_broker: Option<usize>,
     bad_clock: Option<usize>,
@@ -178,7 +178,7 @@ impl Env {
         }
     }
 
-    /// I67: checks the time by which a cache answers a request or deletes expired entries against the true time.
+    /// I67: compares the true time with the time that a cache uses to answer a request or delete expired entries.
     pub(super) fn check_ttl_clock(&mut self, node: usize, now_ms: u64, is_deleting: bool) {
         let true_us = self
             .wall_us(node)

@@ -126,7 +126,7 @@ impl SimCatalog {
         self.shards[shard].acknowledge == Acknowledge::Quorum && self.is_replicated(shard)
     }
 
-    /// A version, written as TOML and read as a broker reads it.
+    /// A version of the catalog, written as TOML and parsed as a broker parses it.
     pub(super) fn parsed(&mut self, version: usize) -> Arc<Catalog> {
         if !self.parsed.contains_key(&version) {
             let text = draft(self, version).to_toml().expect("a draft is TOML");

@@ -204,7 +204,7 @@ impl Env {
         }
     }
 
-    /// After faults have stopped: settles the delivered records and polls for more.
+    /// After faults have stopped: acks or dead-letters the delivered records, and polls for more.
     fn drain_on(&mut self, owner: CoreAt, at: GroupAt, offsets: Vec<u64>) {
         if offsets.is_empty() {
             return;

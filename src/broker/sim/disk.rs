@@ -22,7 +22,7 @@ pub(crate) use machine::SimStorage;
 /// Token of the changes that retention makes; the event loop gets no completion for them.
 pub(crate) const TRIM_TOKEN: u64 = u64::MAX;
 
-/// Pending reads: the log, offset, byte limit and ticket of each.
+/// Pending reads: the log, offset, byte limit and id of each.
 pub(super) type Reads = Vec<(storage_uring::LogRef, u64, usize, u64)>;
 
 #[derive(Debug, Clone)]
@@ -114,7 +114,8 @@ impl Journal {
     /// Replaces a log while the broker is stopped, as a restore from a backup does.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
-        // Rewriting a log drops the history entries that end at its start offset, so the images must too.
+        // Restoring the device drops the generation history entries that end at a log's start offset, so the images
+        // must too.
         for image in self.disk.values_mut().filter(|image| image.exists) {
             image.apply(&Change::RaiseBase { base: image.base });
         }
@@ -208,13 +209,13 @@ impl Journal {
         self.replay(false)
     }
 
-    /// The device has no space for the group in flight: it is undone, with all that is queued.
+    /// The device has no space for the commit group in flight: that group is undone, with all queued changes.
     pub(crate) fn finish_without_space(&mut self) -> Vec<Done> {
         self.storage.disk().fail_writes(libc::ENOSPC);
         self.replay(false)
     }
 
-    /// The power is cut. Any sectors of the writes in flight, or of those that failed, reach the disk.
+    /// Cuts the power. A random subset of the sectors of in-flight and failed writes reaches the disk.
     pub fn crash(&mut self, choices: &mut Choices) {
         let per_mille = *choices.pick(&[0, 500, 900, 1000]);
         self.recover(|| choices.chance(per_mille));
@@ -283,7 +284,7 @@ impl Journal {
         self.storage.disk().reads.len()
     }
 
-    /// Takes the reads in flight off the disk, until they are resumed.
+    /// Removes and returns the reads in flight, so that they cannot complete until they are resumed.
     pub(super) fn suspend_reads(&mut self) -> Reads {
         std::mem::take(&mut self.storage.disk().reads)
     }

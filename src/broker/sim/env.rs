@@ -48,7 +48,7 @@ pub enum Event {
     /// A member of a consumer group sends its next request.
     GroupRequest,
     Subscriber(SubscriberEvent),
-    /// The next fault of the plan.
+    /// The next random fault is injected.
     Strike,
     Restart {
         node: usize,
@@ -65,7 +65,7 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// A leader's report reaches the catalog engine.
+    /// A leader's report reaches the model catalog of the `reports` module.
     Report {
         at: CoreAt,
         shard: usize,
@@ -133,7 +133,7 @@ named_enum! {
         GenerationRaised = "generation_raised",
         RaisedBase = "raised_base",
         FigureEight = "figure_eight",
-        /// The last promotion of a figure-eight sequence was reached.
+        /// The scripted leader changes of the Raft paper's figure 8 reached their last promotion.
         FigureEightEnded = "figure_eight_ended",
         DamagedCopy = "damaged_copy",
         WrongFile = "wrong_file",
@@ -219,7 +219,7 @@ pub struct Env {
     pub lane_load: BTreeMap<(usize, usize, usize), usize>,
     /// When the last message in each of those queues arrives.
     pub lane_ready_us: BTreeMap<(usize, usize, usize), u64>,
-    /// Steps of each broker's wall clock so far, microseconds.
+    /// The sum of the jumps of each broker's wall clock so far, in microseconds.
     pub wall_offset_us: Vec<i64>,
     /// False once faults have stopped.
     pub may_inject: bool,

@@ -22,7 +22,7 @@ pub enum DiskCrash {
 }
 
 impl Plan {
-    /// A run's shape, drawn from its seed.
+    /// Draws a run's cluster size, workload and fault rates from its seed.
     pub fn draw(choices: &mut Choices, upkeep: &mut Choices) -> Self {
         let nodes = choices.between(3, 5) as usize;
         let is_calm = choices.chance(100);
@@ -60,7 +60,8 @@ impl Env {
         fault.inspect(|it| self.count_fault(*it)).is_some()
     }
 
-    /// During a compaction of a companion log, sometimes loses the leader, or fills a follower's disk for a moment.
+    /// During a compaction of a companion log, sometimes stops and replaces the leader, or fills a follower's disk for
+    /// a moment.
     pub(super) fn disturb_compaction(&mut self, leader: usize, key: LogKey) {
         if self.catalog.is_replicated(key.shard) && self.random.heirs.chance(100) {
             self.maybe_lose_the_leader(leader, key);
@@ -76,7 +77,8 @@ impl Env {
         }
     }
 
-    /// A leader that compacts a companion log is lost before all followers have the rewritten records.
+    /// Sometimes stops and replaces a leader that is compacting a companion log, before all followers have the
+    /// re-appended values.
     pub(super) fn maybe_lose_the_leader(&mut self, old: usize, LogKey { shard, log }: LogKey) {
         if !log.is_main() && self.may_inject && self.random.heirs.chance(500) {
             self.judge
@@ -200,7 +202,8 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // The checker's commit offset is safe too, and goes further than a follower in a large set can know.
+            // Trimming to the checker's commit offset is safe too, and goes further than a follower in a large replica
+            // set can know to be committed.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self

@@ -34,11 +34,12 @@ pub struct FigureEight {
 enum Step {
     /// The first leader and one follower are partitioned from the rest, and take a write.
     Apart { first: usize, with: usize },
-    /// Waiting for the second leader, which is neither of those two, to open.
+    /// Waiting for the second leader, which is not one of the two replicas in `apart`, to open.
     Second { apart: [usize; 2], second: usize },
     /// The second leader is isolated and takes writes.
     Alone { apart: [usize; 2], second: usize },
-    /// Waiting for the third leader, one of the first two, to open. The `unaware` replicas are cut off from it.
+    /// Waiting for the third leader, one of the two holders of the first record, to open. The `unaware` replicas are
+    /// cut off from it.
     Third {
         third: usize,
         other: usize,
@@ -163,7 +164,7 @@ impl World {
         holders.filter(|node| !but.contains(node)).collect()
     }
 
-    /// Replaces all cuts by a temporary partition between `group` and the other replicas.
+    /// Ends all network partitions, and starts a temporary one between `group` and the other replicas.
     fn part(&mut self, shard: usize, group: &[usize]) {
         self.env.heal_cuts();
         for outside in self.others(shard, group) {

@@ -20,9 +20,9 @@ const LOOK_GAP_US: u64 = 700_000;
 pub(super) struct Incidents {
     choices: Choices,
     is_on: bool,
-    /// Earlier images of a shard's logs, by (shard, node).
+    /// Earlier snapshots of a shard's logs, by (shard, node).
     backups: BTreeMap<(usize, usize), Vec<LogImage>>,
-    /// Shards that have not opened since their leader lost records or was named without a comparison.
+    /// Shards that have not opened since their leader lost records, or was named without comparing the replicas' logs.
     pub unsettled: BTreeSet<usize>,
     /// The replica of each shard that was last damaged or restored.
     pub spoiled: BTreeMap<usize, usize>,
@@ -105,8 +105,8 @@ impl World {
             .collect()
     }
 
-    /// Restarts a broker with only the logs `left` of a shard. Does nothing unless every replica now holds more
-    /// than that, because a loss that no reachable replica can witness is undetectable.
+    /// Restarts a broker with a shard's logs replaced by `left`. Does nothing unless every replica now holds more than
+    /// `left`, because a loss that no reachable replica can witness is undetectable.
     fn lose(&mut self, shard: usize, node: usize, left: Vec<LogImage>, fault: Fault) {
         let current = self.env.catalog.current(shard).clone();
         let is_witness = |other: &usize| {
@@ -193,8 +193,8 @@ impl World {
                 self.env.judge.count("leaders_refused", 1);
                 // When every replica is refused as leader in turn, delete the damaged or restored one.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
-                // The best of the others must lead by then: a lagging one could open with the emptied replica as its
-                // majority.
+                // Delete it only while the most complete of the other replicas leads: a lagging leader could form a
+                // majority with the emptied replica and open.
                 let merit = |node| (is_whole(self, node), self.images(shard, node)[0].rank());
                 let may_delete = |spoiled: &usize| {
                     let mut others = current.replicas.iter().filter(|node| *node != spoiled);

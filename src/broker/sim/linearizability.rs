@@ -1,8 +1,8 @@
 //! The search for a sequential order of a history's operations that respects real time. The caller supplies the rules
 //! of the object: the simulator those of a lock, the process tests those of caches and counters.
 //!
-//! It is the search of Wing and Gong with the memory of Lowe: try each operation that no unordered one must precede, and
-//! never visit the same set of operations in the same state twice.
+//! It is the search of Wing and Gong with Lowe's memoization: try each operation that no unordered one must precede,
+//! and never visit the same set of operations in the same state twice.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -14,9 +14,9 @@ pub const NEVER: u64 = u64::MAX;
 /// The operations that are not ordered yet, by their index.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Unordered {
-    /// Those that may come next.
+    /// The operations that may come next in the order.
     pub ready: Vec<usize>,
-    /// Those that started after a ready one had ended.
+    /// The operations that started after one in `ready` had ended.
     pub later: Range<usize>,
 }
 
@@ -38,9 +38,9 @@ impl Unordered {
 pub enum Verdict {
     /// Some order explains every answer.
     Linearizable,
-    /// No order explains the answers of the first so many operations.
+    /// No order explains the answers of the first `n` operations, where `n` is this value.
     FailsWithin(usize),
-    /// The steps ran out.
+    /// The search reached `max_steps` without a result.
     Undecided,
 }
 

@@ -96,7 +96,7 @@ impl LogImage {
         (generation, self.tail())
     }
 
-    /// The changes that build this image from an empty log.
+    /// The changes that build these records and this state from an empty log.
     pub(super) fn changes(&self) -> Vec<Change> {
         let oldest = self
             .history

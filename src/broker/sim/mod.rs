@@ -109,7 +109,8 @@ pub fn keep_panics_for_reports() {
     }));
 }
 
-/// Runs one seed to its end, its cluster and its storage history. With `is_shown` every event is printed to standard error.
+/// Runs one seed's cluster simulation and its separate storage simulation. With `is_shown` every event is printed to
+/// standard error.
 pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     let mut report = run_world(World::new(seed, is_shown), seed, World::run);
     report.faults.insert(Fault::ClonedLeader, 1);
@@ -128,7 +129,8 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     report
 }
 
-/// Runs one seed with an operator who promotes by the newest generation alone, which is unsafe.
+/// Runs one seed with an operator who promotes the replica with the newest generation and ignores log lengths, which is
+/// unsafe.
 pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
     let mut world = World::new(seed, is_shown);
     world.unsafe_promotion = true;
@@ -150,7 +152,7 @@ pub fn scenario_aliases() -> impl Iterator<Item = &'static str> {
     scenarios::all().flat_map(|it| it.aliases).copied()
 }
 
-/// Runs a script; `None` if there is none of that name.
+/// Runs the scripted scenario `name`; `None` if there is none.
 pub fn run_scenario(name: &str, seed: u64, is_shown: bool) -> Option<SeedReport> {
     let found = scenarios::all().find(|it| it.name == name || it.aliases.contains(&name))?;
     Some(run_world((found.world)(seed, is_shown), seed, found.script))

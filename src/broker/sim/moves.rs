@@ -26,7 +26,7 @@ pub struct PlannedMove {
     to: usize,
     /// The replica set before and after the move.
     all: Vec<usize>,
-    /// The replica set before the current step, while a failover must still compare it.
+    /// The replica set before the current step, as long as a failover must still compare its members' logs.
     former: Vec<usize>,
     /// The generation last polled, and in `held` its leader's end offset when it was first seen open.
     generation: u64,
@@ -38,16 +38,17 @@ pub struct PlannedMove {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The set is the old and the new leader, and the old one leads.
+    /// Only the old and the new leader are replicas, and the old one leads.
     Narrowed,
-    /// The same set, and the new one leads.
+    /// Only the old and the new leader are replicas, and the new one leads.
     Switched,
     /// The full set is restored.
     Widened,
 }
 
 impl PlannedMove {
-    /// The replica sets that a failover must compare: it needs a log from every majority of each.
+    /// The replica sets whose logs a failover must compare. The logs that it reads must overlap every majority of each
+    /// set.
     pub fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
         let mut sets = vec![self.former.clone(), current.to_vec(), self.all.clone()];
         sets.retain(|set| !set.is_empty());
@@ -178,7 +179,8 @@ impl World {
         owner.lag(shard) == Some(0) && !owner.journal.has_completions()
     }
 
-    /// Checks that the successor holds the leader's records from the narrowing, and all committed ones.
+    /// Checks that the successor holds all committed records, and all that the leader held when the replica set was
+    /// narrowed.
     fn judge_switch(&mut self, shard: usize, to: usize) {
         let generation = self.env.catalog.current(shard).generation + 1;
         let journal = &self.nodes[to][shard % self.env.plan.cores].journal;

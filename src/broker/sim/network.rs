@@ -92,7 +92,7 @@ pub enum NetworkEvent {
         to: Side,
         stream: u8,
     },
-    /// The retransmission of a chunk that a cut blocked. It arrives only if its sender is still
+    /// The retransmission of a chunk that a network partition blocked. It arrives only if the sending end is still
     /// open.
     SentAgain {
         conn: ConnId,
@@ -108,7 +108,7 @@ pub enum NetworkEvent {
     Established {
         conn: ConnId,
     },
-    /// Times out the connections between two nodes if the cut that began at `since_us` still lasts.
+    /// Times out the connections between two nodes if the network partition that began at `since_us` still lasts.
     Silence {
         from: usize,
         to: usize,
@@ -116,7 +116,7 @@ pub enum NetworkEvent {
     },
 }
 
-/// Connections and cuts.
+/// The connections between brokers, and the *cuts*: one-way network partitions between two nodes.
 #[derive(Debug)]
 pub struct Network {
     conns: Vec<Conn>,
@@ -126,7 +126,7 @@ pub struct Network {
     cut_since_us: Vec<Vec<u64>>,
     /// Latency of each link, one way.
     latency_us: Vec<Vec<u64>>,
-    /// Cores of each node, for placing accepted connections.
+    /// Number of cores of each node, from which the core that accepts a connection is chosen.
     cores: usize,
 }
 

@@ -120,7 +120,7 @@ impl World {
         if self.held[old] || !self.env.may_inject {
             return;
         }
-        // The check of a history needs the whole stream.
+        // Do not trim in runs with idempotent producers: their linearizability check needs the whole stream.
         if self.env.random.faults.chance(300) && !self.env.judge.has_resends {
             self.trim_a_log(shard);
         }
@@ -136,7 +136,7 @@ impl World {
     pub fn promote(&mut self, replacement: Replacement, reached: Option<&[usize]>) {
         let Replacement { shard, old } = replacement;
         let current = self.env.catalog.current(shard).clone();
-        // During a move, the former replica sets must be compared too.
+        // During a planned change of leader, the logs of the former replica sets must be compared too.
         let moving = self.moves.get(&shard);
         let sets = moving.map(|planned| planned.sets(&current.replicas));
         let sets = sets.unwrap_or_else(|| vec![current.replicas.clone()]);
@@ -152,7 +152,7 @@ impl World {
             let version = self.env.catalog.assign(shard, leader, holders);
             self.env
                 .note(|| format!("shard {shard} to n{leader}, version {version}; saw {seen:?}"));
-            // The stopped broker must never start with the assignment it was stopped for.
+            // The stopped broker must never restart with a catalog from before its replacement.
             self.files[old] = self.files[old].max(version);
             self.file_floor[old] = self.files[old];
             self.distribute(version);
@@ -165,8 +165,8 @@ impl World {
         self.env.schedule(after_us, Event::Restart { node: old });
     }
 
-    /// The replica set for a new leader: the full set if this interrupts a move, otherwise the current set
-    /// `narrowed`.
+    /// The replica set for a new leader: the original set if this interrupts a planned change of leader, otherwise the
+    /// current set `narrowed`.
     pub fn holders_after_replacement(&mut self, shard: usize, narrowed: &[usize]) -> Vec<usize> {
         let Some(planned) = self.moves.get_mut(&shard) else {
             return narrowed.to_vec();

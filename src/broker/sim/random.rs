@@ -54,7 +54,7 @@ impl Choices {
     }
 }
 
-/// The streams of one run.
+/// The random number streams of one run.
 #[derive(Debug)]
 pub struct Random {
     pub network: Choices,
@@ -66,7 +66,7 @@ pub struct Random {
     pub upkeep: Choices,
     /// For faults that are injected during a compaction.
     pub heirs: Choices,
-    /// For the catalog engine that stores reports.
+    /// For the model catalog that stores leaders' reports.
     pub reports: Choices,
     /// For invalid catalog files.
     pub mistakes: Choices,

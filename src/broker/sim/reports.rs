@@ -10,7 +10,7 @@ use super::env::{CoreAt, Env, Event, Fault};
 use super::world::World;
 use crate::proto::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
-/// The share of runs with an engine, in thousandths.
+/// The share of runs with this model catalog, in thousandths.
 const RUNS_PER_MILLE: u64 = 300;
 /// The smallest replica set that keeps a majority without one follower. In a smaller one, a follower that the stored
 /// report names could never be left out of the next report, and so never be rebuilt.

@@ -31,7 +31,7 @@ struct Subscriber {
     is_slow: bool,
     connection: Option<(CoreAt, u32)>,
     is_subscribed: bool,
-    /// The offset it expects, or resumes at.
+    /// The offset that the subscriber expects next, or resumes at.
     next: Option<u64>,
 }
 
@@ -39,7 +39,7 @@ struct Subscriber {
 pub struct Subscribers {
     all: Vec<Subscriber>,
     connections: u32,
-    /// Frames that arrived on connections which a script opened.
+    /// Frames that arrived on connections which a scripted scenario opened.
     unclaimed: Vec<(u32, ToClient)>,
 }
 
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Allocates a connection number for a script. Scripted runs have no subscribers.
+    /// Allocates a connection number for a scripted scenario. Those runs have no subscribers.
     pub(super) fn new_connection(&mut self) -> u32 {
         self.subscribers.connections += 1;
         self.subscribers.connections

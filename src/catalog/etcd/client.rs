@@ -41,7 +41,7 @@ impl Rotation {
     }
 
     /// Whether a call may fail early on an unanswered liveness probe. An avoided endpoint is used only as the last
-    /// resort, and gets the request's whole timeout, so that etcd is still reached when all members are slow.
+    /// resort, and gets the request's whole timeout, so that etcd is still reached when all its servers are slow.
     fn may_probe(&self, now: Instant) -> bool {
         self.avoided_until.len() > 1 && self.avoided_until[self.index] <= now
     }
@@ -108,7 +108,8 @@ impl Client {
         }
     }
 
-    /// Fails before the request's timeout if the member hangs and there is another.
+    /// Sends a request. Fails before the request's timeout if the etcd server hangs and there is another endpoint to
+    /// try.
     pub(crate) async fn call(&self, request: &Request) -> Result<Response, StoreError> {
         let may_probe = self.rotation().may_probe(Instant::now());
         self.call_current(request, may_probe).await
@@ -179,7 +180,7 @@ impl Client {
             }
             Err(error) => error,
         };
-        // Fails only if nobody watches any more.
+        // Fails only if the receiver of the events has been dropped.
         let _ = events.send(WatchEvent::Ended(error)).await;
     }
 

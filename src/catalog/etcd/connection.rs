@@ -21,7 +21,7 @@ use crate::catalog::engine::store::StoreError;
 use crate::catalog::HostPort;
 use crate::tls::EtcdTls;
 
-/// A watch that catches up gets a thousand transactions in one message.
+/// The largest message accepted from etcd. A watch that catches up gets a thousand transactions in one message.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// etcd hashes the password, which takes seconds with a high bcrypt cost or on a busy member.
@@ -139,8 +139,8 @@ impl Connection {
         Ok(answer)
     }
 
-    /// Authenticates when etcd asks for it, so that it can be switched on and off while brokers run.
-    /// A login does not count towards `limit`.
+    /// Makes a call, and logs in when etcd demands it, so that authentication can be switched on and off while brokers
+    /// run. A login does not count towards `limit`.
     pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Bytes, StoreError> {
         let token = self.login.token().clone();
         let mut result = self
@@ -165,7 +165,7 @@ impl Connection {
         self.liveness.monitor(send).await;
     }
 
-    /// Uses the token of an earlier [`call`](Self::call).
+    /// Opens a streaming call, with the authentication token of an earlier [`call`](Self::call).
     pub(super) async fn stream(
         &self,
         method: &'static str,

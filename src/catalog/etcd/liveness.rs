@@ -61,7 +61,7 @@ impl Liveness {
 
     /// Ends once a probe has gone unanswered.
     pub(super) async fn hung(&self) {
-        // The sender is a field, so it outlives the wait.
+        // This cannot fail: `self` owns the channel's sender.
         let _ = self.is_hung.subscribe().wait_for(|it| *it).await;
     }
 

@@ -1,4 +1,4 @@
-//! A client for etcd's v3 API that executes the engine's requests.
+//! A client for etcd's v3 API that executes the catalog's reads, writes and watches.
 //!
 //! Every call has a deadline, and a write is never repeated unless etcd has said that it was not applied.
 

@@ -1,4 +1,4 @@
-//! Closed-loop appends to a real storage.
+//! Benchmark of closed-loop appends to a `Storage` on a real disk.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,7 +22,7 @@ const TAIL_READ_BYTES: usize = 1 << 20;
 /// Parameters of `bench_append`.
 #[derive(Debug, Clone)]
 pub struct AppendBench {
-    /// Logs written to, in turn.
+    /// Number of logs, which are appended to round robin.
     pub shards: u32,
     /// Bytes of a record.
     pub payload_bytes: usize,
@@ -36,9 +36,9 @@ pub struct AppendBench {
     pub duration: Duration,
     /// How commits become durable.
     pub sync: SyncMethod,
-    /// Groups in flight.
+    /// Most commit groups in flight to the device.
     pub commits_in_flight: usize,
-    /// Bytes after which a group takes no further record.
+    /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
     /// Queued bytes at which a commit starts while more are being appended.
     pub early_commit_bytes: usize,
@@ -86,13 +86,13 @@ pub struct AppendReport {
     pub commits: u64,
     /// Bytes of the commits on disk.
     pub committed_bytes: u64,
-    /// Append to completion, microseconds.
+    /// Latency from an append to its completion, in microseconds.
     pub latency_us: Percentiles,
-    /// CPU seconds of the core's thread, the load included.
+    /// CPU seconds of the core's thread, including the time to generate the appends.
     pub cpu_s: f64,
     /// Times a commit waited for a segment.
     pub segment_waits: u64,
-    /// Segments that were zeroed meanwhile.
+    /// Segment files that were zeroed during the measurement.
     pub segments_zeroed: u64,
     /// Records read at the tails.
     pub tail_records: u64,

@@ -36,7 +36,7 @@ pub struct RawReport {
     pub cpu_share: f64,
 }
 
-/// Files of a probe, removed afterwards.
+/// The directory with a probe's files; removed on drop.
 struct ProbeDir(PathBuf);
 
 impl ProbeDir {
@@ -185,8 +185,8 @@ impl RawFiles {
         left.saturating_sub(position) >= bytes
     }
 
-    /// Writes front to back, file after file and then from the first one again, `depth` at once, in the
-    /// given sizes over and over, until `duration` is over.
+    /// Writes the files sequentially for `duration`, wrapping around after the last one. Keeps `depth` writes in
+    /// flight, and cycles through `sizes` for their lengths.
     pub fn write(&mut self, sizes: &[u32], depth: usize, duration: Duration) -> Result<RawReport> {
         let aligned = |size: &u32| align_up(u64::from(*size).max(1)) as usize;
         let sizes: Vec<usize> = sizes.iter().map(aligned).collect();
@@ -218,7 +218,7 @@ impl RawFiles {
     }
 }
 
-/// Runs `work` on a thread bound to a CPU, as the core it is compared with is.
+/// Runs `work` on a thread pinned to `cpu`, like the storage core that the probe is compared with.
 fn on_cpu<T: Send>(cpu: Option<usize>, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
@@ -351,7 +351,7 @@ pub fn per_shard_probe(
     Ok(report)
 }
 
-/// The CPU work of a shard's group: copy and checksum each record.
+/// Imitates the CPU work of building one shard's commit group: copies and checksums each record.
 fn fill(buffer: &mut SlabWriter, records: usize, payload: &[u8]) {
     let bytes = buffer.tail();
     let mut at = GROUP_HEADER_BYTES + EXTENT_HEADER_BYTES;

@@ -20,13 +20,13 @@ use crate::recovery::recover;
 /// Parameters of `bench_read`.
 #[derive(Debug, Clone)]
 pub struct ReadBench {
-    /// Logs written in turn, then read one after the other.
+    /// Number of logs. They are written round robin, then read one after the other.
     pub shards: u32,
     /// Bytes of a record.
     pub payload_bytes: usize,
     /// Records of one append.
     pub batch: u32,
-    /// Payload written in all.
+    /// Total payload bytes to write.
     pub total_bytes: u64,
     /// Payload bytes requested in one read. With 0, only recovery is measured.
     pub read_bytes: usize,
@@ -45,9 +45,9 @@ pub struct ReadReport {
     pub device_mb_per_s: f64,
     /// Mean bytes of a device read.
     pub device_read_bytes: f64,
-    /// CPU seconds of the core's thread for each second.
+    /// CPU seconds of the core's thread per second of reading.
     pub cpu_share: f64,
-    /// Raw reads of the same files, of the mean size, one at a time.
+    /// The baseline: raw reads of the same files, one at a time, each of the mean size of the storage's device reads.
     pub raw: RawReport,
     /// Duration of the recovery before the reads, in seconds.
     pub recovery_s: f64,

@@ -14,7 +14,7 @@ use crate::recovery::{recover, release_free_memory};
 pub struct RecoveryBench {
     /// The number of logs.
     pub shards: u32,
-    /// Payload written in all; at least one record a log.
+    /// Total payload bytes to write; each log gets at least one record.
     pub total_bytes: u64,
     /// Bytes of a record.
     pub payload_bytes: usize,
@@ -33,7 +33,7 @@ pub struct RecoveryRun {
     pub bytes: u64,
     /// Seconds of the recovery: locking the directory, scanning the segments and truncating torn tails.
     pub recovery_s: f64,
-    /// Seconds of a whole start: recovery, threads, all logs opened.
+    /// Seconds of the whole start-up: recovering, starting the threads and opening all logs.
     pub start_s: f64,
     /// Growth of the process's resident memory until all logs were open, in bytes.
     pub grown_bytes: u64,

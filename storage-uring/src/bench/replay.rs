@@ -1,5 +1,5 @@
-//! Measures how many bytes a replay reads from the device when records are small, and either have a commit each or
-//! alternate with those of other logs.
+//! Measures how many bytes a replay (reading a log from its start) takes from the device when records are small, and
+//! either have a commit group each or alternate with those of other logs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::machine::LogRef;
 const PAYLOAD_BYTES: usize = 100;
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes of one replay.
+/// The bytes stored for a log, and the bytes read from the device to replay it.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ReplayReport {
@@ -120,7 +120,7 @@ fn run_sharded(dir: &Path, round: &ReadBench, records: u64) -> Result<ShardedRep
     on_core(dir, round, async move |storage, logs, round| {
         let sealed = storage.stats().segments;
         storage.regroup_after(Some(Duration::ZERO));
-        // A write in this run seals the last segment of the previous one.
+        // The first write after reopening the storage seals the segment that was written last.
         write(storage, logs, round).await?;
         until_rewritten(storage, sealed).await?;
         Ok(ShardedReplayReport {
@@ -144,7 +144,7 @@ async fn until_rewritten(storage: &Storage, segments: u64) -> Result<()> {
     Ok(())
 }
 
-/// Device bytes for each byte of payload.
+/// Replays `logs` concurrently. Returns the bytes read from the device per byte of payload.
 async fn replay_side_by_side(storage: &Storage, logs: &[LogRef], bench: &ReadBench) -> Result<f64> {
     let before = storage.stats().read_bytes;
     let start = |&log: &LogRef| {

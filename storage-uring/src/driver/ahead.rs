@@ -19,19 +19,19 @@ use crate::machine::{LogRef, ReadBatch};
 
 /// Most stretches that are being read ahead or waiting for their reader.
 const READS_AHEAD_MAX: usize = 32;
-/// Most bytes in all those stretches.
+/// Most bytes in all stretches together.
 const BYTES_AHEAD_MAX: u64 = 8 << 20;
 /// How many end offsets of earlier reads are remembered, to recognise sequential readers.
 const ENDS_MAX: usize = 64;
-/// How many recent results are cached for readers that consume only a part, and the most record bytes in one (about an
-/// index interval).
+/// How many recent results are cached for readers that consume only a part, and the most record bytes in one (about the
+/// distance between two entries of a log's sparse index).
 const ANSWERS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// After this long, a stretch that no reader has taken may be evicted.
 const STALE_AFTER_US: u64 = 500_000;
 
-/// Identifies a state of a log, so that stale read-ahead is not used. `cuts` is needed beside `changes`, because the
-/// number of an undone event is reused.
+/// Identifies a state of a log, so that stale read-ahead is not used. `changes` counts the log's events, but falls
+/// again when one is undone; `cuts` counts its truncations and never falls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub log: LogRef,

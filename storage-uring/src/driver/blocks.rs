@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::format::ALIGN;
 
-/// 16 MiB of blocks. One index interval of each of 256 logs of small records spans about 11 MiB.
+/// 16 MiB of blocks. With 256 logs of small records, reading each from one index entry to the next covers about 11 MiB.
 const BLOCKS_MAX: usize = 4096;
 const BLOCK_BYTES: u64 = ALIGN as u64;
 
@@ -142,7 +142,7 @@ impl SharedBlocks {
                     self.blocks.remove(&oldest);
                 }
             }
-            // A copy, because a slice would keep the whole buffer of the read.
+            // Copy the block, because a slice would keep the read's whole buffer alive.
             self.blocks.insert(key, Bytes::copy_from_slice(block));
             self.oldest_first.push_back(key);
         }

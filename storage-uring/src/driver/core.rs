@@ -40,7 +40,7 @@ const RECLAIM_ENTRIES_URGENT: usize = 32_768;
 struct PendingFree {
     segment: u64,
     record: Vec<u8>,
-    /// Reads with a serial below this may use the segment.
+    /// Reads are numbered as they begin; those below this number may use the segment.
     reads_before: u64,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Core {
     stopped: bool,
     leaving: Option<PendingFree>,
     pub(super) rewriting: Rewriting,
-    /// Serials of the reads in flight.
+    /// Serial numbers of the reads in flight.
     pub(super) reads_in_flight: BTreeSet<u64>,
     pub(super) next_read: u64,
     pub reads: u64,
@@ -147,8 +147,8 @@ impl Core {
         self.now_us()
     }
 
-    /// Whether a commit should start before the caller is done appending: the device has nothing to do, or
-    /// soon will not have, and there is enough to be worth a write.
+    /// Whether a commit should start before the caller has finished appending: enough bytes are queued, and another
+    /// commit may be in flight or an I/O has just completed.
     pub(super) fn has_early_commit(&mut self) -> bool {
         self.machine.has_early_commit()
             && (self.machine.has_free_slot() || self.ring.has_completions())
@@ -520,7 +520,7 @@ impl Core {
         self.ring.ring_bell();
     }
 
-    /// Starts a read of older data.
+    /// Starts a disk read of records that are no longer in memory.
     pub(super) fn start_read(&mut self, read: ReadOp) {
         let fault = self
             .faults

@@ -1,5 +1,5 @@
-//! Fetches the bytes that a `ReadWalk` requests: from an ordinary or a rewritten segment, or from the shared block
-//! cache.
+//! Fetches the bytes that a `ReadWalk` (a *walk*: one read of one log) requests: from an ordinary or a rewritten
+//! segment, or from the shared block cache.
 
 use std::cell::{RefCell, RefMut};
 use std::fs::File;
@@ -23,7 +23,8 @@ use crate::walk::WantedRead;
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
 
-/// Asks the scrub to verify a segment now. Recovery will not trust the segment's index until it has passed.
+/// Asks the scrub to verify a segment now. Recovery will not trust the segment's index until the segment has passed
+/// that check.
 pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
     shared
         .core
@@ -39,7 +40,8 @@ pub(super) struct Frames {
     bytes: Bytes,
 }
 
-/// Reads a range of a segment. In a rewritten segment, the positions are translated through its map.
+/// Reads a range of a segment. If the segment was rewritten, original positions are translated to positions in the new
+/// file.
 pub(super) async fn fetch(
     shared: &Rc<Shared>,
     log: LogId,

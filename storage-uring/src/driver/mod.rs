@@ -1,7 +1,7 @@
 //! The driver: one core's storage over a private io_uring, on the core's executor.
 //!
-//! Carries out the commit machine's actions, feeds the results back, and serves reads. Decides nothing about groups. A
-//! task of the executor watches the ring's eventfd.
+//! Carries out the commit machine's actions, feeds the results back, and serves reads. The machine alone decides what
+//! goes into each commit group. A task of the executor watches the ring's eventfd.
 //!
 //! Invariants: single-threaded; no call blocks on the device; I/O results are processed in `turn`, which every public
 //! method that depends on them calls.
@@ -109,7 +109,7 @@ impl Storage {
         self.shared.core.borrow().damaged_logs()
     }
 
-    /// Progress and findings of the scrub. Core 0 also reports the directories of former cores.
+    /// Progress and findings of the scrub. Core 0 also reports on the core logs left over from a run with more cores.
     pub fn scrub_status(&self) -> ScrubStatus {
         let scrub = &self.shared.core.borrow().scrub;
         let damaged_segments = scrub.damaged().values().cloned().collect();
@@ -120,8 +120,8 @@ impl Storage {
         }
     }
 
-    /// Describes a loss that cannot be attributed to a log, if there is one. It makes this core refuse the logs of
-    /// which recovery found nothing.
+    /// Describes lost data that recovery could not attribute to a log, if there is any. This core then refuses every
+    /// log of which recovery found no trace.
     pub fn unattributed_loss(&self) -> Option<String> {
         let core = self.shared.core.borrow();
         let seed = core
@@ -208,8 +208,8 @@ impl Storage {
         Ok(range)
     }
 
-    /// Queues a control event, in order with the log's appends. It is durable when the completion with `token` (and an
-    /// empty range) says so. `now_us` is stored with it.
+    /// Queues a control event, in order with the log's appends. Its outcome comes as a completion with `token` and an
+    /// empty range. `now_us` is stored as the event's time.
     pub fn control(
         &self,
         log: LogRef,
@@ -222,7 +222,7 @@ impl Storage {
         core.machine.push_control(log, event, now_us, now, token)
     }
 
-    /// Raises the commit offset of a log, at most to its durable tail. No I/O: it is stored with a later commit
+    /// Raises the commit offset of a log, at most to its durable tail. No I/O: it is stored with a later commit group
     /// and at an orderly stop. A truncation lowers it to the new tail; [`ControlEvent::Place`] resets it to 0.
     pub fn note_commit(&self, log: LogRef, offset: u64) {
         self.machine_mut().note_commit(log, offset);
@@ -265,8 +265,8 @@ impl Storage {
         self.machine().base(log)
     }
 
-    /// One past the last durable record. While a truncation or *place* event is pending, this stays at or below the
-    /// offset that it cuts at, whatever was appended after it.
+    /// One past the last durable record. While a *truncate* or *place* event is pending, this excludes the records that
+    /// the event drops and those appended after it.
     pub fn durable_tail(&self, log: LogRef) -> u64 {
         self.machine().durable_tail(log)
     }
@@ -309,8 +309,8 @@ impl Storage {
         self.machine_mut().set_retention(log, retention);
     }
 
-    /// Sets [`Retention::below`], the offset from which nothing of the log is trimmed, and leaves the limits as they
-    /// are.
+    /// Sets [`Retention::below`], the offset from which nothing of the log is trimmed, and leaves the age and byte
+    /// limits as they are.
     pub fn set_retention_bound(&self, log: LogRef, below: u64) {
         let retention = self.retention(log);
         self.set_retention(log, Retention { below, ..retention });
@@ -327,12 +327,13 @@ impl Storage {
         self.shared.core.borrow_mut().set_retention_time(time_us);
     }
 
-    /// The offset below which the limits would trim a log if nothing held retention back, as far as is known.
+    /// The offset below which the age and byte limits would trim a log if nothing held retention back, as far as the
+    /// sweep has found.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.machine().retention_due(log)
     }
 
-    /// Keeps retention from trimming at or above `from`, whatever its bound says.
+    /// Keeps retention from trimming at or above `from`, even if `Retention::below` allows it.
     pub fn hold_retention(&self, log: LogRef, from: u64) {
         self.machine_mut().hold_retention(log, from);
     }
@@ -352,7 +353,8 @@ impl Storage {
         self.machine_mut().take_trim(log)
     }
 
-    /// Takes the logs whose base rose durably since the last call, by retention or by an event; each once.
+    /// Adds to `out`, once each, the logs whose base has durably risen since the last call, by retention or by an
+    /// event.
     pub fn poll_raised(&self, out: &mut Vec<LogRef>) {
         let mut core = self.shared.core.borrow_mut();
         while let Some(log) = core.machine.poll_raised() {
@@ -387,7 +389,7 @@ impl Storage {
         self.shared.core.borrow().stats()
     }
 
-    /// [`MachineStats::undos`](crate::MachineStats::undos); cheaper than all the counters.
+    /// [`MachineStats::undos`](crate::MachineStats::undos); cheaper than calling `stats`.
     pub fn undos(&self) -> u64 {
         self.machine().stats().undos
     }
@@ -412,7 +414,7 @@ impl Storage {
         self.shared.core.borrow().pool.hurry(is_hurried);
     }
 
-    /// Groups committed and their bytes; cheaper than all the counters.
+    /// The number of durable commit groups and their bytes; cheaper than calling `stats`.
     pub(crate) fn committed(&self) -> (u64, u64) {
         let core = self.shared.core.borrow();
         let stats = core.machine.stats();

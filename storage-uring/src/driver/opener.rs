@@ -24,7 +24,7 @@ const QUEUE: usize = 1024;
 pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
 
 pub(super) enum Request {
-    /// Opens a segment. The map is the last known one, if the segment has been rewritten.
+    /// Opens a segment. If it has been rewritten, also passes the last known map from original to new positions.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
     FaultIn(Unfaulted),
@@ -32,7 +32,7 @@ pub(super) enum Request {
 
 pub(super) struct Opener {
     requests: Option<Sender<Request>>,
-    /// One result for each `Open` request, so the reads in flight bound its length.
+    /// One result for each `Open` request, so the number of reads in flight bounds this channel's length.
     pub opened: Receiver<(Key, Opened)>,
     thread: Option<JoinHandle<()>>,
 }

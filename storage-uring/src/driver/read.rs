@@ -1,4 +1,5 @@
-//! Reads of older data: drives a `ReadWalk` with reads through the ring.
+//! Disk reads of records that are no longer in memory. A *walk* (`ReadWalk`) follows a log's extents back from an index
+//! entry; a *stretch* is a range of offsets that is read in one go.
 
 use std::cell::RefCell;
 use std::future::{poll_fn, Future};
@@ -120,8 +121,8 @@ async fn from_disk(
             shared.core.borrow_mut().reading.blocks.clear();
         }
         match result {
-            // A read of several index intervals also covers truncated extents and other logs' blocks, which need not
-            // be readable. Retry one interval at a time.
+            // A read of several intervals (ranges between index entries) also covers truncated extents and other logs'
+            // blocks, which need not be readable. Retry one interval at a time.
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
             }
@@ -177,7 +178,7 @@ async fn answer_of(
         }
     })
     .await;
-    // An event may have cut the log while this waited.
+    // The log may have been truncated or emptied during the wait.
     let is_same = version(shared, ahead.version.log) == ahead.version;
     let usable = |batch: &ReadBatch| is_same && batch.next_offset > ahead.from;
     let mut batch = result.ok().filter(usable)?;
@@ -202,7 +203,8 @@ fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
         return;
     }
     if shared.core.borrow().reading.blocks.saves_most_reads() {
-        // Read-ahead has room for only a few readers. They would outrun the others, who would then miss the cache.
+        // Skip read-ahead while the block cache serves most reads. It has room for only a few readers, who would outrun
+        // the others and make them miss the cache.
         return;
     }
     let version = version(shared, log);

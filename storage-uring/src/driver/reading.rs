@@ -1,4 +1,4 @@
-//! What reads of older data need besides the ring: open files and memory.
+//! The open segment files and the buffers of a core's disk reads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -25,13 +25,13 @@ const POOLED_BYTES_MIN: usize = 64 << 10;
 const FILES: usize = 64;
 /// Ticks after which an unused file is closed: another core may have removed it, and it keeps its space while open.
 const IDLE_TICKS: u32 = 10;
-/// Ticks without a second log's read after which a segment bypasses the block cache again. For a lone reader, caching
-/// only costs a copy.
+/// A segment bypasses the block cache again after this many ticks in which only one log was read from it. For a lone
+/// reader, caching only costs a copy.
 const SHARED_TICKS: u32 = 2;
 
 pub(super) struct OpenSegment {
     pub file: Rc<File>,
-    /// Translates positions, if the segment was rewritten.
+    /// Maps original positions to positions in this file, if the segment was rewritten.
     pub map: Option<Arc<RewrittenMap>>,
     pub id: FileId,
     idle_ticks: Cell<u32>,
@@ -200,7 +200,8 @@ impl Reading {
         if self.writer.room() < len {
             let full = std::mem::replace(&mut self.writer, self.buffers.take());
             self.buffers.retire(full);
-            // Slow readers keep their buffers, and the core would stall on the page fault of each new one.
+            // Fault in new buffers on the opener thread, so that the core does not stall when slow readers keep the old
+            // ones.
             while let Some(slab) = self.buffers.poll_unfaulted() {
                 self.opener.request(Request::FaultIn(slab));
             }

@@ -24,7 +24,7 @@ pub(super) struct RetiredCores {
 }
 
 impl RetiredCores {
-    /// Starts the thread, but only on core 0 and only if such directories hold data.
+    /// Starts the thread, but only on core 0 and only if directories of former cores hold data.
     pub(super) fn start(
         recovered: &Arc<RecoveredSet>,
         config: &StorageConfig,
@@ -52,7 +52,8 @@ impl RetiredCores {
         }))
     }
 
-    /// Segments, bytes of their files, and bytes of the records still needed in them.
+    /// Totals for the directories of former cores: number of segments, bytes of their files, and bytes of the records
+    /// still needed.
     pub(super) fn totals(&self) -> [u64; 3] {
         self.shared
             .totals

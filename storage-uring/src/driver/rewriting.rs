@@ -7,7 +7,7 @@ use crate::segment_pool::RewrittenSegment;
 
 #[derive(Default)]
 pub(super) struct Rewriting {
-    /// Reads with a serial below this may need the data that the rewrite drops.
+    /// Reads are numbered as they begin; those below this number may need the data that the rewrite drops.
     reads_before: u64,
     /// The new file, once it has replaced the old one on disk.
     pub done: Option<Box<RewrittenSegment>>,

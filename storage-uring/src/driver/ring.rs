@@ -43,7 +43,7 @@ pub(super) struct ReadOp {
 
 /// An I/O operation, with the file and memory that it needs.
 pub(super) enum Op {
-    /// A write of a group, or of a part of one. An injected short write makes `len` less than the data's length.
+    /// A write of a commit group, or of a part of one. An injected short write makes `len` less than the data's length.
     Write {
         /// The commit machine's `Action::Write`.
         action: Action,
@@ -63,7 +63,7 @@ pub(super) enum Op {
 /// A completed operation.
 pub(super) struct Done {
     pub op: Op,
-    /// Bytes, or a negative error number.
+    /// The number of bytes transferred, or a negated errno.
     pub result: i32,
 }
 

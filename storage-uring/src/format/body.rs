@@ -1,4 +1,4 @@
-//! Bodies of events: what follows the name in an extent that holds no records.
+//! Bodies of events: what follows the header and the log's name in an extent that holds no records.
 //!
 //! A body ends with a CRC of its own, bound to log and offset like a record's, so that an event can still be verified
 //! in a group with other damage.
@@ -38,7 +38,7 @@ pub(crate) fn seal(body: &mut [u8], log: LogId, offset: u64) {
     put_u32(body, end, crc);
 }
 
-/// The content of a body whose checksum matches.
+/// An event's body without its checksum; `None` if the body is incomplete or the checksum does not match.
 pub(crate) fn opened<'a>(header: &ExtentHeader, bytes: &'a [u8]) -> Option<&'a [u8]> {
     let body = bytes.get(header.records_at()..header.total_len())?;
     let end = body.len().checked_sub(CRC_BYTES)?;

@@ -121,7 +121,8 @@ fn shift(register: u32, len: usize) -> u32 {
     use std::arch::x86_64::{
         _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi128_si64, _mm_cvtsi64_si128,
     };
-    /// Entry n - 1 is x^(64n - 33) modulo the polynomial: the factor for n words.
+    /// Entry n - 1 is x^(64n - 33) modulo the CRC polynomial: the factor that advances a CRC over n zero words of 8
+    /// bytes.
     static FACTORS: [u32; 512] = {
         let (mut table, mut power, mut bit) = ([0; 512], 1u32, 0);
         while bit < 64 * table.len() {

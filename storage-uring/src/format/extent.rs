@@ -4,7 +4,7 @@ use super::{crc, get_u16, get_u32, get_u64, put_u32, put_u64, HeaderFault, Place
 use crate::name::{LogId, LogKind, LogName, MAX_NAME_BYTES};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"FXEX");
-/// Bytes of the fixed part; the name (if any) and then the records follow.
+/// Bytes of an extent header; the log's name (if present) and then the records follow.
 pub const EXTENT_HEADER_BYTES: usize = 72;
 const CRC_AT: usize = EXTENT_HEADER_BYTES - 4;
 const FLAG_NAMED: u8 = 1;
@@ -67,7 +67,7 @@ pub struct ExtentHeader {
     pub generation: u64,
     /// Wall-clock microseconds of the first append in the extent.
     pub time_us: u64,
-    /// The log's previous record extent; readers walk these back from an index entry.
+    /// The location of the log's previous record extent. Readers follow these back pointers from an index entry.
     pub prev: Place,
     /// Number of records.
     pub record_count: u32,
@@ -76,7 +76,7 @@ pub struct ExtentHeader {
     /// Number of events that the log has had, including this extent if it is one. A gap reveals a lost event. Format
     /// version 1 wrote 0.
     pub changes: u32,
-    /// Bytes of the name; 0 when the segment already named this log.
+    /// Bytes of the log's name; 0 if an earlier extent in the segment carries it.
     pub name_len: u16,
 }
 

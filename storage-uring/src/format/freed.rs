@@ -25,9 +25,9 @@ pub struct FreedRun {
     pub last_seq: u64,
     /// Segment (0 if none) and position at which the core log ended before the oldest segment.
     pub link: (u64, u64),
-    /// First group of the oldest segment.
+    /// Number of the first commit group in the oldest segment.
     pub first_group: u64,
-    /// Last group of the newest segment.
+    /// Number of the last commit group in the newest segment.
     pub last_group: u64,
 }
 
@@ -44,12 +44,12 @@ impl FreedRuns {
         self.runs.get(at).filter(|run| run.first_seq <= seq)
     }
 
-    /// Newest sequence that was freed; 0 when none was.
+    /// Sequence number of the newest freed segment; 0 if none was freed.
     pub fn newest(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.last_seq)
     }
 
-    /// Whether something newer than `seq` was freed.
+    /// Whether a run of freed segments begins after segment `seq`.
     #[cfg(test)]
     pub(crate) fn reaches_over(&self, seq: u64) -> bool {
         self.runs.last().is_some_and(|run| run.first_seq > seq)

@@ -10,7 +10,7 @@ use super::{
     HeaderFault, ALIGN, FORMAT_VERSION,
 };
 
-/// First eight bytes of a live group.
+/// The first eight bytes of a commit group's header.
 pub const GROUP_MAGIC: u64 = u64::from_le_bytes(*b"FXGROUP1");
 /// Bytes of the header; the extents follow directly.
 pub const GROUP_HEADER_BYTES: usize = 128;
@@ -29,7 +29,7 @@ pub struct GroupHeader {
     pub segment: u64,
     /// Boot epoch that wrote it.
     pub boot_epoch: u64,
-    /// Sequence within the core log; consecutive over segments and boots.
+    /// The group's number in the core log; consecutive across segments and restarts.
     pub group: u64,
     /// Highest group known durable when this one was built.
     pub durable_group: u64,
@@ -43,7 +43,7 @@ pub struct GroupHeader {
     pub records: u32,
     /// The latest time of the group's records (of its events, if it has no records), in microseconds since 1970.
     pub time_us: u64,
-    /// Core directory.
+    /// Number of the core whose directory holds the group.
     pub core: u16,
     /// `GROUP_FLAG_*`.
     pub flags: u16,
@@ -152,7 +152,7 @@ impl GroupHeader {
         }
     }
 
-    /// Whether the used bytes are the ones that were sealed.
+    /// Whether the body of `group` matches the checksum in this header.
     pub fn body_matches(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
         group.len() >= used && crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]) == self.body_crc

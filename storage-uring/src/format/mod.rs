@@ -29,8 +29,8 @@ pub const FORMAT_VERSION: u32 = 2;
 /// damage, so the version makes them refuse the directory.
 pub const DIRECTORY_VERSION: u32 = 4;
 
-/// Oldest version that is still read. Version 1 lacks the log state (extents *accept* and *begin*, and the number of
-/// changes in extent headers); its other fields are laid out as in version 2.
+/// Oldest version that is still read. Version 1 lacks *accept* and *begin* events and the event count in extent
+/// headers; its other fields are laid out as in version 2.
 pub const OLDEST_VERSION: u32 = 1;
 
 /// Whether this build can read that format version.

@@ -18,7 +18,7 @@ const KIND_SHARED_LABEL: u8 = 2;
 /// Longest label, in bytes.
 pub const MAX_LABEL_BYTES: usize = 512;
 
-/// How a record that is written gets its label.
+/// Whether a new record has no label, stores its own, or shares an earlier record's.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Label<'a> {
     None,
@@ -87,7 +87,7 @@ pub struct RecordSpan {
     pub start: usize,
     /// One past the payload, also one past the record.
     pub end: usize,
-    /// Microseconds after the extent's time.
+    /// The record's append time, in microseconds after the time in its extent's header.
     pub time_delta_us: u32,
 }
 
@@ -126,7 +126,8 @@ pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
     })
 }
 
-/// The position of the record that stores the label of the record at `at`. That record must have passed [`skip`].
+/// The position of the record that stores the label of the record at `at`. The record at `at` must have passed
+/// [`skip`].
 #[inline]
 pub(crate) fn label_holder(bytes: &[u8], at: usize) -> Option<usize> {
     match bytes[at + 8] {
@@ -136,7 +137,7 @@ pub(crate) fn label_holder(bytes: &[u8], at: usize) -> Option<usize> {
     }
 }
 
-/// The label that the record at `at`, with this span, stores itself.
+/// The byte range of the label stored in the record at `at`, whose payload is at `span`.
 #[inline]
 pub(crate) fn own_label(at: usize, span: &RecordSpan) -> Range<usize> {
     at + RECORD_HEADER_BYTES..span.start

@@ -23,10 +23,10 @@ pub const FRAME_MAGIC: u64 = u64::from_le_bytes(*b"FXFRAME1");
 pub const FRAME_HEADER_BYTES: usize = 128;
 /// Bytes of a piece's header; the extent follows.
 pub const PIECE_HEADER_BYTES: usize = 12;
-/// Used bytes at which a frame takes no further piece. A reader's map has one entry per frame.
+/// Used bytes at which a frame takes no further piece. Readers keep one map entry per frame to locate extents.
 pub const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
-/// In a file that is grouped by log: the log of the frame's first extent.
+/// Position in a frame's header of the log id of its first extent; used in files that are grouped by log.
 const FIRST_LOG_AT: usize = 116;
 /// The frame is the last of its file.
 const FLAG_LAST: u32 = 1;
@@ -77,7 +77,7 @@ impl Rewritten {
         }
     }
 
-    /// None when its fields contradict each other or `seq`, the sequence of the segment.
+    /// Decodes the fields; `None` if they contradict each other or `seq`, the segment's sequence number.
     pub(super) fn decode(bytes: &[u8], seq: u64) -> Option<Self> {
         let found = Self {
             first_group: get_u64(bytes, 0),
@@ -100,7 +100,7 @@ impl Rewritten {
 /// Decoded header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Core directory.
+    /// Number of the core whose directory holds the segment.
     pub core: u16,
     /// Number of cores in the run that created the segment.
     pub core_count: u16,
@@ -206,7 +206,7 @@ impl FrameHeader {
         is_sane.then_some(header).ok_or(HeaderFault::Field)
     }
 
-    /// Whether the used bytes are the ones that were sealed.
+    /// Whether the body of `frame` matches the checksum in this header.
     pub fn body_matches(&self, frame: &[u8]) -> bool {
         let body = frame.get(FRAME_HEADER_BYTES..self.used_len as usize);
         body.is_some_and(|body| crc32c::crc32c(body) == self.body_crc)

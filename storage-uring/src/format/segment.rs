@@ -35,7 +35,7 @@ pub const fn smallest_segment_for(record_bytes: u64) -> u64 {
 pub struct SegmentHeader {
     /// The data directory this segment belongs to.
     pub uuid: DataUuid,
-    /// Core directory.
+    /// Number of the core whose directory holds the segment.
     pub core: u16,
     /// Number of cores in the run that created the segment. Logs keep their core while this number stays the same.
     pub core_count: u16,

@@ -1,4 +1,5 @@
-//! Appending: checks the limits, then copies each payload once, into the open group.
+//! Appending: checks the limits, then copies each payload once, into the *open group*: the commit group that is being
+//! built.
 
 use std::ops::Range;
 
@@ -16,8 +17,8 @@ use crate::format::{align_up, ALIGN};
 use crate::slab::SlabWriter;
 
 impl CommitMachine {
-    /// Queues records for `log` and says which offsets they got. `time_us` is stored; `now_us` is the
-    /// monotonic clock of the commit delay. The outcome comes as a completion with `token`.
+    /// Queues records for `log` and returns their offsets. `time_us` is stored as their append time; `now_us` is
+    /// monotonic and times `commit_max_delay_us`. The outcome comes as a completion with `token`.
     pub fn append<'a, I>(
         &mut self,
         log: LogRef,
@@ -246,8 +247,8 @@ impl CommitMachine {
         Ok(total)
     }
 
-    /// Checks the queue limit for events and essential records. Theirs is an eighth higher, so that ordinary records
-    /// cannot crowd them out.
+    /// Checks the queue limit for events and `ReserveUse::Essential` records. It is an eighth above `max_queued_bytes`,
+    /// so that ordinary records cannot crowd them out.
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
         let max = self.config.max_queued_bytes;
         self.check_queue_up_to(max.saturating_add(max / 8), total)
@@ -312,7 +313,8 @@ impl CommitMachine {
             ordinal += 1;
             position = SEGMENT_HEADER_BYTES;
         }
-        // Little room in the slab would force a small commit, so take a new slab below an eighth of a commit.
+        // Little room in the slab would force a small commit, so take a new slab when less than an eighth of
+        // `commit_max_bytes` is left.
         let wanted = (padded as usize).max(self.config.commit_max_bytes / 8);
         if self.writer.room() < wanted {
             let fresh = if wanted > self.pool.slab_bytes() {

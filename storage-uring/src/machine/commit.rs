@@ -1,4 +1,4 @@
-//! Sealing groups, tracking their writes, and handling writes that fail.
+//! Sealing commit groups, tracking their writes, and handling writes that fail.
 
 use super::control::Change;
 use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange, Waiter};
@@ -95,7 +95,7 @@ impl CommitMachine {
         }
     }
 
-    /// The next I/O action for the driver, if any.
+    /// The next I/O action for the caller (the *driver*) to carry out, if any.
     pub fn poll_action(&mut self, now_us: u64) -> Option<Action> {
         let action = self.next_action(now_us)?;
         self.writes_out.begin(&action);
@@ -164,7 +164,8 @@ impl CommitMachine {
             || now_us >= open.opened_us + u64::from(self.config.commit_max_delay_us)
     }
 
-    /// Advances to the segment with this ordinal. Returns false if its file is not ready yet.
+    /// Advances to the segment with this ordinal (its number among this run's segments, from 1). Returns false if its
+    /// file is not ready yet.
     fn enter_segment(&mut self, ordinal: u64, now_us: u64) -> bool {
         while self
             .current
@@ -316,8 +317,8 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Each group in flight can seal one segment. Bound the queue in case the driver never takes the
-                // indexes.
+                // Each group in flight can seal one segment. Bound the queue of sealed segments' indexes, in case the
+                // driver never takes them.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));

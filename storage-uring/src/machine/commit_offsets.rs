@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 use super::{CommitMachine, LogRef};
 
-/// Least time between two groups that carry commit offsets, and the bytes of them after which a group takes no more.
+/// The least time between two commit groups that carry commit offsets, and the byte limit for commit offsets in one
+/// group.
 const PERIOD_US: u64 = 100_000;
 const BYTES_PER_PERIOD: usize = 8 << 10;
 

@@ -177,7 +177,7 @@ impl Change {
 pub struct Control {
     /// Highest accepted generation.
     pub accepted: u64,
-    /// One past the last record known to be committed. Unlike the rest, it may be ahead of the disk.
+    /// One past the last record known to be committed. Unlike the other fields, it may not be stored on disk yet.
     pub commit: u64,
     /// Number of events that the log has had.
     pub changes: u32,

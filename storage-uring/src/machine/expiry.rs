@@ -1,7 +1,7 @@
 //! Retention: finds the records of a log that have expired, and trims them.
 //!
-//! Times need not ascend along a log, because clocks get adjusted and replicas store their leaders' times. So a part
-//! of a log expires only together with everything before it.
+//! Times need not ascend along a log, because clocks get adjusted and replicas store their leaders' times. So a *part*
+//! of a log (its records in one segment) expires only together with everything before it.
 
 use std::ops::Range;
 

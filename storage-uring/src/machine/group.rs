@@ -1,8 +1,8 @@
 //! Building one commit group in memory: extents and records, in the order they were appended.
 //!
-//! A group's segment ordinal and position are fixed when it is opened, so that the first extent of a log in a segment
-//! can carry the log's name. Headers are filled in when the group is sealed, because only then are the segment's
-//! sequence and the highest durable group known.
+//! A group's segment *ordinal* (the segment's number within this run) and position are fixed when it is opened, so that
+//! the first extent of a log in a segment can carry the log's name. Headers are filled in when the group is sealed,
+//! because only then are the segment's sequence and the highest durable group known.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ pub(crate) struct PendingChange {
     pub accepted_before: u64,
     pub base_before: u64,
     pub changes_before: u32,
-    /// The log's damage, if this event resets a damaged log.
+    /// If this event resets a damaged log: the description of the damage, which an undo restores.
     pub damage_before: Option<Arc<str>>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Waiter {
     pub refused: Option<CommitError>,
 }
 
-/// Lists of a group, reused from group to group.
+/// A group's lists of extents, events and waiters. Their memory is reused for later groups.
 #[derive(Debug, Default)]
 pub(crate) struct GroupLists {
     pub extents: Vec<ExtentMeta>,
@@ -129,7 +129,7 @@ pub(crate) struct OpenGroup {
     pub opened_us: u64,
     pub flags: u16,
     pub lists: GroupLists,
-    /// Where in the group the last record's label is stored, directly after some record's header. Empty if the last
+    /// The byte range in the group of the last record's label, which an earlier record may store. Empty if the last
     /// record has no label.
     label: Range<usize>,
 }
@@ -215,7 +215,7 @@ impl OpenGroup {
         })
     }
 
-    /// Starts an extent and copies the name if this segment does not have it yet.
+    /// Starts an extent, and includes the log's name if this segment does not have it yet.
     pub(crate) fn start_extent(
         &mut self,
         bytes: &mut [u8],
@@ -457,7 +457,7 @@ impl ClosedGroup {
 
 /// A commit group in flight: sealed, and handed to the device.
 pub(crate) struct Flight {
-    /// Never reused, unlike the group number, which an undo takes back.
+    /// Identifies this group. Never reused, unlike the group number, which is assigned again after an undo.
     pub serial: u64,
     pub group: u64,
     pub segment: u64,

@@ -44,7 +44,7 @@ pub struct LogSeed {
     pub held_bytes: u64,
     /// The segment of this core's directory that holds the log's newest state extent; 0 if none.
     pub restated_in: u64,
-    /// Where the records are.
+    /// The sparse index from offsets to locations on disk.
     pub index: LogIndex,
     /// Why the log must be refused, if it is damaged.
     pub damage: Option<Arc<str>>,
@@ -114,12 +114,12 @@ pub(crate) struct LogState {
     pub cuts: u32,
     /// Segment of the newest durable state extent; 0 when there is none in this core's directory.
     pub restated_in: u64,
-    /// The log's entry in the newest segment's usage list.
+    /// Caches where this log is in the newest segment's list of the logs that it holds.
     pub use_slot: UseSlot,
     pub open_span: OpenSpan,
     /// A state extent is queued and not durable yet.
     pub restating: bool,
-    /// The commit offset is above the stored one.
+    /// The commit offset is above the one last written to the core log.
     pub commit_is_unsaved: bool,
     /// Bytes of durable records. Trimmed records are subtracted one segment at a time.
     pub held_bytes: u64,
@@ -127,11 +127,12 @@ pub(crate) struct LogState {
     pub expiry: super::expiry::Expiry,
     /// The base has risen and `poll_raised` has not returned the log yet.
     pub base_rise_is_unpolled: bool,
-    /// The last sweep in which retention kept a part of this log. That sweep trims nothing after that part.
+    /// The last sweep in which retention kept this log's records in some segment. That sweep trims none of its later
+    /// records.
     pub kept_in_sweep: u64,
     /// Disk location of the newest sealed record extent, durable or not.
     pub last_sealed: Place,
-    /// Segment ordinal that already carries this log's name; 0 is none.
+    /// The segment that already carries this log's name, numbered from 1 within this run; 0 if none does.
     pub named_in: u64,
     pub index: LogIndex,
     pub recent: RecentExtents,
@@ -192,7 +193,7 @@ impl LogState {
         self.durable_tail.min(self.tail).min(self.cut_floor)
     }
 
-    /// A cut (*truncate* or *place*) was queued: offsets from `offset` on are unsettled until it is durable.
+    /// A cut (*truncate* or *place*) was queued: records from `offset` on do not count as durable while it is pending.
     pub(crate) fn on_cut_queued(&mut self, offset: u64) {
         self.cuts = self.cuts.wrapping_add(1);
         self.pending_cuts += 1;

@@ -4,8 +4,8 @@
 //! actions it returns. The same machine runs over io_uring and over the model device of the tests.
 //!
 //! Invariants:
-//! - INV-S1: completions leave in the order of the appends, and a positive one only after every byte of its
-//!   group and of all earlier groups is durable.
+//! - INV-S1: completions leave in the order of the appends, and a successful one only after every byte of its group and
+//!   of all earlier groups is durable.
 //! - INV-S2: after the first failed sync nothing is ever acknowledged again.
 //! - INV-S3: positions in a segment are used at most once; undoing groups abandons the rest of the segment.
 //! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one batch.
@@ -61,7 +61,7 @@ pub struct MachineConfig {
     pub boot_epoch: u64,
     /// Size of every segment file, in bytes.
     pub segment_bytes: u64,
-    /// Bytes after which a group takes no further record.
+    /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
     /// Queued bytes at which a commit starts without waiting for the caller to finish appending.
     pub early_commit_bytes: usize,
@@ -83,7 +83,7 @@ pub struct MachineConfig {
     pub log_end: (u64, u64),
 }
 
-/// A segment file that is written, synced and named, ready for groups.
+/// A segment file that is synced and has its final name, ready for commit groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadySegment {
     /// The segment's sequence number.
@@ -140,7 +140,7 @@ pub enum Action {
 /// The outcome of one append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Completion {
-    /// The caller's token.
+    /// The token that the caller passed with the append.
     pub token: u64,
     /// The log that was appended to.
     pub log: LogRef,
@@ -165,7 +165,7 @@ pub struct MachineStats {
     pub commit_us_sum: u64,
     /// Longest time from write to durability of any group, in microseconds.
     pub commit_us_max: u64,
-    /// Writes or flushes that failed on the sync path.
+    /// Writes or flushes whose error made the core log fail. Writes that found the disk full are not counted.
     pub flush_failures: u64,
     /// Writes that stored fewer bytes than requested.
     pub short_writes: u64,
@@ -511,7 +511,7 @@ impl CommitMachine {
         Some(open.opened_us + u64::from(self.config.commit_max_delay_us))
     }
 
-    /// Adds a log with what recovery knows about it.
+    /// Opens a log, with `seed` as the state that recovery found for it.
     pub fn add_log(&mut self, name: &LogName, seed: LogSeed) -> Result<LogRef, LogError> {
         self.logs.add(name, seed)
     }

@@ -16,7 +16,7 @@ use crate::name::LogId;
 /// Logs examined in one call of `expire_elsewhere`.
 const STEP_LOGS: usize = 64;
 
-/// What one segment of another directory holds of a log.
+/// A *remnant*: what one segment in another core's directory holds of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Remnant {
     /// One past the last offset; 0 if the segment holds only events of the log.
@@ -68,7 +68,7 @@ impl MovedLogs {
 }
 
 impl CommitMachine {
-    /// Takes over what other directories hold of a log that was just added.
+    /// Registers the remnants of a log that was just opened on this core.
     pub(crate) fn adopt_elsewhere(&mut self, log: LogRef, mut remnants: Vec<Remnant>) {
         if !remnants.is_empty() {
             remnants.sort_unstable();
@@ -78,7 +78,7 @@ impl CommitMachine {
         }
     }
 
-    /// Applies retention to the remnants of some logs, in turn.
+    /// Applies retention to the remnants of up to `STEP_LOGS` logs, continuing where the last call stopped.
     pub(crate) fn expire_elsewhere(&mut self, wall_us: u64, now_us: u64) {
         for _ in 0..STEP_LOGS {
             let mut later = self.moved.remnants.range(LogRef(self.moved.next_log)..);
@@ -135,8 +135,8 @@ impl CommitMachine {
         (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 
-    /// The offset below which the log has expired, counting its remnants in other directories. In this directory, its
-    /// records below `end` have expired, and its next part, which has not, ends at `next`.
+    /// The offset below which the log has expired, counting its remnants in other directories. In this core's
+    /// directory, its records below `end` have expired, and those in its first unexpired segment end at `next`.
     pub(super) fn expired_elsewhere_below(
         &self,
         log: LogRef,

@@ -1,4 +1,4 @@
-//! Durable groups kept in memory for readers at the tail.
+//! A ring of the newest durable commit groups, kept in memory for readers at the tail.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::record;
 use crate::slab::Region;
 
-/// How many empty lists are kept for reuse.
+/// How many emptied lists of a group's logs are kept for reuse.
 const SPARE_LISTS: usize = 64;
 /// How many extents ahead of the current one a log's state is prefetched.
 pub(super) const PREFETCH_AHEAD: usize = 12;

@@ -2,8 +2,8 @@
 //!
 //! A sweep visits the finished segments from oldest to newest, a bounded number of entries (one per log and segment)
 //! per step, and then starts over. In each segment it raises the bases that retention allows. When no records of a
-//! segment are needed, each log whose events there are not yet covered gets a state extent at the end of the core log.
-//! Once those are durable, the segment is freed.
+//! segment are needed, each log with events there and no later state extent gets one at the end of the core log. Once
+//! those are durable, the segment is freed.
 //!
 //! A segment of which little is needed is rewritten (`rewriting`), and so is one whose logs are costly to read alone
 //! (`regrouping`).
@@ -83,7 +83,7 @@ enum Step {
     Looked(usize),
     /// The sweep reached the newest segment and starts over.
     Restarted,
-    /// Did nothing: the queue is more than half full, or the core log is closing or has failed.
+    /// Did nothing: the append queue is more than half full, or the core log is closing or has failed.
     Busy,
 }
 
@@ -95,7 +95,7 @@ struct Cursor {
     is_needed: bool,
     /// State extents that must become durable before the segment can be freed.
     missing: usize,
-    /// An entry cannot be judged now, so the segment is neither freed nor rewritten.
+    /// It is unknown for now whether some log needs the segment, so it is neither freed nor rewritten.
     is_unsure: bool,
     /// Estimated size of the segment's needed data after a rewrite.
     kept_bytes: u64,
@@ -104,7 +104,7 @@ struct Cursor {
 
 /// What one log still needs from a segment.
 enum Need {
-    /// Cannot be judged now: the log is not open or is damaged, or its base is about to rise.
+    /// Unknown for now: the log is not open or is damaged, or its base is about to rise.
     Unsure,
     /// The log needs its records in the segment.
     Needed,
@@ -115,7 +115,7 @@ enum Need {
 }
 
 impl CommitMachine {
-    /// Takes over the segments and freed runs that recovery found. Call it before the first append.
+    /// Takes over the segments, and the list of freed segments, that recovery found. Call it before the first append.
     pub fn adopt_segments(&mut self, segments: SegmentTable, freed: FreedRuns) {
         self.segments = segments;
         self.reclaim.freed = freed;
@@ -280,8 +280,8 @@ impl CommitMachine {
         found.logs.get(at).copied()
     }
 
-    /// Judges one log's entry in a segment. Returns the bytes that the entry counts for from now on, and what the log
-    /// needs.
+    /// Applies retention to one log's entry in a segment. Returns the entry's remaining record bytes, and what the log
+    /// needs from the segment.
     fn examine_entry(
         &mut self,
         segment: u64,
@@ -341,10 +341,10 @@ impl CommitMachine {
         let overdue = if seen_in == sweep { overdue } else { 0 };
         let left = state.held_bytes.saturating_sub(overdue + entry.bytes);
         let too_much = || kept > 0 && left + self.moved.bytes_above(log, entry.end) >= kept;
-        // Once a sweep has kept a part of a log, it trims no later part, even if the log has grown since. Otherwise
-        // the base would pass bytes that are still counted.
+        // Once a sweep has kept a log's records in one segment, it trims no later ones, even if the log has grown
+        // since. Otherwise `held_bytes` would count records below the base.
         let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        // If earlier expired bytes could not be trimmed, the sweep only adds up how much is due.
+        // If the log's expired records in earlier segments could not be trimmed, only note how far it has expired.
         let is_gone = may_go
             && overdue == 0
             && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
@@ -441,8 +441,8 @@ impl CommitMachine {
             return;
         }
         let record = freed.encode(&self.config.uuid, self.config.core);
-        // If storing the list fails, a later list names a segment that still exists. That is harmless: no log needs
-        // it.
+        // If storing the `freed` list fails, a later list names a segment that still exists. That is harmless: no log
+        // needs it.
         self.reclaim.freed = freed;
         self.reclaim.leaving = Some(segment);
         self.reclaim.note_change();

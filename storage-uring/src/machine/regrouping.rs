@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - a segment is regrouped at most once;
-//! - regrouping never takes space that is short, and no append waits for it.
+//! - regrouping never uses disk space when that is low, and no append waits for it.
 
 use super::CommitMachine;
 use crate::format::piece_order::WINDOW_BYTES;
@@ -12,7 +12,7 @@ use crate::format::ALIGN;
 use crate::rewrite::SHORT_FRAME_BYTES;
 use crate::usage::LogUse;
 
-/// Regrouping must divide the bytes that readers of single logs read by at least this.
+/// A segment is regrouped only if that reduces the bytes needed to read its logs separately by at least this factor.
 const LEAST_GAIN: u64 = 3;
 
 /// Estimated bytes read from the device if each log of a segment is read separately, before and after regrouping.
@@ -52,8 +52,8 @@ impl CommitMachine {
             && !self.segments.is_regrouped(segment)
     }
 
-    /// The delay avoids rewriting records that retention will remove soon. A time far in the future comes from a wrong
-    /// clock and also counts as due.
+    /// Whether a segment is old enough to regroup. Waiting avoids rewriting records that retention will remove soon. A
+    /// time far in the future comes from a wrong clock and also counts as due.
     pub(super) fn is_regrouping_due(&self, newest_us: u64, wall_us: u64) -> bool {
         let has_passed = |delay_us| wall_us.abs_diff(newest_us) >= delay_us;
         !self.space.is_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)

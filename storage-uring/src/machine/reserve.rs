@@ -9,7 +9,7 @@ use crate::error::AppendError;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
 
-/// A reserve segment is sealed after this much, or after a quarter of a smaller segment.
+/// A reserve segment is sealed after this many bytes, or after a quarter of `segment_bytes` if that is less.
 const RESERVE_SEGMENT_BYTES: u64 = 2 << 20;
 /// The free disk space that a new reserve segment needs. [`ReserveUse::Limited`] appends must leave this much too.
 pub(crate) const RESERVE_FLOOR_BYTES: u64 = 2 * RESERVE_SEGMENT_BYTES;
@@ -29,7 +29,7 @@ pub(super) struct Space {
     pub is_exhausted: bool,
     /// The newest available segment is a reserve segment.
     is_in_reserve: bool,
-    /// The ordinal of the newest reserve segment.
+    /// The ordinal (number among this run's segments, from 1) of the newest reserve segment.
     reserve_ordinal: u64,
     /// A wait for space has timed out. Appends fail without waiting until a segment arrives.
     has_timed_out: bool,
@@ -39,7 +39,7 @@ pub(super) struct Space {
     awaits_reserve: bool,
     /// Bytes of [`ReserveUse::Limited`] records since the last ordinary segment arrived.
     limited_bytes: u64,
-    /// Free disk space; `None` if the driver has not reported it.
+    /// Free disk space, in bytes; `None` until the machine has been told it.
     free_bytes: Option<u64>,
 }
 
@@ -204,7 +204,7 @@ impl CommitMachine {
         RESERVE_SEGMENT_BYTES.min(self.config.segment_bytes / 4)
     }
 
-    /// Where records have to end in the segment with this ordinal.
+    /// The byte position that records may not pass in the segment with this ordinal.
     pub(super) fn end_for_records(&self, ordinal: u64, reserve: Option<ReserveUse>) -> u64 {
         let kept = match self.space.is_exhausted && ordinal == self.last_ordinal() {
             false => 0,

@@ -1,7 +1,7 @@
 //! Chooses the segments to rewrite without their obsolete data, and what to keep of them.
 //!
-//! A sweep collects the finished segments of which little is needed. When it ends they are rewritten one at a time,
-//! the emptiest first. A segment whose rewrite turns out not to pay is left alone until less of it is needed.
+//! A sweep collects the finished segments of which little is needed. When it ends they are rewritten one at a time, the
+//! emptiest first. A segment whose rewrite would free too little space is left alone until less of it is needed.
 //!
 //! Invariants:
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
@@ -20,9 +20,8 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// The fraction for a segment from which a whole log was deleted: retention may never free the rest. On a nearly full
-/// disk even an eighth is worth freeing, since a new broker takes over only a small part of each other broker's
-/// shards.
+/// `KEPT_SHARE` for a segment from which a whole log was deleted, since retention may never free the rest. On a nearly
+/// full disk it is 7/8, because adding a broker moves only a few shards off each existing one.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
@@ -66,7 +65,7 @@ pub(super) struct Rewriting {
 }
 
 impl Rewriting {
-    /// Whether a rewrite that frees space is running or queued.
+    /// Whether a rewrite that frees disk space, rather than only regrouping, is running or queued.
     pub(super) fn frees_space(&self) -> bool {
         let mut all = self.in_progress.iter().chain(&self.waiting);
         all.any(Candidate::frees_space)
@@ -175,7 +174,7 @@ impl CommitMachine {
         in_progress.is_some_and(|noted| noted.segment == segment)
     }
 
-    /// Estimated bytes that one log's entry would take in the rewritten segment.
+    /// Estimated bytes that one log's data in `segment` would take after a rewrite.
     pub(super) fn kept_bytes(&self, segment: u64, entry: LogUse) -> u64 {
         let Some(log) = self.logs.by_id(entry.log) else {
             let released = self.moved.released_below(entry.log);

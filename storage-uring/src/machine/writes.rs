@@ -10,7 +10,7 @@ use super::Action;
 pub(super) struct WritesInFlight(Vec<(u64, u32)>);
 
 impl WritesInFlight {
-    /// Counts a write action that is handed to the driver.
+    /// Counts a write action as in flight.
     pub(super) fn begin(&mut self, action: &Action) {
         let Action::Write { segment, .. } = action else {
             return;

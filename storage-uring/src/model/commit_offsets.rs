@@ -1,4 +1,4 @@
-//! Commit offsets are stored without a commit of their own, and never exceed the log.
+//! Commit offsets are stored without a write of their own, and never exceed the log's tail.
 
 use super::{recover, Sim, SimOptions};
 use crate::machine::{ControlEvent, LogRef};

@@ -3,7 +3,8 @@
 
 use super::{payload, recover, Images, Rng, Sim, SimOptions};
 
-/// Three shards, one of them quiet, some dozens of groups over several segments, no orderly stop.
+/// Writes 60 commit groups over several segments, with no orderly stop. Shards 0 and 1 are busy; shard 2 is quiet after
+/// one record.
 fn written(rng: &mut Rng) -> Sim {
     let mut sim = Sim::new(SimOptions::default());
     sim.append(2, &[payload(rng, 50)]);
@@ -140,7 +141,7 @@ fn the_last_group_with_a_flipped_bit_is_refused_on_every_start() {
                 "flip at {flip}, epoch {epoch}"
             );
             assert_eq!(recovered.cuts, 0);
-            // Another log keeps writing; the verdict on this one must not change.
+            // Another log keeps writing; recovery's verdict on the damaged log must not change.
             let mut next = Sim::start(SimOptions::default(), recovered, epoch);
             let log = next
                 .machine
@@ -231,8 +232,8 @@ fn a_file_that_is_shorter_than_the_log_in_it_is_damage_the_oldest_included() {
     }
 }
 
-/// A group is lost in a segment whose end no link names, because the next segment begins with garbage. The groups
-/// after it were durable, and must not be cut as a torn tail.
+/// A commit group is lost in a segment whose end is unknown, because the next segment begins with garbage instead of a
+/// link. The groups after the lost one were durable, and must not be cut as a torn tail.
 #[test]
 fn groups_after_a_lost_one_are_scanned_without_a_link_to_their_end() {
     let mut rng = Rng(16);

@@ -1,4 +1,4 @@
-//! Random damage to copies of a log, judged by an independent oracle.
+//! Random damage to copies of a core log, judged by an independent oracle.
 //!
 //! For every copy: no panic; a log that is not refused holds exactly what it held after the last group that recovery
 //! kept; a group is dropped from the end only if no remaining group vouches for it; no record is read that was not at
@@ -15,7 +15,7 @@ use crate::sim::rig::Rig;
 
 const SHARDS: u32 = 4;
 
-/// A group of the undamaged log.
+/// A commit group of the undamaged core log.
 #[derive(Debug, Clone, Copy)]
 struct Whole {
     segment: u64,
@@ -64,7 +64,8 @@ fn states(recovered: &Recovered) -> States {
     recovered.logs.iter().map(of).collect()
 }
 
-/// Logs that roll over several segments, with every event; one log falls silent early, one late.
+/// Writes four logs over several segments, with *truncate*, *base* and *place* events. One log stops writing early,
+/// another late.
 pub(super) fn written(rng: &mut Rng, rewrites: bool) -> Original {
     let mut rig = Rig::new(SimOptions::default());
     let first = payload(rng, 50);
@@ -167,7 +168,7 @@ pub(super) fn damage(images: &mut Images, rng: &mut Rng) -> String {
             let end = (block + moved.len()).min(image.len());
             image[block..end].copy_from_slice(&moved[..end - block]);
         }
-        // A whole sector.
+        // Zero a whole sector.
         7 => {
             let sector = at / 512 * 512;
             image[sector..(sector + 512).min(end.max(sector))].fill(0);
@@ -177,7 +178,7 @@ pub(super) fn damage(images: &mut Images, rng: &mut Rng) -> String {
     format!("kind {kind} of segment {segment} at {at}..{end}")
 }
 
-/// Groups of the original that are whole in a copy.
+/// The commit groups of the original that are undamaged in `copy`.
 fn intact<'a>(original: &'a Original, copy: &'a Images) -> impl Iterator<Item = &'a Whole> {
     original.groups.iter().filter(|group| {
         let range = group.position..group.position + group.header.used_len as usize;

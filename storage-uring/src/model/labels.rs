@@ -1,4 +1,5 @@
-//! A record's label and time are read back wherever a read begins: from memory, from the disk, after a start.
+//! A record's label and time are read back at whatever offset a read begins: from memory, from the disk, and after a
+//! restart.
 
 use super::{name, payload, Rng, Sim, SimOptions};
 use crate::error::AppendError;

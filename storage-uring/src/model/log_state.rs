@@ -94,7 +94,7 @@ impl Versions {
     }
 }
 
-/// Some logs over the model device.
+/// Logs on a simulated disk, each with its expected versions.
 pub(super) struct World {
     pub sim: Sim,
     pub logs: BTreeMap<u32, Versions>,

@@ -1,5 +1,5 @@
-//! A core log that loses its last segment or part of it. The blank segments created ahead, and the length in the
-//! header, reveal the loss.
+//! A core log that loses its last segment or part of it. The preallocated blank segments, and the file length in the
+//! segment header, reveal the loss.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Tests over the model device of [`crate::sim`], which cut the power at every step of a script or damage the stored
-//! bytes.
+//! Tests on the simulated disk of [`crate::sim`]. They cut the power after each of a series of appends and events, or
+//! damage the stored bytes.
 
 mod against_plain;
 mod commit_offsets;

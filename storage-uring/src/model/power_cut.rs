@@ -1,5 +1,5 @@
-//! Power cuts after every step of a script, with many sets of surviving sectors. What is recovered must include all
-//! that was acknowledged, and nothing that was not submitted.
+//! Power cuts after every step of a *script* (a fixed series of appends and events), with many sets of surviving
+//! sectors. What is recovered must include all that was acknowledged, and nothing that was not submitted.
 //!
 //! `FELIX_POWER_CUTS=100000` sets the number of sampled sets.
 
@@ -7,7 +7,7 @@ use super::{count, payload, Rng, SimOptions};
 use crate::sim::plain::Op;
 use crate::sim::rig::{Rig, LEADERS};
 
-/// Lengths that cross sectors, blocks and transfers.
+/// Payload lengths that cross the boundaries of sectors, blocks and single writes.
 const LENGTHS: [usize; 10] = [0, 1, 100, 511, 513, 3000, 4096, 9000, 12_000, 40];
 
 /// Counts of the power cuts that were checked.
@@ -55,7 +55,8 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     cuts.boundaries += 1;
 }
 
-/// Restarts on a recovery, appends, and cuts the power again: what the first recovery cut must not come back.
+/// Restarts from `recovered`, appends, and cuts the power again: the torn tail that the first recovery removed must not
+/// come back.
 fn go_on(rig: &Rig, recovered: super::Recovered, rng: &mut Rng) {
     let mut next = Rig::start(rig.options, recovered, 2);
     for shard in 0..3 {

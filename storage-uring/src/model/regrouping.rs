@@ -28,7 +28,7 @@ fn interleaved(rng: &mut Rng) -> World {
         }
         match round % 3 {
             2 => world.sim.settle(),
-            // A log's records of one commit would otherwise share an extent.
+            // Append to another log, or this log's records in one commit group would share an extent.
             _ => world.append(SHARDS, &[payload(rng, 1)]),
         }
     }

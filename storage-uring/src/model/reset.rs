@@ -8,7 +8,7 @@ use crate::machine::ControlEvent;
 /// The offset at which these tests restart a log.
 const BASE: u64 = 3;
 
-/// Shard 0 under several leaders, shard 1 beside it, over several segments.
+/// Writes shards 0 and 1 over several segments; shard 0 goes through several generations.
 fn written(rng: &mut Rng) -> Sim {
     let mut sim = Sim::new(SimOptions::default());
     for step in 0..40u64 {

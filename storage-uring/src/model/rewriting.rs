@@ -225,7 +225,7 @@ fn one_slow_log_no_longer_keeps_whole_segments() {
     assert!(done >= 5 && after < before / 2, "{before} to {after}");
     let nothing = rewrite_all(&mut world);
     assert_eq!(nothing, 0, "what was rewritten is left alone");
-    // All records are read, before and after a start, and the name of the slow log is known.
+    // Recovery finds all records and the slow log's name, and the log continues after a restart.
     let recovered = recover(world.sim.durable.clone());
     world.check(&recovered);
     assert_eq!(recovered.logs[&0].1.len(), 20);
@@ -436,7 +436,8 @@ fn deleting_a_log_gives_its_space_back_although_half_of_each_segment_stays() {
         world.sim.settle();
         world.collect();
         assert_eq!(rewrite_all(&mut world) >= 3, is_rewritten);
-        // Regrouping is off, so no file may need the newer format. The device regroups odd segments by itself.
+        // Regrouping is off, so no file may be grouped by log. Skip odd-numbered segments, which the simulated disk
+        // regroups regardless.
         for (_, file) in world.sim.durable.iter().filter(|(seq, _)| *seq % 2 == 0) {
             assert_ne!(PieceOrder::of_header(file), PieceOrder::ByLog);
         }

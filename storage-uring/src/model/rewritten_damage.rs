@@ -155,8 +155,8 @@ fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     assert!(recovered.images.contains_key(&2), "{}", recovered.notes);
 }
 
-/// A rewrite drops data on the strength of later events. So a log that has lost its end is damaged, even if the loss
-/// looks like a torn write.
+/// A rewrite drops data that later events made obsolete. So a core log that has lost its end is damaged, even if the
+/// loss looks like a torn write.
 #[test]
 fn a_lost_end_is_damage_once_segments_were_rewritten() {
     let mut rng = Rng(79);
@@ -359,7 +359,7 @@ fn a_rewrite_that_frees_too_little_is_not_repeated() {
     }
 }
 
-/// A segment file that has been replaced by the time it is refreshed.
+/// A segment file whose content changes to `later` when `refresh` is called, as if it had been rewritten.
 struct Replaced {
     now: ImageSource,
     later: Vec<u8>,

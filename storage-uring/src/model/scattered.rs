@@ -1,4 +1,4 @@
-//! What a read of a log takes from the device when its records lie far apart among those of others.
+//! How many device reads and bytes it takes to read a log whose records lie far apart among those of other logs.
 
 use bytes::Bytes;
 
@@ -82,7 +82,7 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     let mut rng = Rng(83);
     let mut sim = Sim::new(SimOptions::default());
     for _ in 0..20 {
-        // A long extent, then a short one; the walk back from the next long one passes the short one.
+        // A long extent, then a short one, which a reader passes when it follows back pointers from the next long one.
         sim.append(0, &[payload(&mut rng, 36_000)]);
         sim.settle();
         sim.append(0, &[payload(&mut rng, 1000)]);
@@ -93,7 +93,7 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     }
     let (_, bytes) = reads_of(&mut sim, 0);
     let of_a_round = bytes / 20;
-    // The long extent, one default read for its header, and one for the short extent.
+    // Each round may read the long extent, plus 16 KiB for its header and 16 KiB for the short extent.
     assert!(
         of_a_round <= 40_960 + 2 * 16_384,
         "{of_a_round} bytes a round"

@@ -1,5 +1,5 @@
-//! A log cut at each byte of its end: every whole record is kept, nothing else is served, and a second start finds
-//! nothing to do.
+//! A core log cut off at each of its last bytes: every whole record is kept, nothing else is served, and a second
+//! recovery changes nothing.
 //!
 //! `FELIX_TORN_BYTES=65536` cuts at each byte of the last 64 KiB.
 

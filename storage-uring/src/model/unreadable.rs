@@ -1,4 +1,4 @@
-//! Segments the device does not read, or that cannot be opened.
+//! Recovery of segments that have an unreadable block or cannot be opened.
 
 use std::io;
 

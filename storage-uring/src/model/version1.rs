@@ -6,7 +6,7 @@ use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::{put_u32, ALIGN};
 use crate::machine::ControlEvent;
 
-/// Rewrites a segment as version 1 wrote it: no numbers of changes in extent headers.
+/// Converts a segment to format version 1, which has no event counts in extent headers.
 fn as_version_1(image: &mut [u8]) {
     put_u32(image, 8, 1);
     let crc = crc32c::crc32c(&image[..ALIGN - 4]);

@@ -50,10 +50,12 @@ impl Editor {
         })
     }
 
-    /// Reduces every damaged log to the records `keep` names, and accepts all damage there is now.
+    /// Reduces every damaged log to the records that `keep` selects, and records all current damage as accepted, so
+    /// that recovery no longer refuses logs for it.
     pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
         let recovered = self.recover()?;
-        // Intact logs get a state extent too, so that their missing records are detected if an accepted gap grows.
+        // Intact logs get a state extent too, so that recovery notices if accepted damage later spreads to their
+        // records.
         self.reduce(&recovered, recovered.take_all(), keep)?;
         // Scan again: now that groups follow the damage, it looks as it will at every later start.
         let DataDir { layout, meta, .. } = &*self.data_dir;
@@ -68,8 +70,8 @@ impl Editor {
         Ok(())
     }
 
-    /// Empties logs, found or not, each at the offset given. They keep their accepted generation. A running
-    /// broker reclaims the space.
+    /// Empties each log and restarts it at the given offset, even if recovery did not find it. The logs keep their
+    /// accepted generation. The broker reclaims the space once it runs again.
     pub fn delete(self, logs: &[(LogName, u64)]) -> Result<(), StorageError> {
         check_not_emptied(&self.data_dir)?;
         let recovered = self.recover()?;

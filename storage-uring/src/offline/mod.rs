@@ -1,9 +1,8 @@
 //! Reading a data directory without a broker: inspect, verify, dump.
 //!
-//! [`Editor`] changes one. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the
-//! directory of a running broker (it then sees what was written when it was opened).
-//! Uses the broker's own decoders. Memory is bounded by the sparse
-//! index, one interval of one log, and one group.
+//! [`Editor`] changes one. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the directory of a
+//! running broker (it then sees what was written when it was opened). Uses the broker's own decoders. Memory is bounded
+//! by the sparse index, one log's records between two index entries, and one commit group.
 
 mod edit;
 mod groups;
@@ -36,7 +35,7 @@ const PROGRESS_RECORDS: u64 = 4096;
 /// Segment files kept open between reads.
 const OPEN_FILES_MAX: usize = 64;
 
-/// One log, as found.
+/// One log, as the scan of the data directory found it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OfflineLog {
     /// The log's name; `None` if every extent that carried it is lost.
@@ -47,7 +46,7 @@ pub struct OfflineLog {
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
-    /// Highest generation.
+    /// The highest generation on any record or event of the log.
     pub generation: u64,
     /// Highest accepted generation.
     pub accepted: u64,
@@ -84,9 +83,9 @@ impl VerifyReport {
 pub struct SegmentView {
     /// The file.
     pub file: PathBuf,
-    /// Core directory.
+    /// Number of the core whose directory holds the segment.
     pub core: u16,
-    /// Sequence, from the name.
+    /// The segment's sequence number, from its file name.
     pub segment: u64,
     /// Length of the file.
     pub file_bytes: u64,
@@ -96,7 +95,8 @@ pub struct SegmentView {
     pub rewritten_groups: Option<(u64, u64)>,
 }
 
-/// One group, for `inspect`. In a rewritten segment it describes a frame, numbered as the segment's last group.
+/// One commit group, for `inspect`. In a rewritten segment it describes a frame, and `group` is the number of the
+/// original segment's last group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GroupView {
     /// Position in the segment.
@@ -109,11 +109,11 @@ pub struct GroupView {
     pub group: u64,
     /// Highest group known durable when it was built.
     pub durable_group: u64,
-    /// Boot epoch.
+    /// The boot epoch in which the group was written.
     pub boot_epoch: u64,
-    /// Extents.
+    /// Number of extents.
     pub extents: u32,
-    /// Records.
+    /// Number of records.
     pub records: u32,
     /// Whether it is the closing group of an orderly stop.
     pub closing: bool,
@@ -179,14 +179,14 @@ impl Reader {
         &self.report
     }
 
-    /// All logs, by name.
+    /// All logs, sorted by name.
     pub fn logs(&self) -> Vec<OfflineLog> {
         let mut logs: Vec<OfflineLog> = self.logs.iter().map(|(id, log)| view(*id, log)).collect();
         logs.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         logs
     }
 
-    /// One log.
+    /// The log with this name, if the scan found it.
     pub fn log(&self, name: &LogName) -> Option<OfflineLog> {
         let id = name.id();
         self.logs.get(&id).map(|log| view(id, log))
@@ -212,7 +212,7 @@ impl Reader {
                 continue;
             }
             block.truncate(ALIGN);
-            // A running broker may have freed it meanwhile.
+            // A running broker may have freed the segment meanwhile.
             if SegmentHeader::decode(&block).is_err() && file.exists() {
                 read.map_err(|error| StorageError::io("reading", &file, error))?;
                 damaged.push(file);

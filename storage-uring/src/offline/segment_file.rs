@@ -15,7 +15,8 @@ use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
 use crate::walk::WantedRead;
 
-/// Attempts to open a file that is being replaced. Replacement is rare, and a removed file fails at once.
+/// The most attempts to open a segment file that a rewrite is replacing. Replacement is rare, and a removed file fails
+/// at once.
 const LOOK_UPS_MAX: u32 = 4;
 
 pub(crate) struct SegmentFile {
@@ -25,8 +26,8 @@ pub(crate) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Opens the current file at `path`. `scanned` is the map from the directory scan; it is still valid if the length
-    /// matches, because a rewrite always changes the length.
+    /// Opens the current file at `path`. `scanned` is a rewritten segment's map of positions from the directory scan;
+    /// it is still valid if the file's length matches, because a rewrite always changes the length.
     pub(crate) fn open(
         path: &Path,
         uuid: &DataUuid,
@@ -56,7 +57,7 @@ impl SegmentFile {
         })
     }
 
-    /// The open file, and how to read it if it was rewritten.
+    /// The open file and, if it was rewritten, its map from original to new positions.
     #[cfg(feature = "runtime")]
     pub(crate) fn into_parts(self) -> std::io::Result<(std::fs::File, Option<Arc<RewrittenMap>>)> {
         Ok((self.source.into_file()?, self.map))

@@ -1,4 +1,4 @@
-//! Which segments of a core directory hold the log, and where each of them ends.
+//! Which segments of a core directory are part of the core log (*live*), and where each of them ends.
 //!
 //! The first group of a segment records where the log ended before it: its *link*. Following the links back from the
 //! newest segment makes every truncation by an earlier recovery permanent: bytes that a link skips are not part of the
@@ -18,7 +18,7 @@ use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
 
 /// A segment to scan.
 pub struct SegmentInput {
-    /// Sequence, from the file name.
+    /// The segment's sequence number, from its file name.
     pub seq: u64,
     /// The file's path, for messages.
     pub file: std::path::PathBuf,
@@ -84,7 +84,7 @@ impl Segment {
         self.hole_before && self.link().is_none()
     }
 
-    /// Given that the data in the file ends at `position`: why the log should have continued, if it should.
+    /// Why it is damage that the file's data ends at `position`; `None` if the segment may end there.
     pub(super) fn lost_end(&self, position: u64) -> Option<&'static str> {
         match self.limit {
             Some(limit) if position < limit => Some("the file ends before its last commit group"),
@@ -134,15 +134,15 @@ fn rewritten_of(
 pub(crate) struct Chain {
     /// The segments that hold the log, oldest first.
     pub live: Vec<Segment>,
-    /// No longer part of the log: the link of a later segment leaves them out.
+    /// Segments that are no longer part of the core log: the link of a later segment skips them.
     pub skipped: Vec<u64>,
     /// Segments that are recorded as freed.
     pub given_back: Vec<u64>,
-    /// Never held a group.
+    /// Segments that never held a commit group.
     pub unused: Vec<u64>,
     /// The `unused` segments with no readable header to show that they belong to this directory.
     pub unknown: Vec<u64>,
-    /// Not of this data directory, or not a segment.
+    /// Files that belong to another data directory or are not segments, each with the reason.
     pub strays: Vec<(u64, &'static str)>,
 }
 

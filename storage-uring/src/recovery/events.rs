@@ -1,4 +1,5 @@
-//! What a scan learns about each log, and how the parts from several core directories are assembled into one log.
+//! What recovery's scan of the segments learns about each log, and how the parts from several core directories are
+//! assembled into one log.
 //!
 //! A log's records may lie in several core directories, because the number of cores may change between runs. Within
 //! one boot epoch a log lives on one core, so its parts ("chapters") are ordered by epoch.
@@ -33,9 +34,10 @@ pub(crate) enum ScanEvent {
     Change(Change, u32),
     /// A state extent.
     Restated(Box<Restated>),
-    /// Data of unknown logs was lost here. Later extents of this log show whether it was affected.
+    /// Data of unknown logs was lost at this point of the scan. This log is *suspected* until its later extents show
+    /// whether it was affected.
     Suspect(Arc<str>),
-    /// An extent of this log is damaged here; the range is the offsets that this affects.
+    /// An extent of this log is damaged at this point of the scan; the range holds the affected offsets.
     Damaged(Range<u64>, Arc<str>),
     /// The generation in the header of an extent that cannot be used.
     Rescued(u64),
@@ -174,7 +176,8 @@ struct Assembly {
     /// Missing offset ranges; harmless if they end at or below the base.
     gaps: Vec<(u64, u64)>,
     suspect: Option<Arc<str>>,
-    /// Damaged extents. Each counts until a state extent shows that the log needs none of its offsets.
+    /// Damaged extents. Each causes the log to be refused, unless a later state extent shows that the log needs none of
+    /// its offsets.
     damage: Vec<(Range<u64>, Arc<str>)>,
     /// Highest generation of extents that cannot be used.
     rescued: u64,
@@ -287,7 +290,8 @@ impl Assembly {
         let no_change_lost = run.changes == self.seed.control.changes && !self.lost_change;
         self.lost_change |= !no_change_lost;
         if no_change_lost {
-            // No event is missing, and missing records show up as a gap. So the earlier loss needs no suspicion.
+            // No event is missing, and missing records show up as a gap. So the earlier loss alone is no reason to
+            // refuse the log.
             self.suspect = None;
         }
         // Format version 1 did not number events, so a truncation may have been in a segment that was freed since.
@@ -559,7 +563,8 @@ mod tests {
             restated(0, 100, 5),
         ];
         assert_eq!(damage(proven), None);
-        // The doubt ends when the doubtful records are trimmed, truncated or dropped by a *place* event.
+        // The log is usable again once the records that a lost event may have truncated are trimmed, truncated or
+        // dropped by a *place* event.
         assert_eq!(
             damage([run(0, 100, 1), suspect(), restated(100, 100, 3)]),
             None

@@ -1,8 +1,8 @@
 //! Rescues generations and log names from a damaged group or frame, so that a flipped bit cannot unfence a deposed
 //! leader.
 //!
-//! Extent headers have checksums of their own, and one flipped bit in a header is found by trying each. Nothing else
-//! is taken from the damaged group or frame: its logs stay refused.
+//! Extent headers have checksums of their own, and one flipped bit in a header is found by flipping each bit in turn.
+//! Nothing else is taken from the damaged group or frame: its logs stay refused.
 
 use super::scan::{note_name, Scanner};
 use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
@@ -11,7 +11,7 @@ use crate::format::group::GROUP_HEADER_BYTES;
 use crate::format::rewritten::{piece_at, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
 use crate::name::MAX_NAME_BYTES;
 
-/// Decodes `bytes`, flipping one bit among the first `len` bytes if that is what it takes.
+/// Decodes `bytes`. If that fails, retries with each single bit of the first `len` bytes flipped.
 pub(super) fn corrected<T>(
     bytes: &mut [u8],
     len: usize,

@@ -17,7 +17,7 @@ use crate::name::LogId;
 use crate::rewrite::{read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap};
 use crate::walk::{ReadWalk, WalkStep, WantedRead};
 
-/// Segment files by core directory and sequence.
+/// Segment files by core directory and sequence number.
 pub type Images = BTreeMap<(u16, u64), Vec<u8>>;
 
 /// A log that was found.
@@ -276,7 +276,7 @@ mod tests {
         }
     }
 
-    /// Recovery removes the only segment whose header gives the number of cores in the log's last epoch.
+    /// Recovery removes the only segment whose header gives the number of cores in the log's last boot epoch.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();

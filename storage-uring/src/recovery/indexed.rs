@@ -13,8 +13,8 @@ use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;
 
 impl Scanner<'_> {
-    /// The segment's index, if it matches the file. No link confirms the end of the newest segment, so that one is
-    /// always read.
+    /// The segment's index, if it matches the file. No later commit group confirms where the newest segment ends, so
+    /// that segment is always read.
     fn index_of(&self, at: usize) -> Option<SegmentIndex> {
         let segment = &self.segments[at];
         let limit = segment.limit.filter(|_| segment.fault.is_none())?;
@@ -25,7 +25,7 @@ impl Scanner<'_> {
         fits.then_some(index)
     }
 
-    /// Recovers an ordinary segment from its index. `None` if the segment must be read instead.
+    /// Recovers a segment that was never rewritten from its index. `None` if the segment must be read instead.
     pub(super) fn take_indexed(&mut self, at: usize) -> Option<()> {
         let index = self.index_of(at)?;
         let (segment, next) = (&self.segments[at], self.segments.get(at + 1)?);

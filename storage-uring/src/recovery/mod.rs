@@ -59,9 +59,10 @@ use scan::{CoreScan, Indexes, ScanOptions, Since};
 pub struct RecoveryReport {
     /// Boot epoch of this start; in a read-only scan, that of the last start.
     pub boot_epoch: u64,
-    /// Counts over all core directories.
+    /// Segments, commit groups, records and bytes, summed over all core directories.
     pub counts: ScanCounts,
-    /// The verdict on each core directory. A broker start carries it out; a read-only scan only reports it.
+    /// Where each core log ends, and which of its files must change. A broker start makes the changes; a read-only scan
+    /// only reports them.
     pub cores: Vec<CoreVerdict>,
     /// Number of logs found.
     pub logs: u64,
@@ -80,11 +81,11 @@ pub struct RecoveryReport {
 /// Where one core log continues after recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CoreEnd {
-    /// Segment and position one past the last group; segment 0 for a new log.
+    /// Segment and byte position one past the last commit group; segment 0 for a new core log.
     pub log_end: (u64, u64),
     /// Number of the next group.
     pub next_group: u64,
-    /// First segment sequence that was never used.
+    /// First segment sequence number that was never used.
     pub next_segment: u64,
 }
 
@@ -211,7 +212,7 @@ fn recover_from(
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
-    // Record the segments that were found too short before the epoch is raised. After that, a later start could not
+    // Record the segments that are too short before raising the boot epoch. After that, a later start could not
     // distinguish them from the segments that this start truncates.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
@@ -401,7 +402,8 @@ fn scan_one(
     let mut scans = 0;
     let mut lost_end = None;
     loop {
-        // Read `freed` after listing the segments: a running broker updates it before it removes a segment.
+        // Read the list of freed segments after listing the files: a running broker updates it before it removes a
+        // segment.
         let (freed, damage) = read_freed(layout, uuid, core)?;
         let shortened = layout.shortened(core)?;
         let accepted = accepted::read(layout, core)?;
@@ -599,7 +601,7 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     }
 }
 
-/// Counts what each log holds in the segments of one core directory.
+/// Counts the bytes of each log's untrimmed records in the segments of one core directory.
 pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
     let mut given_up = Vec::new();
     for (seq, segment) in table.iter() {

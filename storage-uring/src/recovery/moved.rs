@@ -13,7 +13,7 @@ use crate::machine::moved::Remnant;
 use crate::name::LogId;
 use crate::usage::SegmentTable;
 
-/// A core directory: its number, its segment table, and the epoch that wrote each segment, where that is known.
+/// A core directory: its number, its segment table, and the boot epoch in which each segment was written, if known.
 pub(crate) struct Directory<'a> {
     pub core: u16,
     pub table: &'a mut SegmentTable,
@@ -51,7 +51,7 @@ impl Moved {
                 }
             }
             pieces.sort_unstable();
-            // Going back from the newest chapter, track the lowest tail that the log has had since.
+            // Going back from the newest boot epoch, track the lowest tail that the log has had since.
             let mut cut = u64::MAX;
             for (epoch, core, lowest) in pieces.into_iter().rev() {
                 found.cuts.insert((*log, core, epoch), cut);
@@ -85,7 +85,7 @@ impl Moved {
         }
     }
 
-    /// Adds the untrimmed bytes that `directory` holds of the moved logs to `held`.
+    /// For each log that spans several directories, adds its untrimmed bytes in `directory` to `held`.
     pub(super) fn count(&self, directory: &Directory<'_>, logs: &Logs, held: &mut Held) {
         if self.logs.is_empty() {
             return;

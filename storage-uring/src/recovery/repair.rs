@@ -1,5 +1,5 @@
-//! Acts on a verdict: records torn tails to cut, salvages the intact extents of a damaged group, and reports what is
-//! lost.
+//! Handles an invalid commit group: records torn tails to cut, salvages the intact extents of a damaged group, and
+//! reports what is lost.
 //!
 //! Changes no file; `settle` carries the cuts out.
 
@@ -54,8 +54,8 @@ impl Scanner<'_> {
         });
     }
 
-    /// Ends the log before the segment at `at`, which has no valid group. All segments after the last valid group are
-    /// dropped, and so is any torn write after that group in its own segment.
+    /// Ends the core log before the segment at `at`, which has no valid group. Drops all segments after the last valid
+    /// group, and any torn write after that group in its own segment.
     pub(super) fn end_before(&mut self, at: usize) {
         let (end_seq, end) = self.out.end;
         let gone: Vec<u64> = self.segments[..=at]
@@ -76,7 +76,7 @@ impl Scanner<'_> {
             return;
         };
         if self.segments[last].rewritten.is_some() {
-            // Positions in a rewritten segment are virtual, and its file has no torn tail to cut.
+            // A rewritten segment's positions refer to the original file, and the new file has no torn tail to cut.
             return;
         }
         let used_end = self.used_end(last, end);
@@ -237,7 +237,8 @@ impl Scanner<'_> {
         self.report_known_damage((at, position), logs, reason, true);
     }
 
-    /// Notes a damaged place, whose segment is kept as evidence. Returns true if an operator has accepted the damage.
+    /// Records the position of damage, and keeps its segment as evidence. Returns true if an operator has accepted the
+    /// loss.
     pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
         self.note_damaged_place(at, position, true)
     }

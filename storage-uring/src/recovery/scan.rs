@@ -70,10 +70,10 @@ pub struct Damage {
     pub reason: String,
 }
 
-/// Counts of one core directory.
+/// Totals of the scan of one core directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct ScanCounts {
-    /// Live segments.
+    /// Segments that are part of the core log.
     pub segments: u64,
     /// Groups read.
     pub groups: u64,
@@ -91,11 +91,11 @@ pub(crate) struct CoreScan {
     pub losses: Vec<UnknownLoss>,
     pub cuts: Vec<Cut>,
     pub damages: Vec<Damage>,
-    /// Where damage is, accepted or not.
+    /// The locations of all damage, whether or not an operator has accepted it.
     pub places: Places,
-    /// New segments start at this sequence or above, because the end marker names the lower ones.
+    /// New segments get this sequence number or a higher one, because the end marker records the lower ones as used.
     pub first_unused: u64,
-    /// The segment whose cut is at the position that a later segment's link names.
+    /// The segment that is cut exactly where a later segment's link says that it ends.
     pub linked_cut: Option<u64>,
     /// The log ends before a group that was durable. With a running broker, that group may instead have been written
     /// after the directory was listed.
@@ -109,7 +109,7 @@ pub(crate) struct CoreScan {
     /// Whether the last group is the closing group of an orderly stop.
     pub orderly_stop: bool,
     pub live: Vec<u64>,
-    /// The live segments that are shorter than they were created, and that no recovery has truncated.
+    /// The segments of the core log that are shorter than they were created, although no recovery has truncated them.
     pub shortened: Vec<u64>,
     pub dead: Vec<u64>,
     /// Segments that are not part of the log, because a later segment's link skips them.
@@ -120,11 +120,11 @@ pub(crate) struct CoreScan {
     /// The `unused` segments with no readable header to show that they belong to this directory.
     pub unknown: Vec<u64>,
     pub strays: Vec<(u64, &'static str)>,
-    /// Segment and position after which the newest live segment holds only zeros.
+    /// The core log's newest segment, and the position after which it holds only zeros.
     pub trim: Option<(u64, u64)>,
-    /// Number of cores in each epoch that created a live segment here.
+    /// Number of cores in each boot epoch that created a segment of this core log.
     pub core_counts: Vec<(u64, u16)>,
-    /// The epoch that wrote each live segment whose header is readable.
+    /// The boot epoch in which each segment of the core log was written, if its header is readable.
     pub epochs: HashMap<u64, u64>,
     /// What each segment holds of each log.
     pub uses: SegmentTable,
@@ -142,17 +142,17 @@ pub(crate) struct CoreScan {
 pub(crate) struct ScanOptions<'a> {
     /// A broker may be writing during the scan, so a bad group is reread before it is judged.
     pub in_use: bool,
-    /// What earlier runs left beside the segments.
+    /// The boot epoch, end marker and other metadata that earlier runs of the broker stored.
     pub since: Since<'a>,
     /// Receives the scan's progress.
     pub progress: &'a RecoveryProgress,
 }
 
-/// What earlier runs left beside the segments.
+/// The metadata that earlier runs of the broker stored outside the segment files.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Since<'a> {
-    /// Boot epoch of the last run. A start truncates only segments of earlier runs, so this run's have their full
-    /// length.
+    /// Boot epoch of the broker's last run. No recovery has truncated that run's segments yet, so they must have their
+    /// full length.
     pub epoch: u64,
     /// Segments that an earlier recovery found shorter than they were created.
     pub shortened: Option<&'a BTreeSet<u64>>,
@@ -168,7 +168,7 @@ pub(crate) struct Since<'a> {
 pub(crate) type Indexes<'a> = &'a (dyn Fn(u16, u64) -> Option<SegmentIndex> + Sync);
 
 impl Since<'_> {
-    /// Knows only the last run's boot epoch.
+    /// A value with the last run's boot epoch and no other metadata.
     pub(crate) fn epoch(epoch: u64) -> Self {
         Self {
             epoch,
@@ -384,7 +384,8 @@ impl Scanner<'_> {
         )
     }
 
-    /// Turns an end or a cut into damage if this or a later segment shows a loss that no torn write explains.
+    /// Turns `Verdict::End` or `Verdict::Cut` into damage if this or a later segment shows a loss that no torn write
+    /// explains.
     fn with_what_is_lost(&self, at: usize, verdict: Verdict) -> Verdict {
         let is_end = matches!(verdict, Verdict::End | Verdict::Cut(_));
         match self.segments[at].fault {
@@ -417,8 +418,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Notes the epoch and core count in the header of each live segment. Segments that a cut drops are ignored: the
-    /// next start will not see them, and must reach the same verdict.
+    /// Notes the boot epoch and core count in the header of each segment of the core log. Segments that a cut drops are
+    /// ignored: the next start will not see them, and must reach the same verdict.
     fn note_births(&mut self) {
         let out = &mut self.out;
         out.counts.segments = out.live.len() as u64;
@@ -426,7 +427,8 @@ impl Scanner<'_> {
             // `live` is sorted.
             let is_live = out.live.binary_search(&segment.seq).is_ok();
             if let Some((epoch, cores)) = segment.born.filter(|_| is_live) {
-                // A count of 0 means an offline command, or a directory that no core served.
+                // A core count of 0 means that the segment was written by an offline command, or in a directory that no
+                // core served.
                 out.core_counts
                     .extend((cores > 0).then_some((epoch, cores)));
                 out.epochs.insert(segment.seq, epoch);
@@ -519,8 +521,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Reports missing segments before the one at `at`. A log with later records shows a gap if it lost any. A log
-    /// without may have lost its end.
+    /// Reports missing segments before the one at `at`. A log with records in later segments shows any loss as a gap in
+    /// its offsets. Any other log may have lost its newest records.
     fn report_missing_segments(&mut self, at: usize) {
         let segment = &self.segments[at];
         let epoch = segment.born.map_or(self.epoch, |(epoch, _)| epoch);

@@ -50,8 +50,8 @@ impl RecoveredSet {
         found.filter(|(_, accepted)| *accepted > 0).collect()
     }
 
-    /// The untaken logs that last wrote on `core` in a run with `core_count` cores. A log's core depends only on the
-    /// number of cores, so they still belong there.
+    /// The logs that no core has taken yet and that were last written on `core` in a run with `core_count` cores. A
+    /// log's core depends only on the number of cores, so they still belong there.
     pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         let at_home = logs
@@ -67,7 +67,7 @@ impl RecoveredSet {
         self.take_of(name, core, None)
     }
 
-    /// The seed of a log of which nothing was found.
+    /// The initial state of a log that recovery did not find: empty, and damaged if lost data may have held it.
     pub(crate) fn unknown_seed(&self, core: u16, core_count: Option<u16>) -> LogSeed {
         let concerns = |spot: &&BlindSpot| {
             spot.core == core || spot.core_count.is_none() || spot.core_count != core_count
@@ -116,7 +116,7 @@ impl RecoveredSet {
         }
         log.taken_by = Some(core);
         let mut seed = std::mem::take(&mut log.seed);
-        // Count only the bytes in this core's directory; the log's remnants account for the rest.
+        // Count only the bytes in this core's directory; those in other directories are tracked separately.
         seed.held_bytes = match self.held.get(&name.id()) {
             Some(by_core) => by_core.get(&core).copied().unwrap_or(0),
             None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,

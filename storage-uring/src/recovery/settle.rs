@@ -21,12 +21,12 @@ use crate::error::StorageError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "do")]
 pub enum SettleStep {
-    /// Rename a file that is not of this directory.
+    /// Rename a segment file that does not belong to this core directory.
     SetAside {
         /// The sequence in the file's name.
         segment: u64,
     },
-    /// Remove a segment that is no part of the log.
+    /// Remove a segment that is not part of the core log.
     Remove {
         /// The segment's sequence.
         segment: u64,
@@ -47,11 +47,11 @@ pub enum SettleStep {
 pub struct CoreVerdict {
     /// Core directory.
     pub core: u16,
-    /// Number of segments that hold the log.
+    /// Number of segments in the core log.
     pub live_segments: u64,
-    /// Segment the log ends in; 0 for a new log.
+    /// The segment in which the core log ends; 0 for a new core log.
     pub end_segment: u64,
-    /// Byte position in that segment at which the log ends.
+    /// Byte position in `end_segment` at which the core log ends.
     pub end_position: u64,
     /// Number of the next group.
     pub next_group: u64,

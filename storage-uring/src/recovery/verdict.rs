@@ -1,4 +1,5 @@
-//! The verdict on a place where the expected group is not: end of the log, unfinished write, or damage.
+//! Decides why the expected commit group is missing or invalid: the core log ends there, a write was torn, or there is
+//! damage.
 
 use super::chain;
 use super::scan::{Scanner, SURVIVORS_MAX};

@@ -25,7 +25,8 @@ struct Waiting {
     bytes: Range<usize>,
 }
 
-/// Holds the extents of one window of positions at a time, and writes them out in the order of the file.
+/// Buffers the extents of one window (up to 16 MiB of the original segment) at a time, and writes them out in the order
+/// of the new file.
 pub(super) struct FrameWriter {
     uuid: DataUuid,
     order: PieceOrder,
@@ -56,7 +57,7 @@ impl FrameWriter {
         }
     }
 
-    /// Takes an extent, with the name that must precede it; `name` is empty if the extent needs none.
+    /// Buffers an extent, with the log name that must precede it; `name` is empty if the extent needs none.
     pub(super) fn push(&mut self, log: LogId, records: u32, name: &[u8], extent: Piece<'_>) {
         let key = self.order.key(log, extent.position);
         let starts_window = (self.waiting.back()).is_some_and(|it| it.key.window() != key.window());

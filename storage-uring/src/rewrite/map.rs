@@ -15,7 +15,7 @@ use crate::name::LogId;
 /// A frame's first extent, and the block of the file at which the frame begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameStart {
-    /// Zero in a file that is ordered by position.
+    /// The first extent's log; zero in a file that is ordered by position.
     pub log: LogId,
     pub position: u32,
     pub block: u32,
@@ -25,7 +25,7 @@ pub(crate) struct FrameStart {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FrameTable {
     pub order: PieceOrder,
-    /// Ascending by key.
+    /// Ascending by the sort key of each frame's first extent.
     pub frames: Vec<FrameStart>,
 }
 
@@ -60,7 +60,7 @@ impl FrameTable {
     }
 }
 
-/// Translates positions in the original segment to the file that rewrote it.
+/// Translates positions in the original segment to positions in the rewritten file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RewrittenMap {
     uuid: DataUuid,

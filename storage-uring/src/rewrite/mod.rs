@@ -1,5 +1,5 @@
 //! Rewrites a segment without its obsolete data, or with its extents grouped by log. Extents keep their original
-//! positions, which become virtual.
+//! positions, which are then no longer file offsets.
 //!
 //! The machine decides which segment and which extents ([`RewritePlan`]); `Rewriter` turns the bytes of the old file
 //! into those of the new one; [`RewrittenMap`] translates positions to the new file for readers. None of them opens a

@@ -60,8 +60,8 @@ impl RewriteTotals {
     }
 }
 
-/// Rewrites one segment in steps. Holds in memory one group, the names of logs whose first extent was dropped and,
-/// when regrouping, the kept extents of one window.
+/// Rewrites one segment in steps. Holds in memory one commit group, the names of logs whose first extent was dropped
+/// and, when regrouping, the kept extents of up to 16 MiB of the segment.
 pub(crate) struct Rewriter {
     uuid: DataUuid,
     plan: RewritePlan,

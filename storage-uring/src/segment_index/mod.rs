@@ -61,7 +61,7 @@ pub(crate) struct OpenSpan(Option<u32>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SegmentIndex {
-    /// The header of the first group or frame. It names directory, core, segment and epoch.
+    /// The header of the first group or frame. It identifies the data directory, core, segment and boot epoch.
     pub first_header: Vec<u8>,
     /// Position one past the last group of the original segment.
     pub end: u64,
@@ -75,7 +75,7 @@ pub(crate) struct SegmentIndex {
     pub frames: FrameTable,
     /// Ascending by first position.
     pub spans: Vec<Span>,
-    /// Position, length and bytes of each extent without records; position 0 is a log's name.
+    /// Position, length and bytes of each extent without records. An entry with position 0 holds a log's name instead.
     pieces: Vec<u8>,
 }
 

@@ -25,7 +25,7 @@ use crate::rewrite::RewriteFault;
 use crate::segment_pool::{free_bytes, PoolEvent};
 use crate::stats::ScrubStatus;
 
-/// Pace of the scrub over all cores, and the least that one core gets.
+/// The scrub's read rate over all cores, and its minimum for one core, in bytes per second.
 const BYTES_PER_S: u64 = 8 << 20;
 const CORE_BYTES_PER_S_MIN: u64 = 1 << 20;
 /// Size of one scrub read. A commit may have to wait for one such read.
@@ -34,7 +34,8 @@ const READ_BYTES: usize = 256 << 10;
 const SOON: Duration = Duration::from_secs(60);
 /// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// While an urgent segment is read, each read is followed by a pause this many times as long.
+/// While a segment without an index or with suspected damage is read, each read is followed by a pause this many times
+/// as long.
 const PAUSES_PER_READ: u32 = 3;
 /// Free space that writing an index must leave, for the writes that free space on a full disk.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
@@ -107,7 +108,7 @@ impl Scrubber {
         })
     }
 
-    /// Passes on the indexes of the segments that the machine has sealed.
+    /// Sends the scrub thread the indexes of the segments that the commit machine has sealed.
     #[inline]
     pub(crate) fn take_sealed(&self, machine: &mut CommitMachine) {
         while let Some((seq, index)) = machine.poll_sealed() {
@@ -328,8 +329,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Handles a segment without a file. A segment is recorded as freed before its file is removed, so any other is
-    /// lost.
+    /// Handles a segment without a file. Freeing is recorded before the file is removed, so a segment that is not
+    /// recorded as freed is lost.
     fn on_missing(&mut self, seq: u64) -> io::Result<()> {
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let (freed, _) = read_freed(layout, &meta.uuid, self.core).map_err(io::Error::other)?;

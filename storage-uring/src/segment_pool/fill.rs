@@ -32,7 +32,8 @@ const SMALL_COMMIT_BYTES: u64 = 32 << 10;
 const BUSY_SHARE: f64 = 0.3;
 /// The cost of writing zeros is averaged over about this many bytes.
 const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
-/// Factor applied to that cost after each allocated segment, so that writing zeros is eventually tried again.
+/// Factor applied to the measured cost of writing zeros after each segment that was only allocated, so that writing
+/// zeros is eventually tried again.
 const COST_DECAY: f64 = 0.99;
 /// Cap on the measured time of a journal commit: a slower sync has waited for other writes.
 const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);

@@ -51,7 +51,7 @@ impl Worker {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
         let is_wanted = self.spares.len() + self.used.len() < self.config.spares.max(1);
         let (found, wanted) = (std::fs::metadata(&path)?, self.config.segment_bytes);
-        // Do not recycle a sparse reserve segment: filling its holes would use up the reserve.
+        // Do not recycle a sparse file that was created on a full disk: filling its holes would use up the reserve.
         let is_whole = found.len() == wanted && found.blocks() * 512 >= wanted;
         // If the reserve has been used, remove the file to restore it.
         let is_short = self.free_bytes()? < self.config.reserve_bytes.min(wanted) / 4 * 3;

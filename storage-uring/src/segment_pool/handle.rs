@@ -30,7 +30,7 @@ pub struct SegmentPoolConfig {
     pub refill_below: usize,
     /// Whether the spares' zeros are written or only allocated.
     pub zeros: SegmentZeros,
-    /// Free space that only reserve segments and rewrites use.
+    /// The reserve, in bytes: free space kept for rewrites, and for the writes that a full disk still accepts.
     pub reserve_bytes: u64,
     /// Free space below which a warning is given.
     pub low_space_bytes: u64,
@@ -71,10 +71,10 @@ pub enum PoolEvent {
     NotRewritten {
         /// The segment's sequence.
         seq: u64,
-        /// Why the segment was not rewritten. `None` for a passing cause: an I/O error, or new segments had priority.
+        /// Why the segment was not rewritten. `None` for a transient cause: an I/O error, or new segments had priority.
         fault: Option<RewriteFault>,
     },
-    /// The directory could not be synced, or a segment's name was taken. The core log must fail.
+    /// The directory could not be synced, or a file with a new segment's name already exists. The core log must fail.
     Failed(String),
 }
 
@@ -108,7 +108,7 @@ pub struct PoolGauges {
     pub segments_made: AtomicU64,
     /// Commits so far, set by the core. The thread paces its own writes by their rate.
     pub commits: AtomicU64,
-    /// Bytes of those commits.
+    /// Bytes committed so far, set by the core.
     pub committed_bytes: AtomicU64,
     /// Highest group that the next recovery must find; set by the core.
     pub durable_group: AtomicU64,

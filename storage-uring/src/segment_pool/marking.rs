@@ -30,7 +30,7 @@ impl PoolGauges {
 }
 
 impl Worker {
-    /// Advances the end marker to what is durable now. A lagging marker is still true, so a failure is only logged.
+    /// Advances the end marker to what is durable now. An outdated marker is still valid, so a failure is only logged.
     pub(super) fn advance_marker(&mut self, sync: bool) {
         let Some(old) = self.marker else { return };
         let durable = self.gauges.durable_group.load(Ordering::Relaxed);

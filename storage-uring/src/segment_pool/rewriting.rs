@@ -28,7 +28,7 @@ const REGROUPING_PAUSES: u32 = 7;
 
 /// Why a rewrite failed.
 enum Fault {
-    /// The segment is damaged, too full to be worth it, or too large for the free space.
+    /// The segment is damaged, holds too much needed data to be worth rewriting, or is too large for the free space.
     Segment(RewriteFault),
     /// A new segment must be created first, or the thread is stopping.
     Interrupted,
@@ -202,7 +202,8 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // Create a needed segment in passing: aborting for each one could restart the regrouping without end.
+            // If the core waits for a segment, create it without aborting: otherwise the regrouping could restart
+            // without end.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();
                 self.serve();

@@ -1,5 +1,5 @@
-//! The invariants between the machine, the device and the reference logs. Their numbers are those of
-//! `docs/invariants.md`.
+//! Checks the invariants between the commit machine, the simulated device and the reference model of each log. Their
+//! numbers are those of `docs/invariants.md`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -197,7 +197,7 @@ impl Rig {
     }
 
     /// Checks the images that a power cut left: recovery keeps what was acknowledged, a second start changes nothing,
-    /// and an interrupted recovery comes to the same end.
+    /// and an interrupted recovery has the same result when repeated.
     pub fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
         let indexes = &self.sim.indexes;
         let first = recover_indexed(

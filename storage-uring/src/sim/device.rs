@@ -25,7 +25,7 @@ use crate::segment_index::file::Stamp;
 /// A write or flush in flight.
 #[derive(Debug)]
 pub struct Pending {
-    /// The machine's action.
+    /// The write or flush that the commit machine requested.
     pub action: Action,
     /// Stored, but no flush has covered it yet.
     pub written: bool,
@@ -42,7 +42,7 @@ pub struct Shadow {
 
 /// The machine over the model device.
 pub struct Sim {
-    /// The machine of the core.
+    /// The core's commit machine.
     pub machine: CommitMachine,
     /// The durable content of the device.
     pub durable: Images,
@@ -74,7 +74,7 @@ pub struct Sim {
     pub now_us: u64,
 }
 
-/// How the machine writes.
+/// How the commit machine writes to the device.
 #[derive(Debug, Clone, Copy)]
 pub struct SimOptions {
     /// Whether a write needs a flush to be durable.
@@ -166,7 +166,7 @@ impl Sim {
         log
     }
 
-    /// Appends one batch and remembers it.
+    /// Appends one batch, and adds it to the log's expected content.
     pub fn append(&mut self, shard: u32, payloads: &[Vec<u8>]) {
         let log = self.log(shard);
         let token = u64::from(shard);
@@ -334,7 +334,7 @@ impl Sim {
         images
     }
 
-    /// Operations that can finish.
+    /// The indexes in `pending` of the operations that have not completed yet.
     pub fn finishable(&self) -> Vec<usize> {
         (0..self.pending.len())
             .filter(|at| !self.pending[*at].written)
@@ -352,7 +352,7 @@ impl Sim {
         }
     }
 
-    /// Takes the machine's sealed indexes and completions.
+    /// Takes the commit machine's completions, and the indexes of the segments that it has sealed.
     pub fn collect(&mut self) {
         while let Some((seq, index)) = self.machine.poll_sealed() {
             self.indexes.insert(seq, index.encode(Stamp::default()));
@@ -473,7 +473,7 @@ pub(crate) fn blank_segment(seq: u64, epoch: u64) -> Vec<u8> {
     image
 }
 
-/// The id of a write, for feeding results by hand.
+/// The id of a write, for a test that passes its result to the commit machine itself.
 pub fn write_id(action: &Action) -> IoId {
     match action {
         Action::Write { id, .. } | Action::Flush { id, .. } => *id,

@@ -20,7 +20,7 @@ pub struct HistoryCounts {
     pub power_cuts: u64,
     /// Orderly restarts.
     pub restarts: u64,
-    /// Control events of all kinds.
+    /// Log events (changes other than appends) of all kinds.
     pub events: u64,
     /// Writes that found no space.
     pub full_disks: u64,

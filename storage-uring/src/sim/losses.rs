@@ -1,5 +1,5 @@
 //! Checks the loss of synced data: no log that lacks acknowledged records is served, at this start or a later one,
-//! until the loss is accepted. Works on copies of the device.
+//! until an operator accepts the loss. Works on copies of the device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub(super) fn since<'a>(epoch: u64, marker: EndMarker) -> Since<'a> {
 }
 
 impl Rig {
-    /// I6: a segment is removed, alone or with all newer ones, or shortened, or zeroed.
+    /// I6: checks that recovery notices a segment that is removed (alone or with all newer ones), shortened or zeroed.
     pub(super) fn check_lost_segments(&self, rng: &mut Rng) -> bool {
         let mut images = self.sim.durable.clone();
         let segments = images.range_mut(FREED + 1..).rev();

@@ -10,7 +10,7 @@
 //! * [`rig`], `checks`, `synced`: the three together, and the invariants.
 //! * [`history`]: the random operations. [`violation`]: the report of a failed check.
 //!
-//! It opens no files and runs neither the driver nor its threads. A running broker uses none of it.
+//! It opens no files and runs neither the io_uring driver nor its threads. A running broker uses none of it.
 
 mod checks;
 pub mod device;

@@ -23,7 +23,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// Whether both are the same record operation, by identity. Always false for events.
+    /// Whether both operations append the same payload, compared by pointer. Always false for events.
     fn is_same(&self, other: &Self) -> bool {
         matches!((self, other), (Self::Record(a), Self::Record(b)) if Rc::ptr_eq(a, b))
     }
@@ -38,7 +38,7 @@ pub struct PlainLog {
     pub records: VecDeque<Rc<[u8]>>,
     /// Highest generation accepted.
     pub accepted: u64,
-    /// The leader history: generation, start offset and leader of each term.
+    /// The generation history: each generation with its start offset and leader.
     pub history: Vec<(u64, u64, &'static str)>,
 }
 
@@ -203,7 +203,7 @@ impl Tracked {
         } else if seed.control.accepted < self.acked.accepted {
             8
         } else if self.any_state(held) {
-            // The records are right, so the leader history must be wrong.
+            // The records are right, so the generation history must be wrong.
             12
         } else if cuts && !self.any_state(|state| state.tail() <= seed.tail) {
             6

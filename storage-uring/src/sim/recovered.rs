@@ -1,4 +1,4 @@
-//! The real recovery over images, and reads through what it found.
+//! Runs the real recovery over images, and reads the recovered logs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -56,7 +56,7 @@ pub struct Recovered {
     pub shortened: Vec<u64>,
     /// The end marker this start leaves.
     pub(crate) marker: EndMarker,
-    /// Where damage is.
+    /// The locations of the damage that recovery found.
     pub(crate) places: Places,
     /// Whether logs of which nothing was found are refused.
     pub(crate) refuses_unknown: bool,
@@ -157,7 +157,8 @@ pub(crate) fn indexes_of(images: &Images, segments: &SegmentTable) -> Images {
     indexes.collect()
 }
 
-/// Loads index files. Images have no stamps, so only the other checks keep a wrong one from being used.
+/// Loads index files. Images have no inode or modification time to tie an index to, so only the checks of its content
+/// reject a wrong one.
 pub(crate) fn loader(indexes: &Images) -> impl Fn(u16, u64) -> Option<SegmentIndex> + '_ {
     |_, seq| SegmentIndex::decode(indexes.get(&seq)?, Stamp::default())
 }

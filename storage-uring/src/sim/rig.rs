@@ -19,12 +19,12 @@ pub struct Rig {
     pub sim: Sim,
     /// The expected state of each log, by shard.
     pub logs: BTreeMap<u32, Tracked>,
-    /// How the machine writes.
+    /// How the commit machine writes to the device.
     pub options: SimOptions,
     pub(super) epoch: u64,
     /// Segments in which groups were undone on a full disk during this run.
     pub(super) undone: BTreeSet<u64>,
-    /// For each token without a completion yet: its shard and number of operations.
+    /// For each submission without a completion yet, by its token: its shard and number of operations.
     waiting: HashMap<u64, (u32, usize)>,
     next_token: u64,
     last_answered: u64,
@@ -225,7 +225,7 @@ impl Rig {
         }
     }
 
-    /// Reads through the machine's own state, as the driver does; `None` when there is nothing to read.
+    /// Reads through the commit machine's own state, as the io_uring driver does; `None` when there is nothing to read.
     pub fn read(&mut self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let log = self.sim.log(shard);
         let recent = self.sim.machine.read_recent(log, from, max_bytes);

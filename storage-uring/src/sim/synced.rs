@@ -36,7 +36,7 @@ impl Synced {
     /// Collects the groups up to `durable_group` from the images.
     pub(super) fn of(images: &Images, durable_group: u64) -> Self {
         let mut synced = Self::default();
-        // The sequence and first group number of each freed run and rewritten segment.
+        // The segment sequence and first group number of each range of freed segments and of each rewritten segment.
         let mut begun = Vec::new();
         let freed = freed_of(images);
         for segment in 1..=freed.newest() {

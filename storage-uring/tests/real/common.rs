@@ -100,7 +100,7 @@ pub async fn read_all(storage: &Storage, log: LogRef) -> Vec<Vec<u8>> {
     all
 }
 
-/// The payload of a record; its length varies and depends on nothing else.
+/// The payload of a record. It depends only on the shard and offset, and its length varies.
 pub fn payload(shard: u32, offset: u64) -> Vec<u8> {
     let len = match offset % 11 {
         0 => 0,

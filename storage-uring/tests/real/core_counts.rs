@@ -232,7 +232,7 @@ fn records_after_a_truncation_on_another_core_are_not_trimmed_with_the_truncated
             if round < 2 {
                 return;
             }
-            // Only what the first start wrote is old.
+            // Only the records of the first run exceed the age limit.
             let retention = Retention {
                 age_us: 1,
                 ..Retention::default()

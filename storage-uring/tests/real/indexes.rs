@@ -44,7 +44,7 @@ fn run(dir: &Path, body: impl AsyncFnOnce(&Storage, &Path) + Send + 'static) {
     });
 }
 
-/// Three sealed segments and a part of a fourth.
+/// A data directory with three sealed segments and a part of a fourth.
 fn written() -> tempfile::TempDir {
     let dir = disk_dir();
     run(dir.path(), async |storage, _| {
@@ -117,7 +117,7 @@ fn a_segment_that_was_written_to_or_copied_is_read() {
 
 #[test]
 fn damage_that_a_reader_met_is_known_to_the_next_start() {
-    // The reader finds the damage before the segment is sealed, and in the second round after.
+    // In the first round the reader finds the damage before the segment is sealed; in the second, afterwards.
     for records in [15, RECORDS] {
         let dir = disk_dir();
         run(dir.path(), async move |storage, dir| {

@@ -17,11 +17,11 @@ use crate::common::{config, disk_dir, name, on_core, outcomes, recovered};
 use crate::loop_fs::{Kind, LoopFs};
 
 const SHARDS: u32 = 6;
-/// Names the directory for the writer; without it the writer's test has nothing to do.
+/// The environment variable with the writer's data directory; without it `writer_process` does nothing.
 const DIR: &str = "FELIX_TEST_WRITER_DIR";
 const SEED: &str = "FELIX_TEST_WRITER_SEED";
 
-/// One operation; a batch is as many as it has records.
+/// One operation on a log; each record of a batch counts as one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Op {
     Record { salt: u64 },
@@ -30,7 +30,7 @@ enum Op {
     Base(u64),
 }
 
-/// What a log holds: the salts of its records from `base` on.
+/// What a log holds: for each record from `base` on, the number (*salt*) from which its payload is derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Log {
     base: u64,
@@ -93,7 +93,7 @@ fn writer_process() {
     settings.commits_in_flight = 4;
     // Many segments are finished, and rewritten, before the kill.
     settings.segment_bytes = 256 << 10;
-    // Recovery must find the end of a log both in written and in merely allocated zeros.
+    // Recovery must find the end of a core log whether the segment's zeros were written or only allocated.
     if seed.is_multiple_of(2) {
         settings.segment_zeros = SegmentZeros::Never;
     }

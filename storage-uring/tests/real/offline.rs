@@ -1,4 +1,4 @@
-//! The offline reader, and starts over damaged copies of a directory.
+//! Tests of the offline reader, and of recovery from damaged copies of a data directory.
 
 use std::path::Path;
 
@@ -61,7 +61,7 @@ fn last_group(dir: &Path) -> (std::path::PathBuf, u64, u64) {
     found.expect("a group")
 }
 
-/// Starts twice over a damaged copy, appends one record each time, and checks what is there.
+/// Starts the storage twice on a damaged directory, appends one record each time, and checks the log's records.
 fn start_twice(dir: &Path, expected: usize) {
     for start in 0..2 {
         let mut settings = config(dir);
@@ -253,7 +253,8 @@ fn a_lost_or_shortened_newest_segment_is_refused_at_every_start() {
     }
 }
 
-/// The `.short` note about a segment must not apply to its restored file, which later starts shorten normally.
+/// The `.short` file that marks a segment as too short must not apply once the segment is restored: later starts
+/// shorten it normally.
 #[test]
 fn a_shortened_segment_that_is_put_back_whole_is_good_at_every_start() {
     let original = disk_dir();

@@ -107,7 +107,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
         })
         .await;
         assert_eq!(end, at + 1010);
-        // Several readers at once, each from its own place.
+        // Several readers at once, each from its own offset.
         let mut places = [0u64, 100, 500, 700];
         while places.iter().any(|at| *at < end) {
             for place in &mut places {

@@ -214,7 +214,8 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         };
         storage.set_retention(log, retention);
         fill(&storage, 0, 1000).await;
-        // The first segment stays for the kept log, so the freed ones are in the middle.
+        // The first segment holds records of a log that is not trimmed, so the freed segments are in the middle of the
+        // core log.
         let freed = || storage.stats().machine.segments_freed;
         until("segments are freed", || freed() >= 3).await;
         storage.close().await.expect("closes");

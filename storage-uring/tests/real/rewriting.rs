@@ -151,7 +151,7 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         assert_eq!(stats.rewrite_failures, 0, "{stats:?}");
         assert!(stats.segment_bytes < bound, "{stats:?}");
         slow_is_whole(&storage, ROUNDS).await;
-        // The directory of a running broker is read as it is.
+        // The offline reader can verify the directory while the storage is running.
         let mut offline = Reader::open(&path, 1).expect("opens");
         let report = offline.verify();
         assert!(

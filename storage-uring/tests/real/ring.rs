@@ -1,4 +1,4 @@
-//! Commits continue while the ring is full, the kernel refuses submissions, or a file is slow to open.
+//! Commits continue while the io_uring is full, the kernel refuses submissions, or a file is slow to open.
 
 use shard_executor::rt::{spawn_local, yield_now};
 use storage_uring::{FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig};

@@ -70,7 +70,7 @@ fn awkward_sizes_on_xfs_with_large_sectors() {
 // -- full --
 
 const RECORD_BYTES: usize = 100 << 10;
-/// Refusals have to come at once; a loaded machine gets some grace.
+/// A full disk must refuse appends at once; this limit allows for a busy test host.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 fn numbered(number: u64) -> Vec<u8> {
@@ -415,7 +415,7 @@ fn a_full_disk_takes_essential_records_for_as_long_as_old_ones_are_trimmed() {
     on_core(settings.clone(), |storage| async move {
         let [log, positions] = [0, 1].map(|it| storage.open_log(&name(it)).expect("opens"));
         fill(&storage, log).await;
-        // Each commit takes a block, so together they are twice the reserve.
+        // Each commit takes a disk block, so these commits add up to twice the size of the reserve.
         for at in 0..4096 {
             let (asked, position) = (Instant::now(), (positions, Some(ReserveUse::Essential)));
             loop {

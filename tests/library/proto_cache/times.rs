@@ -69,7 +69,7 @@ fn a_time_to_live_is_decided_once() {
     assert_eq!(next.get(T + 1_999, "k").as_deref(), Some(&b"v"[..]));
     assert_eq!(next.get(T + 2_000, "k"), None);
     assert_eq!(next.get(T + 2_500, "k"), None);
-    // A new leader whose clock is 30 s ahead expires early, by no more than that.
+    // A new leader whose clock is 30 s ahead expires the value early, by at most 30 s.
     let mut ahead = Owner::start(owner.log.clone());
     assert_eq!(ahead.get(T + 30_000, "k"), None);
     let mut restarted = Owner::start(next.log.clone());
@@ -82,12 +82,12 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     owner.put(T, "k", b"v", Some(2_000));
     assert_eq!(owner.get(T + 2_500, "k"), None);
     assert_eq!(owner.get(T - 3_600_000, "k"), None, "within the process");
-    // The sweep writes a delete, after which setting the clock back cannot revive the value.
+    // The expiry pass writes a delete, after which setting the clock back cannot revive the value.
     assert_eq!(owner.sweep(T - 3_600_000), 1);
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);
     assert_eq!(restarted.index.keys(), 0, "and its memory is free");
-    // A live value is not dropped early by the step.
+    // A value that is written after the clock was set back does not expire early.
     owner.put(T - 3_600_000, "live", b"v", Some(1_000));
     assert!(owner.get(T - 3_600_000, "live").is_some());
     assert!(owner.get(T + 3_000, "live").is_some());
@@ -128,7 +128,7 @@ fn a_put_that_refreshes_an_expired_entry_wins_over_its_delete() {
     assert_eq!(restarted.get(now, "k").as_deref(), Some(&b"new"[..]));
 }
 
-/// A key written over and over must not grow the queues behind the index.
+/// Overwriting one key repeatedly must not grow the index's internal queues.
 #[test]
 fn overwriting_a_key_does_not_grow_the_index() {
     let mut index = CacheIndex::new(0);

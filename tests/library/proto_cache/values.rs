@@ -1,4 +1,5 @@
-//! Values: any order of completions, failures, evictions and sweeps against a map.
+//! Compares the cache index with a plain map, under any order of completed writes, failed writes, evictions and expiry
+//! passes.
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What an ack carries follows what the client offered, field by field.
+/// Each optional field of an ack depends on the protocol flags that the client offered.
 #[test]
 fn an_ack_carries_what_the_client_offered() {
     for flags in [0x0000, 0x0080, 0x1000, 0x1080, 0x0200, 0x0600, 0x0400] {

@@ -22,7 +22,7 @@ use felix_uring::wire::client::{
 };
 use proptest::prelude::*;
 
-/// What the published client offers.
+/// The protocol flags that the published client offers.
 const CLIENT_FLAGS: u16 = 0x1FFF;
 const CLIENT_FEATURES: u32 = 0xFB77_FFFF;
 

@@ -1,4 +1,4 @@
-//! Random sequences: each acked publish is answered once.
+//! Random sequences: each publish that requests an ack is answered once.
 
 use super::*;
 
@@ -29,8 +29,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
-    /// Whatever happens, each acked publish is answered exactly once in its own form, nothing is
-    /// answered that was not asked, and the stream finishes after the client has.
+    /// Each publish that requests an ack is answered exactly once, in the format that matches the request. No other
+    /// answer is sent, and the broker finishes the stream after the client has.
     #[test]
     fn every_acked_publish_is_answered_exactly_once(
         steps in prop::collection::vec(any_step(), 1..80),

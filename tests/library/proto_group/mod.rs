@@ -33,7 +33,7 @@ const LIMITS: GroupLimits = GroupLimits {
     write_retry: Duration::from_secs(1),
 };
 
-/// A small generator of its own, so that a seed means the same everywhere.
+/// A small random number generator, so that a seed gives the same history everywhere.
 struct Rng(u64);
 
 impl Rng {
@@ -128,11 +128,11 @@ struct World {
     acked: BTreeSet<u64>,
     /// Records that were ever durably dead-lettered, including discarded ones.
     dead_lettered: BTreeSet<u64>,
-    /// The redrives answered and not finished since.
+    /// The offsets of dead letters whose redrive (redelivery) was confirmed, and that have not been finished since.
     redriven: BTreeSet<u64>,
     /// The active claims, with their expiry and delivery attempt.
     claims: BTreeMap<u64, (MonoTime, u32)>,
-    /// Deliveries since the counts were last reset.
+    /// The number of deliveries of each offset. A crash, a seek or a redrive can reset it.
     attempts: BTreeMap<u64, u32>,
     crashes: u32,
     answers: u64,

@@ -72,7 +72,7 @@ fn the_wrong_broker_at_an_address_is_closed_and_reported() {
         pair.reports[..],
         [LinkReport::NeverUp(HandshakeFailure::WrongNode { .. })]
     ));
-    // That address is not dialled again soon; another one is, at once.
+    // The wrong broker's address is not redialled soon, but a changed address is dialled at once.
     for _ in 0..70 {
         pair.request();
         pair.wait(Duration::from_millis(100));

@@ -28,7 +28,7 @@ struct Pair {
     now: MonoTime,
     epoch: ConnectionEpoch,
     next_token: u32,
-    /// The token and correlation id of each request in flight.
+    /// The caller's id and the correlation id of each request in flight.
     sent: Vec<(u32, CorrelationId)>,
     results: HashMap<u32, SendResult<Reply>>,
     closes: Vec<LinkClose>,

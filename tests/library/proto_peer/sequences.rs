@@ -93,7 +93,7 @@ fn check_bytes(pair: &Pair) {
     assert_eq!(pair.link.held_bytes(), 100 * held as u64);
 }
 
-/// Shuts the link down, and checks that every request ended once, with a truthful result.
+/// Closes the link, and checks that every request has a result that agrees with whether it was transmitted.
 fn conclude(mut pair: Pair, sequence: &[Input]) {
     pair.closed(CloseCause::Transport);
     assert!(pair.sent.is_empty(), "LINK-4: {sequence:?}");

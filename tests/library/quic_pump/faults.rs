@@ -1,4 +1,4 @@
-//! Sends that fail although the kernel advertised the feature, and full send buffers.
+//! Sends that fail although the kernel advertised segmentation offload or ECN, and full send buffers.
 
 use std::time::Duration;
 

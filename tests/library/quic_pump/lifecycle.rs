@@ -1,4 +1,4 @@
-//! Ends of connections, restarts, slots, and datagrams on the wrong core.
+//! Closing connections, server restarts, reuse of connection slots, and datagrams that arrive on the wrong core.
 
 use std::time::Duration;
 
@@ -101,7 +101,7 @@ fn a_close_that_never_leaves_is_counted() {
     let now = pair.world.now;
     pair.world.pumps[CLIENT].close(client, 7, b"enough", now);
     pair.world.pass(Duration::from_secs(20));
-    // The connection is released all the same.
+    // The connection is freed although its close could never be sent.
     assert!(pair.world.pumps[CLIENT].is_drained());
     assert_eq!(pair.world.pumps[CLIENT].counters().closes_unsent, 1);
     assert_eq!(closed(&pair.world.events[SERVER]), [&CloseReason::TimedOut]);
@@ -125,7 +125,7 @@ fn a_silent_peer_is_noticed_within_the_idle_timeout() {
     assert!(noticed < Duration::from_secs(6), "{noticed:?}");
 }
 
-/// Replaces the server pump as a restart of its process would.
+/// Replaces the server's QUIC driver, as a restart of its process would.
 fn restart_server(pair: &mut Pair, keys: SharedKeys) {
     let mut config = pump_config(0, 1);
     config.keys = keys;

@@ -1,4 +1,4 @@
-//! The QUIC pump on virtual time.
+//! `Pump`, the QUIC driver, on virtual time.
 
 mod faults;
 mod handshake;

@@ -1,4 +1,4 @@
-//! Pumps on virtual time over a virtual network: delay, loss, reordering, narrow paths, send faults.
+//! QUIC drivers (*pumps*) on virtual time over a virtual network: delay, loss, reordering, small MTUs, send faults.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, VecDeque};

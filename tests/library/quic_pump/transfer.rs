@@ -15,8 +15,8 @@ fn pattern(offset: usize, len: usize) -> Bytes {
         .collect()
 }
 
-/// Sends `total` bytes on a fresh stream and checks every one; gives the client's figures afterwards.
-/// `each_turn` runs once a turn with what was received so far.
+/// Sends `total` bytes on a new stream, checks every byte, and returns the client's connection statistics. `each_turn`
+/// runs once a turn with the number of bytes received so far.
 fn bulk(
     pair: &mut Pair,
     ids: (ConnId, ConnId),

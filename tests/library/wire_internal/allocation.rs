@@ -18,7 +18,7 @@ fn decoding_never_allocates_by_a_number_it_read() {
         for vector in lines(file) {
             let frame = frame_of(&vector);
             let (bytes, _) = largest_allocation(|| decode_frame(frame));
-            // The reference counts of the slices are all a decode needs.
+            // Decoding allocates only the reference counts of the byte slices.
             assert!(bytes <= 64, "{}: {bytes} bytes", vector["name"]);
         }
     }

@@ -1,4 +1,4 @@
-//! Every bound at its limit and one past it, on both sides.
+//! Every size limit of the internal protocol, at its value and one past it, when encoding and when decoding.
 
 use bytes::{Bytes, BytesMut};
 use felix_uring::ids::{CorrelationId, Generation, Offset};

@@ -1,4 +1,4 @@
-//! The internal wire against its vectors, its bounds and arbitrary input.
+//! The codec of the broker-to-broker protocol against its golden vectors, its size limits and arbitrary input.
 
 mod allocation;
 mod bounds;

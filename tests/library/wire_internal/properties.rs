@@ -1,5 +1,5 @@
-//! What must hold for any input: truncations, bit flips, arbitrary messages, arbitrary chunks,
-//! and the fuzz bodies on seeded inputs.
+//! What must hold for any input: truncations, bit flips, arbitrary messages, arbitrary chunks, and the fuzz targets'
+//! checks on seeded inputs.
 
 use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
@@ -197,7 +197,7 @@ fn message() -> impl Strategy<Value = Message> {
     prop_oneof![request(), answer()]
 }
 
-/// Frames to damage: the vectors that are small enough to try every cut of.
+/// Frames to damage: the golden vectors that are small enough to truncate at every length.
 fn samples() -> Vec<Bytes> {
     let samples: Vec<Bytes> = lines("internal-valid.jsonl")
         .map(|vector| frame_of(&vector))
@@ -261,7 +261,7 @@ fn every_body_bit_flip_decodes_to_itself_or_is_refused() {
     }
 }
 
-/// Small deterministic generator for the seeded runs of the fuzz bodies (xorshift64*).
+/// A small deterministic generator of inputs for the fuzz targets' checks (xorshift64*).
 struct Seeded(u64);
 
 impl Seeded {

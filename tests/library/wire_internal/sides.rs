@@ -1,4 +1,4 @@
-//! Which answers belong to which requests, and in which shape requests are refused.
+//! Which answer kinds belong to which requests, and which kind refuses each request.
 
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::internal::{
@@ -30,7 +30,7 @@ fn answers_belong_to_the_requests_the_protocol_names() {
             let code = answer.kind().code();
             let allowed = match request.code() {
                 1 | 22 => [2, 3, 4].contains(&code),
-                // An error of any shape is a failed handshake.
+                // Any kind of error message may answer `Hello`, and fails the handshake.
                 5 => [6, 3, 9, 13].contains(&code),
                 7 | 10 | 14..=21 | 24 => [8, 9].contains(&code),
                 11 | 23 => [12, 13, 4].contains(&code),

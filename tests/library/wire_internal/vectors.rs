@@ -70,7 +70,7 @@ fn valid_frames_decode_to_their_message_and_back() {
     });
 }
 
-/// The frame by the encoder that exists for its kind alone, if there is one.
+/// Encodes the message with the specialised encoder of its kind, if there is one.
 fn special_encoding(message: &Message) -> Option<Bytes> {
     match message {
         Message::ForwardPublish(m) => {

@@ -16,7 +16,7 @@ use crate::support::client::{json_request, Stream};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::LATER;
 
-/// A backup directory, and the settings that reach a cluster.
+/// A backup directory, and the environment variables with which the command connects to a cluster.
 struct Backups {
     dir: TempDir,
     settings: Vec<(&'static str, PathBuf)>,

@@ -70,7 +70,7 @@ async fn the_owner_and_every_other_broker_answer_alike() {
         );
         assert_eq!(client.delete("k").await.as_deref(), Some(&b""[..]));
         assert_eq!(other.get("k").await, None);
-        // The empty key, and one that no broker can forward.
+        // The empty key is a valid key.
         client.put("", b"empty key").await;
         assert_eq!(other.delete("").await.as_deref(), Some(&b"empty key"[..]));
 

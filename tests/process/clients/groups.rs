@@ -1,4 +1,4 @@
-//! Consumer groups of real brokers: delivery, settling, dead letters, over kills and cores.
+//! Consumer groups of real brokers: delivery, acks, nacks and dead letters, across kills and on several cores.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
         member.ack(3).await,
         refused("stale_claim", RetryClass::Retry)
     );
-    // The ack of 4 and the failure of 3 may have been written before the kill.
+    // The ack of offset 4 and the nack of offset 3 may have been stored before the kill.
     let again = member.poll(10, 0).await;
     assert!(
         matches!(
@@ -176,7 +176,7 @@ async fn only_the_owner_serves_groups_and_only_to_authorised_clients() {
     let publisher = perms(&["stream.publish:*"]);
     let mut publisher = GroupClient::connect_with(&brokers, 1, SECOND, publisher).await;
     assert_eq!(publisher.ack(0).await, forbidden);
-    // A grant for one group narrows what the stream's grant gives.
+    // A grant for one group limits the token to that group, although the stream's grant alone would allow all.
     let narrowed = perms(&["stream.subscribe:stream:*", "group.consume:group:*/mine"]);
     let mut narrowed = GroupClient::connect_with(&brokers, 1, SECOND, narrowed).await;
     assert_eq!(narrowed.try_poll(1, 0).await.map(|_| ()), forbidden);

@@ -102,7 +102,7 @@ async fn frames_that_cannot_be_read_end_their_stream_only() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalid_publish_is_refused_under_its_request_id() {
-    // Segments that hold the largest record.
+    // Make segments large enough for the largest record.
     let mut brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--segment-bytes=33554432".into());
     });

@@ -19,7 +19,7 @@ use crate::support::SOON;
 const RATE: u64 = 1_000_000;
 const RECORD: [u8; 8000] = [7; 8000];
 
-/// Three brokers of two cores.
+/// Three brokers with two cores each.
 fn cluster() -> Brokers {
     Brokers::start_with(3, |spec| {
         spec.cores_per_node = 2;
@@ -27,7 +27,7 @@ fn cluster() -> Brokers {
     })
 }
 
-/// 0 is no limit.
+/// Sets one of the tenant's quotas; 0 means no limit.
 fn set_quota(brokers: &Brokers, key: &str, value: u64) {
     let reloads = [0, 1, 2].map(|node| brokers.metric(node, "felix_catalog_reloads_total"));
     brokers.edit_catalog(|catalog| {

@@ -23,7 +23,7 @@ fn record(number: u64, bytes: usize) -> Vec<u8> {
     record
 }
 
-/// Whether these are records 0 to `count`, each at its own offset.
+/// Asserts that these are the first `count` records, each at its own offset.
 fn assert_all(records: &[(u64, Bytes)], count: u64, bytes: usize) {
     assert_eq!(records.len() as u64, count);
     for (expected, (offset, payload)) in (0..).zip(records) {
@@ -187,7 +187,7 @@ async fn limits_on_subscriptions_and_connections_are_reported_to_clients() {
     }
 }
 
-/// The header and the first bytes of a publish of one record.
+/// A publish frame of one record, split after `sent_bytes`.
 fn unfinished(record_bytes: usize, sent_bytes: usize) -> (Bytes, Bytes) {
     let mut frame = publish_frame(7, FIRST, &[record(1, record_bytes)]);
     let start = frame.split_to(sent_bytes);
@@ -392,7 +392,7 @@ async fn keyed_publishes_are_refused_until_the_right_shard_count_is_declared() {
             ),
         }
     }
-    // Another stream of the same client has declared nothing.
+    // Another QUIC stream of the same client has declared no shard count.
     let mut other = client.stream(&token).await;
     other.send(keyed(Some(9), b"undeclared")).await;
     assert!(matches!(

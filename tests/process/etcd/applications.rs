@@ -1,5 +1,5 @@
-//! The simulator's producers, lock holders, writers of commits and watcher, against real brokers that are
-//! killed and stopped, and whose shards move. `FELIX_HISTORY_ROUNDS` makes the run longer.
+//! Runs the simulator's client programs (producers, lock holders, writers of commits and a cache watcher) against real
+//! brokers that are killed and stopped, and whose shards move. `FELIX_HISTORY_ROUNDS` makes the run longer.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,7 +27,7 @@ async fn next(answers: &mut Answers) -> Option<Answer> {
     }
 }
 
-/// Runs a program on one connection. Returns the broker that it was redirected to.
+/// Runs client program `number` on one connection. Returns the broker that it was redirected to, if any.
 async fn converse(way: &Way, programs: &Mutex<Applications>, number: usize) -> Option<String> {
     let (client, mut stream) = timeout(Duration::from_secs(1), way.stream()).await.ok()??;
     loop {

@@ -109,9 +109,9 @@ impl Chaos<'_> {
         }
     }
 
-    /// Also uses up the segments that the broker has ready.
+    /// Fills a broker's disk, and then its preallocated segments.
     fn fill_disk(&mut self, node: usize) {
-        // A stepped clock may not be back yet, and would refuse the token.
+        // Wait until an earlier clock fault is undone: with a shifted clock the broker would refuse the token.
         std::thread::sleep(Duration::from_secs(3));
         self.filler = Some(self.hosts[node].0.fill(1 << 20));
         self.load.runtime.block_on(async {

@@ -38,7 +38,7 @@ fn pause_peers(brokers: &mut Brokers) {
 fn wait_isolated(brokers: &Brokers) {
     eventually("not ready", || readiness(brokers).1.contains("cut off"));
     assert_eq!(readiness(brokers).0, 503);
-    // The other cores notice within a second.
+    // The broker's other cores notice within a second that it is cut off.
     sleep_s(2);
 }
 
@@ -211,7 +211,7 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
     };
     within(LATER, "a compaction", compacted).await;
 
-    // As the published cluster client connects.
+    // Open 40 authenticated streams, as the published cluster client does.
     let client = Client::connect(&brokers, 1).await;
     for _ in 0..40 {
         client.stream(&token).await;

@@ -94,7 +94,7 @@ fn a_password_is_read_again_and_a_lost_token_replaced() {
     write(&file, "first-secret\n").unwrap();
     brokers.start_node(0);
 
-    // Deleting the user ends its tokens.
+    // Deleting the etcd user invalidates its authentication tokens.
     write(&file, "second-secret").unwrap();
     let as_root = |line| brokers.etcdctl(&format!("--user root:r {line}"));
     as_root("user delete felix");
@@ -129,7 +129,7 @@ const GRANT: &str = "role grant-permission felix --prefix readwrite /felix-uring
 
 #[test]
 fn a_login_may_take_longer_than_a_request() {
-    // About two seconds for each hash.
+    // At this bcrypt cost, etcd takes about two seconds to hash a password.
     let Some(mut brokers) = prepare(1, |spec| {
         let etcd = spec.etcd.as_mut().unwrap();
         etcd.extra_args.push("--bcrypt-cost=15".into());
@@ -168,7 +168,7 @@ fn one_login_serves_all_members_and_outlasts_denied_requests() {
         let line = metrics.lines().find(|line| line.starts_with(&counter));
         line.map_or(0, |line| line.rsplit(' ').next().unwrap().parse().unwrap())
     };
-    // Each denied request makes the broker turn to the next member.
+    // Each denied request makes the broker try the next etcd server.
     let members = || brokers.etcd().members.iter();
     eventually("a denied read on every member", || {
         members().all(|it| count(it, "PermissionDenied", "Range") > 0)

@@ -25,7 +25,7 @@ fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     let before = brokers.shard("s0");
     loss(brokers.cluster.node(before.in_sync[0]).data_dir());
     (1..3).for_each(|node| brokers.start_node(node));
-    // Wait out a lease and the planner's delay.
+    // Wait until the dead leader's etcd lease has expired and the planner has had time to promote a replica.
     sleep_s(7);
     assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();

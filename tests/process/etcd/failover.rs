@@ -10,7 +10,7 @@ use crate::support::faults::WallClock;
 
 #[test]
 fn a_killed_leader_is_replaced_before_its_registration_expires() {
-    // The lease is so long that only the leader's peers can have detected its death.
+    // The etcd lease is so long that only the leader's peers can have detected its death.
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args.push("--catalog-lease-s=60".into())
     }) else {

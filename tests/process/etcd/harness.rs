@@ -125,7 +125,7 @@ impl Brokers {
         )
     }
 
-    /// The arguments are separated by spaces.
+    /// Runs `etcdctl` with the space-separated arguments in `line`.
     pub fn etcdctl(&self, line: &str) -> Value {
         let ran = self.try_etcdctl(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
@@ -227,7 +227,7 @@ impl Brokers {
         });
     }
 
-    /// Waits until a broker follows the catalog without trouble.
+    /// Waits until a broker's catalog status has no `trouble`.
     #[track_caller]
     pub fn wait_following(&self, node: usize) {
         eventually("the end of the trouble", || {

@@ -11,7 +11,8 @@ fn a_member_that_hangs_is_left_before_requests_time_out() {
     let Some(mut brokers) = start(3, |spec| spec.etcd = Some(EtcdSpec::new(3))) else {
         return;
     };
-    // All brokers use the first endpoint. As a follower it causes no election, whose length is random.
+    // All brokers use the first etcd server. Make it a Raft follower, so that its loss causes no election, whose length
+    // is random.
     if brokers.etcd_leader() == 0 {
         let status = brokers.etcdctl("endpoint status");
         let next = status[1]["Status"]["header"]["member_id"].as_u64().unwrap();
@@ -27,7 +28,7 @@ fn a_member_that_hangs_is_left_before_requests_time_out() {
         });
     }
     eventually("another leader", || brokers.shard("s0").leader != 0);
-    // The test's own reads of the catalog are delayed by the hung member too.
+    // The hung etcd server also delays the test's own reads of the catalog.
     assert!(
         lost.elapsed() < Duration::from_secs(10),
         "{:?}",

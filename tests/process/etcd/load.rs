@@ -19,7 +19,7 @@ use crate::support::replica_set::{status_of, Log, LATER};
 struct Ledger {
     name: &'static str,
     sent: u64,
-    /// Offset and record.
+    /// The offset and the number of each acknowledged record.
     acked: Vec<(u64, u64)>,
     last_ack: Instant,
     longest_pause: Duration,
@@ -108,7 +108,7 @@ impl Load {
         all
     }
 
-    /// Ends the load and the brokers. All replicas, which must be running, are equal and hold each
+    /// Stops the load and the brokers, all of which must be running. Checks that the replicas are equal and hold each
     /// acknowledged record at its offset, and no record twice. Returns how many were acknowledged.
     pub fn verify(self, brokers: &mut Brokers) -> usize {
         self.wait_progress();

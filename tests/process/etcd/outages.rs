@@ -54,7 +54,7 @@ fn an_etcd_outage_fails_no_publish_and_moves_no_leader() {
     sleep_s(seconds);
     assert_eq!(brokers.metric(0, "felix_ready"), 1.0);
     start_etcd(&mut brokers);
-    // Wait out a lease and the planner's delay.
+    // Wait until an etcd lease could have expired and the planner could have changed a leader.
     sleep_s(14);
     assert_eq!(brokers.leaderships(), before);
     assert_eq!(load.failures(), Default::default());
@@ -120,7 +120,7 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
 
 #[test]
 fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
-    // The shards under load are on the second page.
+    // With this many shards, those under load are on the second page of the catalog's listing from etcd.
     let Some(mut brokers) = start(3, |spec| spec.streams.push(ShardedSpec::new("many", 1100)))
     else {
         return;

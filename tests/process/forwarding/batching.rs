@@ -10,7 +10,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{code_and_class, publish_frame, Client, Stream};
 use crate::support::owner::ScriptedOwner;
 
-/// Writes the publishes at once, so that one packet carries the small ones, numbered from 0.
+/// Sends the publishes in one write, so that the small ones share a packet. Their request ids count from 0.
 async fn send_together(stream: &mut Stream, publishes: &[(&str, Vec<String>)]) {
     let frames = (0..).zip(publishes);
     let frames = frames.map(|(id, (to, records))| publish_frame(id, to, records));

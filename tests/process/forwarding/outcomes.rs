@@ -47,7 +47,7 @@ async fn a_lost_or_late_answer_is_unknown_once() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
 
-    // The credential goes along, and an answer is passed on with the owner's offset.
+    // The forward carries the client's token, and the client's ack carries the owner's offset.
     let id = stream.start_publish(SECOND, &[b"a", b"b"]).await;
     let request = owner.next().await;
     assert_eq!(
@@ -402,7 +402,7 @@ async fn redirects_budget_and_old_peers_are_as_the_table_says() {
     let mut stream = client.stream(&token).await;
     let addr_of = |index: usize| brokers.cluster.node(index).internal_addr();
 
-    // A broker not tried yet is asked although the generation is the same, with the credential.
+    // A redirect to an untried broker is followed even at the same generation, and that forward carries the token too.
     stream.start_publish(SECOND, &[b"elsewhere"]).await;
     let request = owner.next().await;
     request.redirect("node-3", addr_of(2), 1).await;

@@ -1,5 +1,4 @@
-//! Who may write where: generations, credentials, kinds of later protocols, and a shard that
-//! moves while it is used.
+//! Which forwards a broker accepts: by generation, credential and message kind, and while the shard moves.
 
 use std::time::{Duration, Instant};
 
@@ -95,7 +94,7 @@ async fn an_owner_checks_generation_owner_and_credential_in_that_order() {
         let request = forward(4, shard(FIRST, 1), token.as_deref());
         assert_eq!(stream.refused(&request).await, code, "{what}");
     }
-    // Names that are not there, a shard out of range, an empty name.
+    // Unknown names, a shard number out of range, an empty name.
     let mut far = shard(FIRST, 1);
     far.shard = 7;
     for (named, code) in [
@@ -199,7 +198,7 @@ async fn requests_of_features_not_served_get_their_family_s_refusal() {
     brokers.assert_alive(0);
 }
 
-/// One request of each replication family.
+/// One replication request of each type: records, bootstrap and rebuild.
 fn replication(log: ReplicaLog, name: &str, generation: u64, payloads: &Payloads) -> [Message; 3] {
     let (base_offset, correlation) = (Offset(0), CorrelationId(1));
     let shard = shard(name, generation);

@@ -62,7 +62,7 @@ enum Row {
     Dropped,
     Silent,
     Unreadable,
-    /// The link is at its limit of requests in flight.
+    /// The attempt is *shed*: refused unsent, because the link is at its limit of requests in flight.
     Shed,
     /// Nothing listens at first, and retries fall into the reconnect backoff.
     Unreachable,
@@ -256,7 +256,7 @@ async fn run(brokers: Arc<Brokers>, token: Arc<str>, case: Case, log: Log) {
     let asked = log.lock().expect("no panic").get(case.name).cloned();
     let asked = asked.unwrap_or_default();
     assert_eq!(asked.len(), sends + sends_besides, "{what}: {asked:?}");
-    // Every request carries the credential but the one to a peer that does not know the kind.
+    // Every request carries the credential, except the retry after the owner answered `UnsupportedKind`.
     for (nth, (generation, has_credential)) in asked.iter().enumerate() {
         let is_legacy = nth == 1
             && matches!(
@@ -284,7 +284,7 @@ async fn until_dial_failed(brokers: &Brokers, node: usize) {
     let name = format!("node-{}", node + 1);
     let deadline = Instant::now() + SOON;
     loop {
-        // The request blocks, and the scripted owners on this thread have deadlines to meet.
+        // The status request blocks, and must not stall the scripted owners on this thread.
         let status = block_in_place(|| brokers.cluster.node(0).status());
         let status = status.unwrap_or_else(|e| panic!("{e}"));
         let peers = status["peers"].as_array().cloned().unwrap_or_default();
@@ -343,7 +343,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     let another = ScriptedOwner::start(&brokers, 1);
     tokio::spawn(own_all(another, log.clone()));
     let mut running = tokio::task::JoinSet::new();
-    // Sheds are counted for the broker as a whole: those cases come one by one, when all others are over.
+    // The metric of shed requests covers the whole broker, so run those cases one by one, after all others.
     let (shed, cases): (Vec<_>, Vec<_>) = cases.into_iter().partition(|c| c.row == Row::Shed);
     for case in cases {
         if running.len() >= 12 {

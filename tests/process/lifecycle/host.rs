@@ -54,7 +54,7 @@ fn starve(command: &mut Command, bytes: u64) -> &mut Command {
     }
 }
 
-/// Makes `io_uring_setup` fail, as the filter of a container does.
+/// Makes `io_uring_setup` fail, as a container's seccomp filter does.
 fn forbid(command: &mut Command, errno: i32) -> &mut Command {
     let op = |code: u32, jt: u8, jf: u8, k: u32| libc::sock_filter {
         code: code as u16,
@@ -62,7 +62,7 @@ fn forbid(command: &mut Command, errno: i32) -> &mut Command {
         jf,
         k,
     };
-    // The number of the call is the first word of the filter's input.
+    // The system call's number is the first word of the filter's input.
     let filter = [
         op(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 0),
         op(
@@ -123,7 +123,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
     for args in [&serve, &check] {
         let ran = run(starve(&mut felix(args), 64 << 10), limit);
         let words = ["65536", "LimitMEMLOCK", "ulimit"];
-        // The executors check the limit themselves, so this holds for root too.
+        // The runtime checks `RLIMIT_MEMLOCK` itself, so the start fails for root too.
         assert_unfit(&brokers, &ran, "little lockable memory", &["MEMLOCK"]);
         let text = ran.text();
         assert!(words.iter().any(|word| text.contains(word)), "{text}");
@@ -132,7 +132,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
         let ran = run(forbid(&mut felix(args), libc::ENOSYS), limit);
         assert_unfit(&brokers, &ran, "missing", &["io_uring"]);
     }
-    // A limit on locked memory that is enough for only half of the executors.
+    // A limit on locked memory that is enough for only one of two cores.
     let mut many = serve;
     many.push("--cores=2".into());
     many.push("--queue-depth=32768".into());
@@ -243,7 +243,7 @@ async fn a_data_directory_belongs_to_one_broker() {
     assert!(!ran.text().contains("panicked"), "{ran:?}");
     stream.must_publish(FIRST, b"still mine").await;
     brokers.assert_alive(0);
-    // The same broker twice: its ports are taken, and the first goes on.
+    // A second instance of the broker finds its ports taken, and the first keeps running.
     let ran = run(&mut felix(&serve_args(&brokers)), Duration::from_secs(10));
     assert_eq!(ran.code(), 1, "{ran:?}");
     stream.must_publish(FIRST, b"still mine").await;

@@ -73,7 +73,7 @@ fn wait_log(brokers: &Brokers, node: usize, line: &str) {
     }
 }
 
-/// The offset of one more record, once the shard is open.
+/// Publishes one record once the shard is open, and returns its offset.
 async fn publish(brokers: &Brokers, node: usize, name: &str) -> u64 {
     let (_client, mut stream) = client(brokers, node).await;
     let deadline = Instant::now() + LATER;
@@ -90,7 +90,7 @@ fn set_top(brokers: &Brokers, key: &str, value: impl Into<toml::Value>) {
     brokers.edit_catalog(|catalog| drop(catalog.insert(key.into(), value.into())));
 }
 
-/// Sets a key of the first stream, `events`, or of the first cache.
+/// Sets a field in the catalog entry of the first stream, `events`, or of the first cache.
 fn set(brokers: &Brokers, table: &str, key: &str, value: i64) {
     brokers.edit_catalog(|catalog| {
         let first = catalog[table][0].as_table_mut().expect("a table");
@@ -196,7 +196,7 @@ async fn a_new_directory_waits_for_its_peers_or_for_the_operator() {
     let mut brokers = unprepared(2, 1);
     let (first, second) = (data_dir(&brokers, 0), "node-2 has not answered");
     brokers.start_node(0);
-    // A restart does not end the wait.
+    // After a restart, the broker still waits for its peer to answer.
     brokers.cluster.node_mut(0).restart().expect("restarted");
     wait_log(&brokers, 0, second);
     let dry = catalog_command(
@@ -275,7 +275,7 @@ async fn the_directory_of_another_node_is_refused() {
     let identity = std::fs::read_to_string(&path).expect("an identity");
     std::fs::write(&path, identity.replacen("node-2", "node-1", 1)).expect("written");
     assert_refused(&mut brokers, 5, "identity is damaged");
-    // Earlier releases wrote no such file. The check then goes by the logs.
+    // Earlier releases wrote no `identity` file. Without it, the check infers the node from the logs.
     std::fs::remove_file(&path).expect("removed");
     assert_refused(&mut brokers, 2, "not to node-1");
     swap(&first, &second);
@@ -317,7 +317,7 @@ async fn the_directory_of_another_cluster_is_refused() {
     assert_eq!(publish(&ours, 0, FIRST).await, 1);
 }
 
-/// One broker whose stream `events` fills more than a segment, and whose retention was just cut short.
+/// One broker whose stream `events` fills more than a segment, and whose `retention_bytes` was just lowered to 1073.
 async fn with_lowered_retention(flags: &[&str]) -> Brokers {
     let flags = flags.iter().map(ToString::to_string);
     let brokers = Brokers::start_with(1, |spec| spec.extra_args.extend(flags));

@@ -181,7 +181,7 @@ async fn run(cores: usize, rounds: u64) {
     let mut rounds_with_unknown = 0;
     for round in 0..rounds {
         let unknown_before = book.unknown.len();
-        // Vary the time of the kill, so that it hits every phase of a commit.
+        // Vary the time of the kill, so that it hits every phase of writing a commit group.
         let kill_at = Instant::now() + Duration::from_millis(30 + (round * 37) % 200);
         while Instant::now() < kill_at {
             while book.unanswered() < WINDOW {

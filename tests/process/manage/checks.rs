@@ -1,4 +1,4 @@
-//! What "healthy" and "done" mean: the same to every check, and true for clients.
+//! All health checks agree with each other, and a change that is reported as done is in effect for clients.
 
 use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
@@ -10,7 +10,8 @@ use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated, LATER};
 
-/// Whether `status --check`, `cluster status --check` and the gauge of each broker find all well.
+/// Whether `status --check`, `cluster status --check` and each broker's `felix_problems` gauge report a healthy
+/// cluster.
 fn verdicts(brokers: &Brokers) -> Vec<bool> {
     let nodes = brokers.cluster.nodes();
     let admins = nodes.iter().map(|it| it.admin_addr().to_string());
@@ -89,7 +90,7 @@ fn a_move_that_the_planner_gives_up_fails_its_command() {
         node(free)
     );
     operator.is_refused(&line, 1, "has given these moves up");
-    // What was copied is deleted.
+    // The target of the abandoned move deletes its partial replica.
     eventually("the deletion", || brokers.durable_offset(free, "s0") == 0);
     let line = format!("move {S0}/0 --leader {} --dry-run", node(replicas[1]));
     operator.is_refused(

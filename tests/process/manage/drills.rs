@@ -23,7 +23,8 @@ fn copy(from: &Path, to: &Path) {
     );
 }
 
-/// Starts the brokers beside an empty etcd, and recovers it. Returns what the dry run and the real one both said.
+/// Empties etcd, starts the brokers, and runs `cluster recover`. Returns its output, which must equal that of its dry
+/// run.
 fn recover(brokers: &mut Brokers) -> String {
     brokers.etcdctl("del --prefix /felix-uring/");
     let mut line = "recover".to_owned();

@@ -1,4 +1,4 @@
-//! Declaring, draining, growing and shrinking.
+//! Creating streams, draining brokers, and growing and shrinking a cluster.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated, LATER};
 
-/// Node 0 leads 100 shards, a counter and a group among them.
+/// A cluster under load in which node 0 leads 100 shards, one with a counter and one with a consumer group.
 fn busy() -> Option<(Brokers, Load)> {
     let brokers = start(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum").led_by(&[0])];
@@ -71,7 +71,7 @@ fn a_drain_under_load_loses_nothing() {
     );
     assert_eq!(operator.json("status")["brokers"][0]["state"], "live");
     assert!(operator.column("leads")[0] >= 100);
-    // A shared machine can stand still for seconds, so one smooth drain of three is enough.
+    // A shared host can stall for seconds, so only one of three drains has to pass.
     let is_smooth = (0..3).any(|_| {
         let failures = load.failures();
         load.take_longest_pause();
@@ -111,7 +111,7 @@ fn counters_and_groups_are_exact_after_a_kill() {
     };
     brokers.kill(0);
     load.wait_progress();
-    // Until the old leader could no longer be serving reads.
+    // Wait until the old leader's lease for serving reads has expired.
     sleep_s(9);
     assert_counter_and_group_are_whole(&brokers, &load);
 }

@@ -17,7 +17,7 @@ fn nested_prefixes_are_refused_and_existing_ones_are_left_alone() {
         at(prefix).is_refused(&import, 2, other);
     }
 
-    // Earlier releases allowed this. The inner clusters are copies of the outer one's keys.
+    // Earlier releases allowed nested prefixes. Create the inner clusters by copying the outer one's keys.
     let mut keys = brokers.etcd().keys().unwrap();
     let holder = serde_json::json!({"v": 1, "node": "n", "process": "1"});
     keys.insert("planner".into(), holder);

@@ -92,7 +92,7 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
         "{shown}"
     );
 
-    // The change is done only when the leader has shown that it knows of it.
+    // A change of consistency completes only when the leader has confirmed it, at a new generation.
     let before = brokers.shard_of("cache", "jobs").generation;
     operator.change("set cache/t1/default/jobs --consistency quorum");
     assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);
@@ -156,7 +156,8 @@ async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose(
         let answer = ask(&brokers, request).await;
         assert!(is_error(&answer), "{answer}");
     }
-    // Once no follower can be promoted, plain writes and reads go on, and the others are refused unapplied.
+    // Once no follower is in sync, plain writes and reads succeed. Commits and conditional writes are refused and not
+    // applied.
     eventually("no replica in sync", || {
         let kinds = ["stream", "cache"].into_iter();
         kinds
@@ -166,7 +167,7 @@ async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose(
     });
     insist(&brokers, publish()).await;
     insist(&brokers, get).await;
-    // It times out until the other follower's registration has ended too.
+    // The commit request times out, instead of being refused, until both followers' registrations have ended.
     let deadline = Instant::now() + LATER;
     loop {
         let answer = ask(&brokers, commit.clone()).await;
@@ -218,7 +219,7 @@ async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
     ));
     operator.change(&format!("move {JOBS}/0 --leader {}", node(0)));
     let ask_group = |kind, group| json!({"type": kind, "shard": 0, "group": group, "max_records": 1, "start": "earliest"});
-    // Only one of them has stored a position.
+    // Of these two groups, only the first stores a position.
     insist(&brokers, ask_group("group_seek", "stored")).await;
     insist(&brokers, ask_group("group_poll", "new")).await;
     for _ in 0..3 {

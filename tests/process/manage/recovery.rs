@@ -162,7 +162,7 @@ fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
         load.wait_progress();
         if restore.is_some() {
             operator.is_refused("status --check", 1, "went back");
-            // The restored registrations expire, and with them the planner's.
+            // Imitate the expiry of the restored etcd leases, which removes the planner's key.
             if leader == 2 {
                 brokers.etcdctl("del /felix-uring/planner");
             }

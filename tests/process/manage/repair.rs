@@ -98,7 +98,7 @@ fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
     );
     assert_eq!(ran.code(), 0, "{}", ran.text());
     brokers.start_all();
-    // Its only replica is on that disk.
+    // The only replica of the stream `alone` is in the same data directory, and must be unaffected.
     Operator::of(&brokers).wait_healthy();
     assert_eq!(brokers.shard("alone").leader, 0);
     assert!(!brokers
@@ -142,7 +142,7 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
                 .await
         })
     };
-    // More commits than the room that publishes leave in the last segment.
+    // Acking this many records one by one takes more disk space than the publishes leave free in the last segment.
     const JOBS: u64 = 700;
     runtime.block_on(async {
         publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
@@ -275,7 +275,7 @@ fn the_planner_moves_a_majority_out_of_one_zone() {
     assert!(brokers.shard("s0").replicas.contains(&spare));
 }
 
-/// From the kill of a cache's leader until a get is answered.
+/// The time from the kill of a cache's leader until a get is answered.
 fn pause_of_gets(prepare: impl FnOnce(&Brokers)) -> Option<Duration> {
     let mut brokers = start(3, |spec| spec.caches = vec![replicated(CACHE, 3, "quorum")])?;
     prepare(&brokers);
@@ -302,7 +302,8 @@ fn pause_of_gets(prepare: impl FnOnce(&Brokers)) -> Option<Duration> {
             assert!(killed.elapsed() < LATER);
         }
     });
-    // A busy host may be slow to notice; the leases run meanwhile.
+    // A busy host may be slow to promote a new leader, so count at most 2 s for that. The old leader's lease expires
+    // meanwhile.
     Some(killed.elapsed() - noticed.saturating_sub(Duration::from_secs(2)))
 }
 

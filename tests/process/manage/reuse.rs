@@ -58,7 +58,7 @@ impl Relay {
     }
 }
 
-/// The offset, if node 0 acknowledges.
+/// Publishes through node 0, and returns the offset if the record is acknowledged.
 fn publish(brokers: &Brokers, stream: &str) -> Option<u64> {
     let work = async { client(brokers, 0).await.1.publish(stream, "r").await };
     match Runtime::new().unwrap().block_on(work) {
@@ -67,7 +67,7 @@ fn publish(brokers: &Brokers, stream: &str) -> Option<u64> {
     }
 }
 
-/// The answer of node 0.
+/// Sends a JSON request to node 0, and returns the answer.
 fn ask(brokers: &Brokers, name: &str, mut request: Value) -> Value {
     request["request_id"] = 1.into();
     Runtime::new().unwrap().block_on(async {
@@ -77,7 +77,7 @@ fn ask(brokers: &Brokers, name: &str, mut request: Value) -> Value {
     })
 }
 
-/// The version, if it is stored.
+/// Sends a conditional put, and returns the new version if it was applied.
 fn put_if(brokers: &Brokers, key: &str, condition: Value) -> Option<u64> {
     let put = json!({"type": "cache_put_if", "key": key, "value": "dg==", "condition": condition});
     let answer = ask(brokers, CACHE, put);
@@ -104,7 +104,8 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     brokers.start_all();
     let operator = Operator::of(&brokers);
 
-    // A broker that has lost etcd learns of the removal from its peer, and keeps serving the other names.
+    // A broker that is cut off from etcd learns of the removal from its peer, and keeps serving the other streams and
+    // caches.
     relay.cut();
     assert_eq!(publish(&brokers, "alone"), Some(0));
     assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));
@@ -118,7 +119,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     relay.heal();
     eventually("the new stream", || publish(&brokers, "alone").is_some());
 
-    // Nobody can tell a dead broker from one that is cut off from everything but its clients.
+    // A removal waits even for a dead broker, which cannot be told from one that only its clients can reach.
     brokers.kill(1);
     let waits = |line: &str| {
         let line = format!("{line} --yes --wait --timeout 1s");

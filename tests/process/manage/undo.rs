@@ -15,7 +15,7 @@ use crate::support::replica_set::{client, read_all, replicated, LATER};
 
 const S1: &str = "stream/t1/default/s1";
 
-/// The offset, if node 0 acknowledges.
+/// Publishes through node 0, and returns the offset if the record is acknowledged.
 fn try_publish(brokers: &Brokers, stream: &str, record: &str) -> Option<u64> {
     let work = async { client(brokers, 0).await.1.publish(stream, record).await };
     match Runtime::new().unwrap().block_on(work) {
@@ -35,7 +35,7 @@ pub(super) fn publish(brokers: &Brokers, stream: &str, record: &str) -> u64 {
     Runtime::new().unwrap().block_on(work)
 }
 
-/// Also appends a record, whose offset shows that the stream has no others.
+/// Asserts that a stream holds exactly `records`. It appends one more, whose offset shows that there are no others.
 #[track_caller]
 pub(super) fn assert_holds(brokers: &Brokers, stream: &str, records: &[&str]) {
     assert_eq!(publish(brokers, stream, "end"), records.len() as u64);
@@ -61,7 +61,7 @@ fn needs_grace(operator: &Operator) -> bool {
 fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
     let Some(mut brokers) = start(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum")];
-        // More shards than fit one transaction.
+        // More shards than fit one etcd transaction.
         spec.streams[2].shards = 120;
     }) else {
         return;

@@ -129,8 +129,8 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
     within(SOON, "the close", peer.conn.closed()).await;
     ends.one_more("peer_protocol_fault").await;
 
-    // A `Hello` with a name that the certificate lacks is refused, and the connection closed a moment later. One peer
-    // closes first.
+    // A `Hello` with a name that the certificate lacks is refused, and the broker closes the connection a moment later.
+    // In the second case the peer closes it first.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
     stream.send(hello(1, "node-1")).await;

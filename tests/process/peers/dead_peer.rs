@@ -26,7 +26,7 @@ fn brokers() -> Brokers {
     })
 }
 
-/// Sends publishes that the owner will not answer, and returns their retry classes.
+/// Reads the answers to the publishes in `sent`, and returns the retry class of each refusal.
 async fn answers_of(stream: &mut Stream, sent: &[u64]) -> Vec<Option<RetryClass>> {
     let mut classes = vec![None; sent.len()];
     for _ in sent {

@@ -30,7 +30,7 @@ const GREETING: CorrelationId = CorrelationId(0);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cert {
     Own,
-    /// Its own name beside another.
+    /// A certificate with the listener's name and one other name.
     TwoNames,
     ForeignCa,
     Expired,

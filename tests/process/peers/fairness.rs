@@ -52,7 +52,8 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     );
 }
 
-/// A retry is given its stream before the link places it, as is a forward whose link is not up yet.
+/// A retried forward gets its QUIC stream before the link chooses one by size, as does a forward whose link is not up
+/// yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_small_forwards_that_are_retried_share_no_stream() {
     let brokers = one_of_two();
@@ -68,7 +69,7 @@ async fn large_and_small_forwards_that_are_retried_share_no_stream() {
                 owner.next().await.refuse(ErrorCode::Overload).await;
                 tokio::select! {
                     retry = owner.next() => break retry,
-                    // On a busy host the time for retries can pass before the refusal arrives.
+                    // On a busy host the retry deadline can pass before the owner's refusal arrives.
                     _ = stream.answers.ack() => {}
                 }
             };
@@ -152,7 +153,7 @@ async fn a_peer_that_opens_every_stream_it_can_starves_nobody() {
         );
         publisher.must_publish(FIRST, b"served").await;
     }
-    // The flooded streams go with their connection.
+    // Closing the flooding connection frees its streams.
     flood.conn.close(0u32.into(), b"done");
     drop(streams);
     held_falls_to(&brokers, "peer_streams", 2).await;
@@ -213,7 +214,7 @@ async fn held_falls_to(brokers: &Brokers, what: &str, most: u64) {
 fn descriptors(brokers: &Brokers) -> usize {
     let pid = brokers.cluster.node(0).pid().expect("it runs");
     let listed = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("a process of ours");
-    // Segments are preallocated in the background, whatever connections do.
+    // Do not count segment files, which are preallocated in the background regardless of connections.
     let targets = listed
         .flatten()
         .filter_map(|fd| std::fs::read_link(fd.path()).ok());
@@ -233,7 +234,7 @@ async fn reconnects_leave_nothing_behind() {
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let answering = async { owner.next().await.stored_at(0).await };
     let (_, ()) = tokio::join!(stream.publish_until_taken(SECOND, SOON), answering);
-    // The file of the log is open from its first record on.
+    // Publish before counting descriptors, since the first record opens the log's file.
     stream.must_publish(FIRST, b"warm").await;
     held_falls_to(&brokers, "connections", 2).await;
     let before = descriptors(&brokers);

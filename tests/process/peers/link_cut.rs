@@ -79,7 +79,7 @@ struct Sent {
 }
 
 impl Sent {
-    /// Sends a window of records and takes their answers.
+    /// Publishes a *window* of `IN_FLIGHT` records at once, and records their answers.
     async fn window(&mut self, stream: &mut Stream, what: &str) {
         let mut waiting = BTreeMap::new();
         for nth in 0..IN_FLIGHT {
@@ -180,7 +180,8 @@ fn a_lost_link_fails_its_waiters_keeps_what_was_acknowledged_and_comes_back() {
     });
 }
 
-/// Has the owner lose a window of records, or the answers to it.
+/// Begins the fault with a window of publishes in flight, so that they or their answers are lost. Returns the records
+/// by request id.
 async fn in_flight_at(
     fault: Fault,
     net: &Net,

@@ -143,7 +143,7 @@ async fn a_long_run_with_renewals_and_restarts_stays_flat() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
     stream.must_publish(SECOND, b"warm").await;
-    // The status is a second old, and the first one knows neither the client nor the link.
+    // `/status` can be a second old, so wait until it shows both the client's connection and the link.
     let reported = async {
         while sample(&brokers).connections < 2 {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -302,7 +302,7 @@ impl Owner {
         }
     }
 
-    /// The next request on this stream; greetings are answered.
+    /// The correlation id of the next request on this stream; a `Hello` is answered and skipped.
     async fn next(&mut self) -> CorrelationId {
         loop {
             let Some(event) = self.reader.next() else {

@@ -47,7 +47,7 @@ async fn fail_over(brokers: &mut Brokers, kind: &str, name: &str, log: Log) {
 async fn values_and_counters_outlive_their_leader(cores: usize) {
     let mut brokers = start(cores);
     wait_open(&brokers, 0, VALUES).await;
-    // Through a broker that does not lead: forwarded, and answered once a majority has it.
+    // Writes through a follower are forwarded, and answered once a majority holds them.
     let mut cache = CacheClient::connect(&brokers, 2).await;
     for nth in 0..20 {
         cache
@@ -64,7 +64,7 @@ async fn values_and_counters_outlive_their_leader(cores: usize) {
     fail_over(&mut brokers, "cache", CACHE, VALUES).await;
     // A new leader serves inherited records once a write of its own generation is committed.
     let mut cache = CacheClient::connect(&brokers, 1).await;
-    // Until then, a get is refused or returns the committed value.
+    // Before that write, a get is refused or returns the committed value.
     let early = cache.try_get("k7").await;
     let refused = ("shard_unavailable".to_owned(), RetryClass::Retry);
     let allowed = [Err(refused), Ok(Some(b"v7".to_vec()))];
@@ -134,7 +134,8 @@ async fn expiry_writes_nothing_to_a_shard_that_is_not_open() {
     for follower in [1, 2] {
         brokers.cluster.node_mut(follower).kill().expect("killed");
     }
-    // Without a majority the new generation does not open. The key expires, and two sweeps pass.
+    // Without a majority the leader cannot open the shard at the new generation. Meanwhile the key expires, and the
+    // expiry pass runs twice.
     assign(&brokers, "cache", CACHE, 2, &[0, 1, 2]);
     tokio::time::sleep(std::time::Duration::from_millis(TTL_MS + 2000)).await;
     assert_eq!(brokers.metric(0, EXPIRED), 0.0);

@@ -92,7 +92,7 @@ async fn a_promoted_leader_of_a_compacted_cache_has_every_value() {
     let mut brokers = Brokers::start_with(3, |spec| spec.caches = vec![copied("quorum")]);
     brokers.wait_metric_for(0, "felix_replicated_shards_open", 1.0, LATER);
     let mut client = cache_of(&brokers, 0).await;
-    // One follower misses all of it and is given what is left of the log when it returns.
+    // One follower is down during the writes and the compaction, and gets the trimmed log when it returns.
     brokers.cluster.node_mut(2).kill().expect("killed");
     client.put("still", b"here").await;
     let value = vec![7u8; 32 << 10];

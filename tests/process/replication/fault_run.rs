@@ -60,7 +60,7 @@ impl Outcomes {
     }
 }
 
-/// Publishes one record after the other until the run is over, through whatever happens to its broker.
+/// Publishes one record after the other until the run is over, whatever faults hit the broker that it connects to.
 async fn publish_through(way: Way, prefix: usize, told: Arc<Outcomes>) {
     let mut nth = 0u64;
     while !told.is_over.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! A scripted leader of golden vectors drives a real broker as its follower, in all five logs.
+//! A scripted leader sends golden vectors to a real follower, for all five kinds of main and companion logs.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
             assert_eq!(code, ErrorCode::StaleRoute, "{request:?}");
         }
     }
-    // A replica that is not the leader sends to the existing log.
+    // Replication requests from a replica that is not the leader are refused.
     let (_third, mut third) = site.leader(2).await;
     for request in [
         records(ReplicaLog::Stream, 7, 104, &["x"]),
@@ -154,7 +154,7 @@ async fn a_dead_leader_s_suffix_is_dropped_for_the_next_one() {
     assert_eq!(ask(&mut third, &records(log, 9, 2, &batch)).await, Ok(4));
     let dropped = "felix_follower_dropped_records_total";
     assert_eq!(site.brokers.metric(0, dropped), 2.0);
-    // The same holds after a crash.
+    // The records of generation 9 that replaced them survive a crash.
     site.kill_and_restart().await;
     let (_third, mut third) = site.leader(1).await;
     let all = ["r0", "r1", "r2", "t3", "t4"];

@@ -1,5 +1,5 @@
-//! A real leader against scripted followers made of the golden vectors: what it ships, when it acknowledges, how it
-//! handles each answer.
+//! A real leader against scripted followers that answer with golden vectors: what it ships, when it acknowledges, how
+//! it handles each answer.
 
 use std::time::{Duration, Instant};
 
@@ -312,7 +312,7 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
     let again = s.c.next_of(RECORDS).await;
     assert!(again.payloads.is_empty());
     again.refuse(LOG_GAP, 0).await;
-    // A gap answer counts as fencing the follower, although it confirms no offset.
+    // A `LogGap` refusal counts as fencing the follower, although it confirms no offset.
     s.brokers
         .wait_metric(0, "felix_replicated_shards_open", 1.0);
     // The follower asked for records that the leader lacks, so it is bootstrapped at the leader's base.
@@ -322,7 +322,8 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
         .await;
 }
 
-/// Followers that have trimmed their logs answer like this to a leader that has lost its own.
+/// A follower confirms an offset beyond what was shipped. That happens if it has trimmed its log and the leader has
+/// lost its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_beyond_what_was_shipped_is_no_vote_and_closes_the_shard() {
     let mut s = Scripted::opened("quorum", 9000).await;

@@ -77,7 +77,7 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
     assert_eq!(seen[1], (1, "next".into()));
 }
 
-/// After a restart no record is in memory, and each of these fills a batch.
+/// After a restart the leader must read all records from disk. Each record here fills a replication batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let (mut brokers, mut b, mut c) = opened("").await;
@@ -88,8 +88,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let _ = brokers.cluster.node_mut(0).kill();
     c.close_connections();
     brokers.start_node(0);
-    // The other follower stays silent. Batches that the leader shipped before its restart arrive ahead of its new
-    // probe.
+    // The other follower stays silent. Skip the batches from before the restart, up to the empty batch with which the
+    // leader asks for the follower's tail.
     let mut shipped = c.next_of(RECORDS).await;
     while !shipped.payloads.is_empty() {
         shipped = c.next_of(RECORDS).await;
@@ -98,7 +98,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let first = c.next_of(RECORDS).await;
     assert_eq!((first.offset, first.payloads.len()), (0, 1));
     first.ok(1).await;
-    // Any further answer would start a fetch, and so does the leader's housekeeping once a second.
+    // Answer no more batches, and allow little time: each answer would start a disk read, as the leader's housekeeping
+    // does once a second.
     let window = async {
         for at in 1..9 {
             let mut shipped = c.next().await;
@@ -151,7 +152,7 @@ async fn a_write_that_becomes_durable_after_leadership_was_lost_is_not_acknowled
     let (brokers, mut b, _c) = opened(slow).await;
     let (_client, mut stream) = client(&brokers).await;
     confirmed(&mut stream, &mut b, 0, "kept").await;
-    // One write is in the delayed commit, and the others share the next.
+    // One write is in the delayed commit group, and the others share the next group.
     let count = 5;
     for nth in 0..count {
         let record = format!("late-{nth}");

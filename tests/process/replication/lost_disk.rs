@@ -66,7 +66,8 @@ fn replace_disk(brokers: &mut Brokers, node: usize, backup: Option<&Path>) {
     brokers.start_node(node);
 }
 
-/// Waits until a leader lists a halt for `reason`, which its status and its log must explain.
+/// Waits until a leader lists a follower as halted for `reason`, and both its status and its log say that the shard is
+/// closed.
 async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     let deadline = Instant::now() + LATER / 3;
     loop {
@@ -82,7 +83,8 @@ async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     }
 }
 
-/// The leader refuses writes; the replica that it names takes over, and has all `records`.
+/// Checks that the lagging leader refuses writes, promotes the replica that its status names, and checks that this one
+/// has all `records`.
 async fn follow_the_remedy(
     mut brokers: Brokers,
     mut nodes: [usize; 3],
@@ -189,7 +191,7 @@ async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_broker_named_leader_at_a_newer_generation_stays_closed() {
-    // Of four nodes, placement leaves node 1 without a replica.
+    // The three replicas are placed on nodes other than node 1.
     let brokers = start(4, 20).await;
     assign(&brokers, "stream", NAME, 2, &[1, 2, 3]);
     follow_the_remedy(brokers, [1, 2, 3], 3, 20).await;

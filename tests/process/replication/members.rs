@@ -163,7 +163,7 @@ async fn a_shard_without_followers_is_fenced_by_what_it_has_accepted() {
     publish(&mut stream, "seven", 3).await;
     let exit = brokers.cluster.node_mut(0).stop().expect("stopped");
     assert!(exit.is_clean(), "{exit:?}");
-    // A catalog from before, as after restoring the wrong backup.
+    // A catalog with an older generation, as after restoring the wrong backup.
     assign(&brokers, "stream", NAME, 6, &[0]);
     let node = brokers.cluster.node_mut(0);
     node.start().unwrap_or_else(|e| panic!("{e}"));

@@ -62,7 +62,7 @@ impl Site {
         site
     }
 
-    /// Raises the catalog file's own generation in later writes, which removing an entry requires.
+    /// Raises the top-level `generation` in later writes of the catalog file, which removing an entry requires.
     pub fn raise_file_generation(&mut self) {
         let line = |line: &&str| line.starts_with("generation = ");
         let old = self.plain_catalog.lines().find(line);
@@ -102,7 +102,8 @@ impl Site {
         self.brokers.start_node(0);
     }
 
-    /// The replicas in `/status` that were compared with a leader. A core publishes them about once a second.
+    /// Waits until `/status`, which is refreshed about once a second, lists `count` follower logs with a matched
+    /// offset, and returns them.
     pub async fn listed_replicas(&self, count: usize) -> Vec<serde_json::Value> {
         let deadline = Instant::now() + 3 * SOON;
         loop {
@@ -120,7 +121,7 @@ impl Site {
         }
     }
 
-    /// Stops the broker and has its directory read by the offline tool.
+    /// Stops the broker, and verifies its data directory offline.
     pub async fn verify_offline(&mut self) {
         let exit = self.brokers.cluster.node_mut(0).stop().expect("stopped");
         assert!(exit.is_clean(), "{exit:?}");

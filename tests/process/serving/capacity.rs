@@ -9,7 +9,7 @@ use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::SOON;
 
-/// The exit status, and the check of this name.
+/// Runs `check`, and returns its exit status and the result called `name`.
 fn checked(command: &mut Command, name: &str) -> (i32, Value) {
     let ran = run(command.arg("--json"), SOON);
     let report: Value = serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{ran:?}"));
@@ -36,7 +36,7 @@ fn settings_beyond_the_host_draw_the_same_warnings_from_check_and_serve() {
         let mut check = felix(&["check", "--segment-bytes=12MiB", "--data-dir"]);
         let (code, check) = checked(check.arg(dir).env("FELIX_CONFIG", &file), name);
         assert_eq!(code, 0, "{check}");
-        // A host may have terabytes of memory or of disk space.
+        // A host with terabytes of memory or disk space may give no warning.
         if check["status"] == "warn" {
             causes.push(check["cause"].as_str().unwrap().to_owned());
         }

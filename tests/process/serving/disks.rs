@@ -64,7 +64,8 @@ impl Host {
         self.expect(felix(&["log"]).args(line.split(' ')), code, told);
     }
 
-    /// Publishes its name to each stream, and reads back all that the stream has.
+    /// Publishes one record to each stream and reads the stream back. Returns each record's offset, or `None` if the
+    /// publish failed.
     async fn publish(&self) -> Vec<Option<u64>> {
         let (client, mut publisher) = client(&self.0, 0).await;
         let mut offsets = Vec::new();

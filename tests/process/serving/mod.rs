@@ -1,4 +1,4 @@
-//! A broker stays up and reachable, and says what is wrong, in the surroundings operators give it.
+//! A broker stays up and reachable, and reports problems, on the hosts and with the settings that operators use.
 
 mod access;
 mod admin_access;
@@ -44,7 +44,8 @@ fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
         .unwrap_or_default()
 }
 
-/// The first broker of a prepared cluster. Its settings are variables, so that a test can change them.
+/// The command that runs the first broker of a prepared cluster. Its settings are environment variables, so that a test
+/// can change them.
 fn serve(brokers: &Brokers) -> Command {
     let node = brokers.cluster.node(0);
     let mut command = felix(&["serve", "--segment-bytes=12582912"]);

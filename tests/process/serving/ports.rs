@@ -113,7 +113,7 @@ fn each_port_has_its_own_reset_key_and_keeps_it_over_a_restart() {
     let mut brokers = Brokers::start(1);
     let node = brokers.cluster.node_mut(0);
     let ports = [node.client_addr(), node.internal_addr()];
-    // A short header with a connection id that the broker does not know.
+    // A short-header packet with an unknown connection id gets a stateless reset, which ends with the reset token.
     let token = |addr| {
         *exchange(&other_host(), addr, &[0x40; 100])
             .last_chunk::<16>()

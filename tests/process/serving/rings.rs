@@ -1,4 +1,4 @@
-//! What a core asks of the kernel, and what it does when the kernel refuses a submission.
+//! A core's system calls, and what it does when the kernel refuses an io_uring submission.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Variables, settings and certificate files as operators bring them.
+//! Environment variables, settings and certificate files in the forms that operators supply.
 
 use std::process::Command;
 

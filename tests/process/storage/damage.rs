@@ -165,7 +165,7 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
 async fn a_flipped_bit_does_not_erase_the_accepted_generation() {
     let brokers = written().await;
     let file = &segments(&brokers, 0, 0)[0];
-    // The group's header, the generation in the event's header, and the event's body.
+    // Damage in turn the commit group's header, the generation in the event's header, and the event's body.
     for at in [
         4096 + 50,
         position_of(file, b"FXEX\x06") + 24,
@@ -281,7 +281,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     });
     let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
     wait_open(&brokers, 0, RECORDS).await;
-    // Long enough that the segment is not worth rewriting.
+    // The record is large enough that the sweep does not find its segment worth rewriting.
     client(&brokers, 0)
         .await
         .1
@@ -302,7 +302,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     eventually(|| index.metadata().is_ok_and(|it| it.len() > 0));
     kill(&mut brokers);
 
-    // A failing device leaves the file's time as it is.
+    // Keep the file's modification time, as corruption by a failing device would.
     let time = file
         .metadata()
         .and_then(|it| it.modified())

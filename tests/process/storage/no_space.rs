@@ -8,7 +8,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::{refusal, Client};
 
-/// The second commit of every core, and the two after it, find no space.
+/// The second commit group of every core, and the two after it, find no space.
 const NO_SPACE: &str = "rules = [{ op = \"write\", nth = 2, count = 3, effect = { error = 28 } }]";
 
 fn start() -> Brokers {
@@ -57,7 +57,7 @@ async fn a_forwarded_publish_is_tried_again_and_stored_once() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     assert_eq!(stream.must_publish(SECOND, b"first").await, 0);
-    // The owner refuses it three times; each answer proves that nothing was written.
+    // The owner refuses this forward three times. Each refusal proves that nothing was written, so the ingress retries.
     assert_eq!(stream.must_publish(SECOND, b"second").await, 1);
     assert_eq!(stream.must_publish(SECOND, b"third").await, 2);
     let owner = Client::connect(&brokers, 1).await;

@@ -16,7 +16,7 @@ async fn version_after_rewriting(flag: &str) -> u8 {
             stream.must_publish(name, format!("{name} {nth}")).await;
         }
     }
-    // A start and a write seal the segment, most of which is padding.
+    // A restart and a write seal the segment, most of which is padding.
     brokers.cluster.node_mut(0).stop().expect("stops");
     brokers.start_node(0);
     let client = Client::connect(&brokers, 0).await;

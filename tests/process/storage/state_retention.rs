@@ -115,7 +115,7 @@ async fn values_and_versions_outlive_their_commits_and_readers_see_only_events()
     let mut group = GroupClient::connect(&brokers, 0, KEPT).await;
     assert_eq!(group.poll(10, 0).await, []);
 
-    // The writer knows nothing of the copy at offset 3.
+    // A commit that expects offset 3 succeeds, although a copy record has taken that offset.
     let mut next = commit("other", Some("2"));
     next["expected_offset"] = 3.into();
     assert_eq!(ask(&mut s, next.clone()).await["offset"], 4);
@@ -141,7 +141,7 @@ async fn a_producer_outlives_its_batches_and_their_leader() {
     wait_trimmed(&brokers, 0, 1).await;
     fail_over(&mut brokers).await;
     let (_client, mut s) = client(&brokers, 1).await;
-    // The new batch first: with a catalog file it gives the new leader a commit offset.
+    // Send the new batch before the duplicate: with a catalog file, a new leader needs a write to get a commit offset.
     assert_eq!(ask(&mut s, batch(2)).await["type"], "publish_ok");
     assert_eq!(ask(&mut s, batch(0)).await["offset"], 0);
 }
@@ -156,7 +156,7 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
         });
     });
     let (_client, mut s) = client(&brokers, 0).await;
-    // More than a segment, so that the oldest one holds nothing but copies.
+    // More state than fits a segment, so that the oldest segment holds only copy records.
     let value = "v".repeat(MIB);
     // Copies may take offsets between the commits.
     let mut versions = Vec::new();

@@ -174,7 +174,7 @@ async fn a_released_cluster_on_etcd_opens_whole() {
         unpack("data-ad3371f-etcd.tar.xz", spec);
         spec.etcd = Some(EtcdSpec::new(1));
     });
-    // The archive's cluster, and not one that the launcher has created in an empty etcd.
+    // Check that this is the archive's cluster, and not a new one that the launcher created in an empty etcd.
     let keys = brokers.etcd().keys().unwrap();
     assert_eq!(keys["cluster"]["id"], "94a2efde791f9599");
     // Otherwise the first broker would dial the archive's ports, which may be another test's now.

@@ -1,5 +1,5 @@
-//! Names whose logs are on the brokers' disks but are not served: those that are being restored from a backup, and
-//! those that were removed and are kept for a grace period.
+//! Dormant names: streams and caches whose logs are on the brokers' disks but are not served: those that are being
+//! restored from a backup, and those that were removed and are kept for a grace period.
 //!
 //! Such a name may have shard keys, which nobody acts on. They can therefore be written in many transactions, and one
 //! last write makes the whole name visible. While there is such a name, the cluster needs a feature that keeps older
@@ -19,14 +19,14 @@ use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown}
 use super::view::{Versioned, View};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// The broker accepts the logs of a name that is being restored, and plans no shards for it.
+/// Feature flag: the broker accepts the logs of a name that is being restored, and plans no shards for it.
 pub const RESTORES: &str = "restores";
-/// The broker keeps the logs of a removed name during its grace period.
+/// Feature flag: the broker keeps the logs of a removed name during its grace period.
 pub const REMOVAL_GRACE: &str = "removal-grace";
 
 const DEFAULT_GRACE_S: u64 = 3600;
 
-// Fields that are stored in the `unknown` maps of their values.
+// Names of JSON fields that are kept in the `unknown` map of an etcd value instead of in a struct field.
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
 const KEPT: &str = "kept";
@@ -44,7 +44,8 @@ pub struct Restore {
 pub struct RestoreTarget {
     /// The data directory that receives the logs.
     pub storage: Id,
-    /// The disks when the restore began. Their later state would change the placement as the restore fills them.
+    /// The state of the broker's disks when the restore began. Using the current state would change where shards are
+    /// placed as the restore fills the disks.
     pub disks: Disks,
 }
 
@@ -74,7 +75,7 @@ impl Spec {
         Restore::deserialize(self.unknown.get(RESTORING)?).ok()
     }
 
-    /// The id of the finished restore that created this use of the name.
+    /// The id of the finished restore that created this stream or cache.
     pub fn restored_by(&self) -> Option<&str> {
         self.unknown.get(RESTORED)?.as_str()
     }
@@ -183,7 +184,7 @@ impl View {
         step
     }
 
-    /// The brokers, running or not, whose last release lacks the feature.
+    /// The brokers, running or not, that did not list the feature when they last registered.
     pub fn lacking<'a>(&'a self, feature: &'a str) -> impl Iterator<Item = &'a NodeId> {
         let nodes = self.nodes.iter();
         nodes
@@ -191,8 +192,8 @@ impl View {
             .map(|(id, _)| id)
     }
 
-    /// Makes the cluster need the feature. The key is written even if unchanged, which voids a concurrent
-    /// [`Self::release_features`].
+    /// Adds the feature to those that a broker needs in order to join. The key `cluster` is written even if unchanged,
+    /// which makes a concurrent [`Self::release_features`] fail.
     pub fn require(&self, feature: &str) -> Option<Change> {
         let mut cluster = Cluster::clone(self.cluster.as_ref()?);
         if cluster.needs.iter().all(|it| it != feature) {

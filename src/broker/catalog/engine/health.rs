@@ -73,7 +73,7 @@ pub fn names<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
 }
 
 impl ClusterState {
-    /// Why a command that needs another state cannot run, as "cause; remedy".
+    /// The error message, as "cause; remedy", of a command that cannot run while the cluster is in this state.
     #[doc(hidden)]
     pub fn objection(self) -> &'static str {
         match self {

@@ -96,7 +96,8 @@ pub enum Key {
 }
 
 impl Key {
-    /// `None` for keys of a later release, and for most of a cluster whose prefix lies inside this one.
+    /// Parses a key. `None` for keys of a later release, and for most keys of another cluster whose prefix lies inside
+    /// this cluster's.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('/').unwrap_or((text, "")) {
             ("cluster", "") => Self::Cluster,
@@ -104,7 +105,7 @@ impl Key {
             ("node", id) => Self::Node(NodeId::new(id).ok()?),
             ("live", id) => Self::Live(NodeId::new(id).ok()?),
             ("claim", id) => Self::Claim(NodeId::new(id).ok()?),
-            // A slash in a tenant's id is escaped, so one here ends the prefix of another cluster.
+            // Slashes in tenant ids are escaped, so a key with a plain slash here belongs to a nested cluster.
             ("tenant", id) if !id.contains('/') => {
                 Self::Tenant(TenantId::new(&percent_decode_str(id).decode_utf8().ok()?).ok()?)
             }

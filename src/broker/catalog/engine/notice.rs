@@ -1,4 +1,4 @@
-//! Messages between a broker's cores and its `Member`, which follows etcd.
+//! Messages between a broker's cores and its `Member`, which watches the catalog in etcd.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use super::key::Name;
 use super::shard::Replica;
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Core to member, in order. A newer notice about a shard, a peer, a fence or a disk replaces the older one.
+/// A message from a core to the member, delivered in order. A newer notice about the same shard, peer, removal or disk
+/// replaces the older one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
     Proposal(Proposal),
@@ -19,7 +20,7 @@ pub enum Notice {
     Disk(super::disks::CoreDisk),
 }
 
-/// A broker has stopped serving a removed name, for good.
+/// A confirmation that a broker has stopped serving a removed stream or cache, for good.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fenced {
     pub name: Name,
@@ -51,13 +52,14 @@ pub struct ProposalId {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposed {
-    /// Opens the shard, withdraws a refusal and names the in-sync replicas.
+    /// Marks the shard as open, clears an earlier `Refusal`, and names the in-sync replicas.
     Report {
         in_sync: Vec<Replica>,
         min_offset: u64,
         caught_up: Vec<NodeId>,
     },
-    /// Makes this stored in-sync replica the leader. Never confirmed: the next catalog shows it.
+    /// Makes this follower, which etcd lists as in sync, the leader. No confirmation is sent: the next catalog shows
+    /// the change.
     HandOver(NodeId),
     /// This broker cannot lead the shard. The reason is shown to operators.
     Refusal(String),

@@ -1,4 +1,5 @@
-//! Which brokers should hold a shard: the file's ranking, weighted, and spread over zones and racks.
+//! Chooses the brokers for a shard's replicas: by rendezvous hashing as with a catalog file, but weighted, and spread
+//! over zones and racks.
 
 use std::cmp::Reverse;
 
@@ -43,7 +44,8 @@ impl View {
         self.live.keys().filter(|node| self.is_active(node))
     }
 
-    /// The best active broker that is not among `held`: not full, then in another zone and rack, then with room to spare.
+    /// The best active broker that is not in `held`. The criteria, in order: its disk is not full, it is in another
+    /// zone and rack, it has ample disk space, and its hash score.
     pub fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
         let free = self.active().filter(|node| !held.contains(node));
         let rank = |node: &&NodeId| {
@@ -69,7 +71,7 @@ impl View {
         held
     }
 
-    /// `target` with each unwanted broker exchanged, as far as others are free to take its place.
+    /// `target` with each unwanted broker replaced by another. Unwanted brokers stay if there are too few others.
     pub fn replaced(
         &self,
         shard: &ShardId,
@@ -87,7 +89,8 @@ impl View {
         next
     }
 
-    /// The `count` replicas to keep: the leader, then active, spread and in-sync ones.
+    /// The `count` replicas to keep: the leader, and then by preference those on active brokers, in other zones and
+    /// racks, and in sync.
     pub fn narrowed(&self, shard: &ShardId, state: &ShardState, count: usize) -> Vec<NodeId> {
         let mut kept = vec![state.leader.node.clone()];
         for _ in 1..count {
@@ -162,7 +165,7 @@ mod tests {
         });
     }
 
-    /// Brokers named `ZONE-RACK-N`, or without either.
+    /// Adds brokers to the view. A name of the form `ZONE-RACK-N` sets the broker's zone and rack.
     fn join(view: &mut View, names: &[&str], weight: u8) {
         for name in names {
             let (id, mut place) = (
@@ -292,7 +295,7 @@ mod tests {
             spread(&view, &["a-x-1", "a-x-2", "b-x-1"]),
             Some(named(&racks_apart))
         );
-        // Two zones always leave two of three together.
+        // With only two zones, two of three replicas must share one.
         assert_eq!(spread(&view, &racks_apart), None);
         join(&mut view, &["c-x-1"], 1);
         assert_eq!(

@@ -23,8 +23,8 @@ pub struct Sizes {
 type Placed<'a> = (&'a ShardId, Vec<NodeId>);
 
 impl View {
-    /// The moves that put every shard where the ranking of the active brokers wants it, with no broker
-    /// above 110 % of its share of replicas or leaderships, as far as zones and racks allow.
+    /// The moves that put every shard on the active brokers that rendezvous hashing ranks highest for it, with no
+    /// broker above 110 % of its share of replicas or leaderships, as far as zones and racks allow.
     pub fn rebalance(&self) -> Vec<(ShardId, Goal)> {
         self.rebalance_with(&Sizes::default())
     }

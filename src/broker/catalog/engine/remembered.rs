@@ -1,4 +1,4 @@
-//! The copy of the catalog that a broker keeps in its data directory, to start from while etcd is away.
+//! The copy of the catalog that a broker keeps in its data directory, to start from while etcd is unreachable.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub struct Remembered {
     pub snapshot: Snapshot,
 }
 
-// Not inlined, so that megabytes of JSON are handled by optimised code.
+// These methods handle megabytes of JSON, so they must not be inlined into a caller that is built without optimisation.
 impl Remembered {
     #[inline(never)]
     pub fn encode(&self) -> Arc<str> {

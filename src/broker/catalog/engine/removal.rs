@@ -50,7 +50,8 @@ impl Fence {
         self.leaders.retain(&is_awaited);
     }
 
-    /// Whether the remaining holders can acknowledge nothing once their leases have ended.
+    /// Whether the brokers that have not confirmed the removal can acknowledge no write once their leader leases have
+    /// ended.
     pub fn is_outvoted(&self) -> bool {
         self.leaders.is_empty() && self.holders.len() <= self.minority
     }
@@ -146,7 +147,7 @@ impl View {
         for (_, state) in self.shards_of(name) {
             let holders = state.holders().chain(state.target());
             fence.holders.extend(holders.cloned());
-            // The leader may not know of the replica that was added last.
+            // During a move, count the smaller replica set: the leader may not know of the replica that was added last.
             let replicas = state.replicas.len().min(state.target().len());
             fence.minority = fence.minority.min(replicas.saturating_sub(1) / 2);
             let is_short = state.in_sync.len() < min_in_sync(state.replicas.len());
@@ -177,7 +178,8 @@ pub(super) fn delete_shards(name: &Name) -> impl Iterator<Item = Change> + '_ {
 }
 
 impl Catalog {
-    /// The shards of names used again that this broker may lead, each with its first offset.
+    /// The shards that this broker may lead of streams and caches that reuse a removed name, each with its first
+    /// offset.
     pub(crate) fn reused_shards<'a>(
         &'a self,
         me: &'a NodeId,

@@ -96,7 +96,7 @@ impl View {
             let leader = *nodes.get(&state.leader.node)?;
             let holders = state.holders().map(|node| nodes.get(node).copied());
             let mut holders: Vec<_> = holders.collect::<Option<_>>()?;
-            // The stored order is a preference, which may change within a generation.
+            // Sort the replicas: in etcd they are in order of preference, which may change within a generation.
             holders[..state.replicas.len()].sort_unstable_by_key(|&node| (node != leader, node));
             if id.shard < spec.shards {
                 assignments.push(Assignment {

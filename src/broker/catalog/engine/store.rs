@@ -90,7 +90,8 @@ impl Step {
     }
 
     fn bytes(&self) -> usize {
-        // The first key is also read, and a prefix is sent with the end of its range.
+        // The first compared key counts twice, because a refused step reads it back. A deleted prefix does too, because
+        // it is sent as a key range.
         let compared = self.unchanged.iter().chain(self.unchanged.first());
         let changed = self.changes.iter().map(|change| match change {
             Change::Put { key, value, .. } => key.len() + value.len(),
@@ -138,7 +139,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The time after which the driver answers [`StoreError::Unavailable`] and tries another endpoint.
+    /// The time after which the etcd client answers [`StoreError::Unavailable`] and tries another endpoint.
     pub fn timeout(&self) -> Duration {
         match self {
             Self::KeepAlive(_) | Self::Get(_) => Duration::from_secs(1),

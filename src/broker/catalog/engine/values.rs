@@ -1,4 +1,4 @@
-//! The values of all keys but the shards'.
+//! The values of a cluster's keys in etcd, except shard states.
 //!
 //! Each is a JSON object with a version. Fields that this release does not know are written back.
 
@@ -19,11 +19,12 @@ use crate::wire::routing::Routing;
 
 const VERSION: u64 = 1;
 const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
-/// The broker confirms removals. No cluster needs it, so older releases can still join.
+/// Feature flag: the broker confirms removals of streams and caches. No cluster requires it, so older releases can
+/// still join.
 pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
-/// The broker's leases as a leader last a quarter of those of older releases.
+/// Feature flag: the broker's leader leases last a quarter as long as those of older releases.
 pub(crate) const SHORT_LEASES: &str = "short-leases";
-/// The broker enforces revocations, suspensions and quotas. A cluster needs it while it has any.
+/// Feature flag: the broker enforces revocations, suspensions and quotas. A cluster requires it while any are set.
 pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
 /// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
 /// [`Node::features`].
@@ -97,7 +98,7 @@ impl TryFrom<String> for Id {
 pub struct Cluster {
     pub id: Id,
     pub name: Option<String>,
-    /// Raised by each recovery. Revisions of different epochs cannot be compared.
+    /// Raised each time the cluster's keys in etcd are recovered. Revisions of different epochs cannot be compared.
     pub epoch: u64,
     pub state: ClusterState,
     /// Features without which a broker may not join.
@@ -137,7 +138,7 @@ pub enum ClusterState {
     Importing,
     /// Migrating from etcd: some brokers already read the catalog file.
     Frozen,
-    /// Keys are being written in bulk, and brokers do not follow them.
+    /// An import or a recovery is writing keys in bulk, and brokers do not apply them.
     Recovering,
 }
 
@@ -211,7 +212,7 @@ pub enum Intent {
 pub struct Live {
     pub storage: Id,
     pub process: Id,
-    /// Seconds since the epoch, for display only.
+    /// When the process started, in seconds since the Unix epoch; for display only.
     pub started_s: u64,
     pub stopping: bool,
     /// The peers that do not answer this broker, each with the revision of its registration when it was suspected.
@@ -241,9 +242,9 @@ pub struct Spec {
     pub retention_age_s: Option<u64>,
     /// Keep every follower in sync, not only as many as a majority needs.
     pub all_in_sync: bool,
-    /// Logs below this generation belong to an earlier use of the name; 0 if there was none.
+    /// Logs below this generation belong to a removed stream or cache of the same name; 0 if there was none.
     pub first_generation: Generation,
-    /// The first offset of its logs, above every offset of an earlier use of the name.
+    /// The first offset of its logs, above every offset of a removed stream or cache of the same name.
     #[serde(default)]
     pub first_offset: u64,
     #[serde(flatten)]
@@ -255,7 +256,7 @@ pub struct Spec {
 pub struct Gone {
     /// An upper bound on the generations of the removed shards.
     pub generation: Generation,
-    /// The highest shard count of any use of the name.
+    /// The highest shard count that any stream or cache of this name has had.
     pub shards: u32,
     /// The first offset for the next use of the name; 0 if an older release removed it.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! The store's content as typed values.
+//! A cluster's keys in etcd, decoded into typed values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -52,7 +52,7 @@ pub struct View {
     pub tenants: BTreeMap<TenantId, Versioned<TenantKeys>>,
     pub specs: BTreeMap<Name, Versioned<Spec>>,
     pub gone: BTreeMap<Name, Versioned<Gone>>,
-    /// The names in `gone` whose removal still waits for brokers.
+    /// The removed streams and caches in `gone` that some brokers may still be serving.
     pub fenced_names: BTreeSet<Name>,
     pub shards: BTreeMap<ShardId, Versioned<ShardState>>,
     /// Keys that cannot be read, and why. Each keeps its last readable value and revision here, so
@@ -107,7 +107,8 @@ impl View {
         view
     }
 
-    /// A copy. `clone` would be compiled into the caller, which may not be optimised.
+    /// Clones the view into an `Arc`. Unlike `clone`, it is never inlined into a caller that is built without
+    /// optimisation.
     #[inline(never)]
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
@@ -248,8 +249,8 @@ impl View {
             .is_some_and(|cluster| cluster.state == ClusterState::Running)
     }
 
-    /// Whether the broker is known to be down. During a migration a missing registration does not show that, since
-    /// brokers that read the file never register.
+    /// Whether the broker is known to be down. During a migration between a catalog file and etcd, a missing
+    /// registration does not show that, since brokers that read the file never register.
     pub fn is_absent(&self, node: &NodeId) -> bool {
         self.is_running() && !self.live.contains_key(node)
     }
@@ -294,7 +295,7 @@ impl View {
         (self.live.get(&holder.node)?.process == holder.process).then_some(holder)
     }
 
-    /// Whether a write that `earlier`, of the same epoch, has seen is missing here.
+    /// Whether this view lacks a write that `earlier` has. Both must be of the same cluster epoch.
     pub(super) fn has_lost_writes_of(&self, earlier: &Self) -> bool {
         let is_lost = |key: Key, revision| {
             self.revision_of(&key) < revision && !self.unreadable.contains_key(&key)
@@ -324,7 +325,8 @@ impl View {
             return true;
         }
         earlier.shards.iter().any(|(id, state)| {
-            // The next use of a name need not be above generations that were never served.
+            // Exempt removed streams and caches in their grace period: one that reuses the name need not start above
+            // generations that were never served.
             (is_older(id, state) && !earlier.is_kept(&Name::of(id)))
                 || (is_lost(Key::Shard(id.clone()), state.revision)
                     && !is_removed(&Name::of(id), state.revision))

@@ -1,6 +1,6 @@
 //! Telling one cluster from another.
 //!
-//! A name in the catalog decides. Without one a cluster is recognised by its peer CAs, token keys and
+//! The cluster name in the catalog decides. Without one a cluster is recognised by its peer CAs, token keys and
 //! addresses: each may be replaced, and only a cluster that shares none of them is another one.
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Decides whether a data directory may be used with a catalog, at a start and at a reload alike.
 //!
-//! No I/O: the driver stores the [`Identity`], queries the peers and passes in the time.
+//! No I/O: the caller stores the [`Identity`], queries the peers and passes in the time.
 //!
 //! Invariants:
 //! * CAT-1: a directory serves only the node and the cluster it was first used for.
@@ -47,22 +47,22 @@ pub struct Identity {
     is_on_etcd: bool,
     /// The placement in the last accepted catalog.
     pub layout: Layout,
-    /// Names that left the catalog while this directory had their data.
+    /// Streams and caches that were removed from the catalog while this directory had their data.
     removed: BTreeMap<String, Shape>,
     /// The retention limits in force, by stream.
     retention: BTreeMap<String, Limits>,
 }
 
 impl Identity {
-    /// A new directory may have started on a file that the other brokers refused. It must be able to follow
-    /// the corrected one, for shards that it has not led.
+    /// Whether `change` may be the correction of a wrong first catalog. A new data directory may have started with a
+    /// file that the other brokers refused, and must accept the corrected file for shards that it has not led.
     fn may_be_correction(&self, change: &ShardChange) -> bool {
         let leads = [change.was.leader(), change.is.leader()].contains(&self.node.as_str());
         let was_never_served = !self.joined && change.was.pinned == Pinned::Nothing;
         was_never_served || (self.unconfirmed && !leads && !change.is_drift)
     }
 
-    /// The names in `catalog` that were removed earlier and left their data here.
+    /// Reports each stream or cache in `catalog` that was removed earlier and left its data in this directory.
     pub fn declared_again(&self, catalog: &Catalog) -> Vec<CatalogError> {
         let specs = catalog.sharded.iter();
         let again = specs.filter(|spec| self.removed.contains_key(&spec.title()));
@@ -209,7 +209,8 @@ impl Guard {
         self.stored.iter().filter_map(fault).collect()
     }
 
-    /// Makes `next` the accepted catalog; returns the grace periods that begin.
+    /// Makes `next` the accepted catalog. Returns the streams whose retention it lowers, for which a grace period
+    /// begins.
     pub fn accept(&mut self, next: &Catalog, now: MonoTime) -> Vec<Lowered> {
         let known = self.identity.get_or_insert_with(|| Identity {
             joined: !self.stored.is_empty(),
@@ -226,8 +227,8 @@ impl Guard {
         known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
         if let Some(view) = next.view() {
             (known.joined, known.unconfirmed) = (true, false);
-            // Raise the generation, so that a file from before the import is not taken as a deliberate removal of
-            // newer streams.
+            // Raise the stored generation, so that a catalog file from before the import into etcd is not taken as a
+            // deliberate removal of newer streams.
             let generations = view.shards.values().map(|state| state.generation.0);
             known.layout.generation = generations.fold(before.generation, u64::max);
         }
@@ -299,7 +300,7 @@ impl Guard {
         if self.awaited(accepted).is_empty() {
             self.join();
         } else if self.withheld(accepted).is_empty() {
-            // No shard is withheld, so the wait ends, but the layout stays unconfirmed.
+            // No shard needs the peers' confirmation, so stop waiting for them. The layout stays unconfirmed.
             self.identity.get_or_insert_default().joined = true;
         }
     }

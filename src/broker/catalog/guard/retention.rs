@@ -83,7 +83,7 @@ impl Grace {
         }
     }
 
-    /// Raises `in_force` to what `catalog` says, and schedules what it lowers.
+    /// Applies the catalog's higher retention limits to `in_force` at once, and starts a grace period for lower ones.
     pub(super) fn on_catalog(
         &mut self,
         catalog: &Catalog,

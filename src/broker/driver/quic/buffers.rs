@@ -3,7 +3,7 @@
 //! A large batch of datagrams is lent to its reader together with its buffer, which is reused once every
 //! slice of it is dropped. A small batch is copied, so that a lone acknowledgement does not pin 64 KiB.
 //!
-//! A pump starts with two buffers and gets more when a receive call fills all of them.
+//! A `Pump` (a core's QUIC driver) starts with two buffers and gets more when a receive call fills all of them.
 //!
 //! Invariant: a pump has at most [`SLOTS`] + [`LENT_AT_MOST`] buffers. When all are lent to slow readers,
 //! batches are copied: memory stays bounded by what flow control lets in.
@@ -13,9 +13,9 @@ use std::io::IoSliceMut;
 
 use bytes::BytesMut;
 
-/// Batches one receive call takes at most.
+/// The most receive buffers (slots) that one receive call fills, each with one batch of datagrams.
 pub(super) const SLOTS: usize = 16;
-/// With one slot, every single datagram would look like a backlog.
+/// The initial number of slots. With only one, any datagram would fill all slots and look like a backlog.
 const FIRST_SLOTS: usize = 2;
 /// The kernel coalesces a batch into one datagram (GRO), so any batch fits 64 KiB.
 pub(super) const BATCH_BYTES: usize = 64 * 1024;
@@ -41,7 +41,7 @@ impl ReceiveBuffers {
         }
     }
 
-    /// How many of [`Self::io_slices`] have room.
+    /// How many of [`Self::io_slices`] are backed by a buffer.
     pub(super) fn slot_count(&self) -> usize {
         self.slots.len()
     }

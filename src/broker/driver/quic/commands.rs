@@ -1,4 +1,4 @@
-//! The commands of a pump: connect, open streams, read and write.
+//! The commands of a `Pump`, a core's QUIC driver: connect, open streams, read and write.
 //!
 //! Nothing here sends: packets leave in [`Pump::flush`], so that the responses of one turn share them.
 
@@ -218,7 +218,7 @@ impl Pump {
         self.queued_bytes
     }
 
-    /// Sends a ping, and counts the acknowledgements of any packets received so far.
+    /// Queues a PING frame, and returns the number of ACK frames that the connection has received so far.
     pub(crate) fn ping(&mut self, id: ConnId) -> Option<u64> {
         self.mark(id);
         let conn = &mut self.live(id)?.proto;

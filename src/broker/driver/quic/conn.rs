@@ -1,5 +1,5 @@
-//! The connections of a pump: slots with generations, deadlines, and the state each connection adds to
-//! that of quinn-proto.
+//! The connections of a `Pump`, a core's QUIC driver: table slots with generation counters, deadlines, and the state
+//! each connection adds to that of quinn-proto.
 //!
 //! Invariants: a slot is freed only when quinn-proto reports the connection drained, and its generation
 //! then changes, so no stale id ever reaches a later connection; a connection has at most one entry in
@@ -45,7 +45,8 @@ pub(super) struct Conn {
     queued_bytes: usize,
     /// The configured send window, if the connection was made with our settings.
     send_window_bytes: Option<u64>,
-    /// `open` failed for lack of credit, by direction.
+    /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
+    /// unidirectional).
     pub(super) wants_streams: [bool; 2],
 }
 
@@ -186,8 +187,8 @@ impl Conn {
                     drained(stream);
                 }
                 if queue.finish_requested {
-                    // Fails only if the peer has just stopped the stream, which has its own event.
-                    // The entry stays until all is acknowledged: it refuses later sends.
+                    // Fails only if the peer has just stopped the stream, which has its own event. The empty queue is
+                    // kept until all data is acknowledged, so that later sends are refused.
                     let _ = send.finish();
                 }
             }

@@ -1,4 +1,5 @@
-//! Links and sockets that several tenants are using, between two pumps on loopback. Time advances only by turns.
+//! Tests of links and sockets that several tenants share, between two `Pump`s (QUIC drivers) on loopback. The clock
+//! advances only when a test runs a turn.
 
 use std::time::{Duration, Instant};
 

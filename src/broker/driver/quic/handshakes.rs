@@ -9,8 +9,8 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The least share of handshake slots, so that bursts of this size pass undelayed if the connection limit
-/// allows.
+/// The least number of handshake slots for unvalidated senders, and for each validated address. Bursts of this size
+/// pass undelayed if the connection limit allows.
 const SMALLEST_SHARE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) struct Handshakes {
     limit: usize,
     retry_from: usize,
     limit_per_source: usize,
-    /// By connection slot: the source, if it was validated.
+    /// The source address of each unfinished handshake, by connection index; `None` if it was not validated.
     pending: HashMap<u32, Option<IpAddr>>,
     by_source: HashMap<IpAddr, usize>,
 }

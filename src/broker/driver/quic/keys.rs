@@ -22,7 +22,8 @@ impl SharedKeys {
     /// Length of the persisted form.
     pub const BYTES: usize = 64;
 
-    /// Fresh keys. Persist [`to_bytes`](Self::to_bytes), or resets after a restart go unrecognised.
+    /// Generates random keys. Persist [`to_bytes`](Self::to_bytes), or peers will not recognise stateless resets after
+    /// a restart.
     pub fn generate() -> Self {
         let mut secret = [0; Self::BYTES];
         rand::rng().fill_bytes(&mut secret);

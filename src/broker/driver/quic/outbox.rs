@@ -167,7 +167,7 @@ impl Outbox {
         !self.is_blocked()
     }
 
-    /// Sends `contents[from..]`; `Some(offset)` when the kernel took only up to there.
+    /// Sends `contents[from..]`. If the socket would block, returns the offset of the first unsent byte.
     fn send_from(
         &mut self,
         contents: &[u8],

@@ -1,4 +1,5 @@
-//! The turn of a pump: receive, timers, events; then, after the caller has acted on them, send.
+//! One turn of a `Pump`, a core's QUIC driver: receive, run timers, report events; then, after the caller has acted on
+//! them, send.
 //!
 //! Invariants: one turn does a bounded amount of work per socket and per connection; only connections
 //! with input, a due timer or something to send are looked at.
@@ -42,7 +43,7 @@ pub struct PumpCounters {
     pub refused_at_limit: u64,
     /// QUIC Retry packets sent to validate a client's address.
     pub handshake_retries: u64,
-    /// First packets dropped because their address had too many unfinished handshakes.
+    /// Initial packets dropped because their source address had too many unfinished handshakes.
     pub handshakes_deferred: u64,
     /// Handshakes completed.
     pub connected: u64,
@@ -91,7 +92,7 @@ pub(super) struct Endpoint {
     waiting: Vec<u32>,
     /// The last receive call filled every buffer, so the socket may hold more datagrams.
     pub(super) more_to_receive: bool,
-    /// The last receive call brought large batches.
+    /// The last receive call returned large batches of coalesced (GRO) datagrams.
     pub(super) is_bulk: bool,
     /// Bytes received since the socket was last found empty.
     pub(super) backlog_bytes: usize,
@@ -339,10 +340,11 @@ impl Pump {
                 .poll_transmit(now, packets, &mut self.send_buffer)
             {
                 Some(transmit) => {
-                    // A closed connection sends nothing but its close.
+                    // A closed connection sends nothing but its CONNECTION_CLOSE frame.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
-                    // A batch below the MTU is usually the last. One extra poll confirms that, and saves a turn.
+                    // A transmit smaller than the MTU usually means that the connection has no more to send. One extra
+                    // poll confirms that, and saves a turn.
                     calls_left += usize::from(
                         self.has_short_turns && transmit.size < usize::from(mtu) && is_first,
                     );

@@ -17,8 +17,8 @@ use super::keys::foreign_core;
 use super::pump::{touch, Pump};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 
-/// Most batches of a bulk transfer that one turn takes from a socket, so that they are still in the CPU cache
-/// when they are read.
+/// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are
+/// still in the CPU cache when they are read.
 const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;

@@ -25,7 +25,8 @@ impl Pump {
                 mark_dirty(conn, &mut self.dirty);
             }
         }
-        // Keep the list's allocation. Anything touched during the loop is already in the dirty list.
+        // Reuse the list's allocation. Any connection added to `self.touched` during the loop is already in
+        // `self.dirty`.
         self.touched = touched;
     }
 
@@ -159,7 +160,7 @@ impl Pump {
     }
 
     fn release(&mut self, index: u32) {
-        // quinn-proto reports the loss before it drains, except for a connection closed here.
+        // quinn-proto reports a connection as lost before it is drained, unless this side closed it.
         self.report_end(index, CloseReason::LocallyClosed);
         if let Some(conn) = self.conns.remove(index) {
             self.endpoints[conn.endpoint.index()].open -= 1;

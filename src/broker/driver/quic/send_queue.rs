@@ -19,17 +19,17 @@ use quinn_proto::{SendStream, StreamId, WriteError};
 
 /// Parts up to this size are copied.
 const COPY_UP_TO_BYTES: usize = 4 * 1024;
-/// A run of copied parts is cut at this size.
+/// Small parts are copied into one chunk until it reaches this size.
 const RUN_BYTES: usize = 32 * 1024;
 
-/// A large part is handed over in slices of this size.
+/// A large part is passed to quinn-proto in slices of this size.
 const SLICE_BYTES: usize = 128 * 1024;
-/// What a stream may hand over before the others of its connection have their turn.
+/// The bytes that a stream may pass to quinn-proto before the connection's next stream is served.
 pub(super) const QUANTUM_BYTES: usize = 256 * 1024;
 
-/// The same on a link that several tenants are using.
+/// Replaces `QUANTUM_BYTES` on a link that several tenants are using.
 pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
-/// What each stream of such a link may hand over in a turn beyond [`contended_window`].
+/// The bytes per turn that each stream may send beyond [`contended_window`], on a link that several tenants are using.
 pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
 
 /// The send window of a link that several tenants are using: what fills its path at 10 Gbit/s, and at least 64 KiB.

@@ -1,4 +1,4 @@
-//! Configuration of a pump and its endpoints, checked once at start.
+//! Configuration of a `Pump` (a core's QUIC driver) and its endpoints, checked once at start.
 //!
 //! Invariant: a keep-alive is shorter than half of the idle timeout, so that one lost ping does not end a
 //! healthy connection.
@@ -27,7 +27,7 @@ pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
 /// A setting that cannot work.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// Lower the keep-alive or raise the idle timeout.
+    /// The keep-alive interval is not shorter than half of the idle timeout.
     #[error(
         "keep-alive of {keep_alive:?} must be shorter than half of the idle timeout of {idle:?}"
     )]
@@ -44,7 +44,7 @@ pub enum SetupError {
     /// The socket cannot be used.
     #[error("cannot prepare the UDP socket: {0}")]
     Socket(#[from] std::io::Error),
-    /// A connection id has one byte for the core.
+    /// Too many cores or endpoints: the index of each must fit one byte.
     #[error("at most 256 cores and 255 endpoints a core")]
     TooMany,
 }
@@ -176,7 +176,7 @@ pub struct PumpConfig {
     pub core: u16,
     /// Cores that share the listening ports.
     pub cores: u16,
-    /// Shared by all cores, kept over restarts.
+    /// The secret for stateless resets and address tokens. All cores share it, and it is kept across restarts.
     pub keys: SharedKeys,
     /// A handshake that takes longer than this times out.
     pub handshake_timeout: Duration,

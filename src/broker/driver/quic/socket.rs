@@ -17,7 +17,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// How long to retry a bind: a port stays bound for a moment after a process that used io_uring has exited.
 const ADDRESS_IN_USE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// One UDP socket as the pump sees it.
+/// The operations that the QUIC driver needs from a UDP socket.
 pub trait DatagramIo {
     /// Sends one datagram, or several of `segment_size`. Every error is reported, `WouldBlock` included.
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()>;
@@ -42,7 +42,8 @@ pub trait DatagramIo {
 pub struct UdpIo {
     socket: UdpSocket,
     state: UdpSocketState,
-    /// The value at creation. quinn-udp lowers its own after any EINVAL, whatever caused it.
+    /// The GSO segment limit when the socket was set up. quinn-udp lowers its own copy after any EINVAL, whatever
+    /// caused it.
     max_gso_segments: usize,
     // Made at the first poll: it belongs to the executor of the core that polls.
     ready: Option<ReadReady>,

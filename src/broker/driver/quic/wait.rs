@@ -1,14 +1,14 @@
-//! Waiting for a pump's next input: datagrams, a timer, or room in a send buffer.
+//! Waiting for the next input of a `Pump`, a core's QUIC driver: datagrams, a timer, or room in a send buffer.
 //!
-//! Invariant: readiness and timer futures live from turn to turn, so that a turn does not cost a
-//! cancellation in the ring.
+//! Invariant: readiness and timer futures live from turn to turn, so that a turn does not cost a cancellation in
+//! io_uring.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use super::pump::Pump;
 
-/// A good budget for [`Pump::spin`]: about what sleeping in the ring and waking up costs both sides of a
+/// A good busy-polling time for [`Pump::spin`]: about what sleeping in io_uring and waking up costs both sides of a
 /// round trip.
 pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 
@@ -23,7 +23,7 @@ pub(super) struct SpinHistory {
     /// `0..=MOST`.
     score: u8,
     waits: u32,
-    /// Waits until the next trial, and waits between two trials.
+    /// The number of waits left before the next trial; `long_every` is the number between two trials.
     long_in: u32,
     long_every: u32,
     /// Long polls left in the current trial.
@@ -50,7 +50,7 @@ impl SpinHistory {
     const MOST: u8 = 8;
     /// With a score of zero, one wait in this many still polls for the budget.
     const SHORT_EVERY: u32 = 8;
-    /// Waits between two trials: initially, and at most.
+    /// The number of waits between two trials: initially, and at most.
     const LONG_EVERY: u32 = 64;
     const LONG_EVERY_MOST: u32 = 4096;
     const LONG_FACTOR: u32 = 4;
@@ -138,10 +138,10 @@ impl Pump {
     /// Polls for datagrams and for `other_work` for about `budget` before the caller sleeps. Returns true if
     /// the next turn has something to do.
     ///
-    /// Sleeping in the ring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so
-    /// polling for about as long ([`SPIN_BUDGET`]) is never much worse and often much better: small echoes
-    /// took a quarter of the CPU and a sixth of the time. It polls only while that has paid lately, and never
-    /// without a connection, so an idle broker sleeps. An occasional trial polls for four times the budget.
+    /// Sleeping in io_uring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so polling for
+    /// about as long ([`SPIN_BUDGET`]) is never much worse and often much better: small echoes took a quarter of the
+    /// CPU and a sixth of the time. It polls only while that has paid lately, and never without a connection, so an
+    /// idle broker sleeps. An occasional trial polls for four times the budget.
     pub fn spin(&mut self, budget: Duration, mut other_work: impl FnMut() -> bool) -> bool {
         if self.has_work() || other_work() {
             return true;

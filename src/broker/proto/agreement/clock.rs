@@ -18,9 +18,9 @@ const TOLERANCE_US: i64 = 2_000_000;
 /// Within the tolerance, the steady clock slews towards the wall clock by at most 1/`SLEW` of the elapsed time.
 const SLEW: i64 = 1000;
 const SETTLE: Duration = Duration::from_secs(300);
-/// A report with a longer round trip is too imprecise to compare clocks.
+/// A peer's clock readings are ignored as too imprecise if the request for them took longer than this.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_secs(1);
-/// How long a peer's report counts as a vote.
+/// How long a peer's clock readings count as a vote on the time.
 const FRESH: Duration = Duration::from_secs(5);
 /// How many lagging clocks are remembered separately; beyond that the oldest are merged.
 const REMEMBERED: usize = 8;
@@ -38,7 +38,8 @@ pub(crate) struct Time {
     pub(super) has_witness: bool,
     /// The sum of the steps by which the steady clock was set to follow the wall clocks.
     pub settled_us: i64,
-    /// The origin of the earliest clock that currently counts.
+    /// The lowest origin among the brokers' steady clocks and wall clocks. Wall clocks that a majority has outvoted are
+    /// left out.
     earliest: i64,
     /// Steady clocks that lagged: when each was last seen, and its origin. Both ascend.
     behind: Vec<(MonoTime, i64)>,
@@ -91,7 +92,7 @@ impl Time {
     }
 }
 
-/// The origins of a peer's clocks, from its latest report.
+/// The origins of a peer's clocks, from the latest readings that it sent.
 #[derive(Debug, Clone, Copy)]
 struct Witness {
     wall: i64,
@@ -139,8 +140,8 @@ impl Clock {
             at,
         };
         let before = self.witnesses.insert(peer.clone(), witness);
-        // A lag counts only if two reports show it: a peer that starts with a wrong clock corrects it before the
-        // second.
+        // A lag counts only if two answers of the peer show it: a peer that starts with a wrong clock corrects it
+        // before the second.
         let is_lasting = before.is_some_and(|it| agree(it.steady, witness.steady));
         if is_lasting && witness.steady < self.time.origin - SECOND_US {
             self.time.remember(witness.steady, now);
@@ -179,7 +180,8 @@ impl Clock {
         let Some(origin) = by_seniority.or(by_number.filter(|_| !self.witnesses.is_empty())) else {
             return;
         };
-        // The first broker to follow the wall clocks is not pulled back by the others.
+        // A confirmed steady clock that agrees with most wall clocks is not set back to those of peers that have yet to
+        // adjust theirs.
         let is_first = self.time.is_confirmed && by_walls.is_some_and(|it| agree(it, own));
         if !agree(origin, own) && !is_first {
             let is_settling = |(since, it)| now.since(since) >= SETTLE / 2 && agree(it, origin);
@@ -233,7 +235,8 @@ impl Clock {
     }
 }
 
-/// Bounded, so that differences of origins cannot overflow whatever a peer says.
+/// The origin of a clock that read `time_us` at `at`. It is bounded, so that differences of origins cannot overflow
+/// whatever a peer sends.
 fn origin_of(time_us: u64, at: MonoTime) -> i64 {
     time_us.min(1 << 61) as i64 - at.as_micros() as i64
 }
@@ -242,7 +245,7 @@ fn agree(a: i64, b: i64) -> bool {
     (a - b).abs() <= TOLERANCE_US
 }
 
-/// The first vote with which more than half agree.
+/// The first of the origins in `votes` with which more than half of them agree.
 fn majority(votes: &[i64]) -> Option<i64> {
     let backers = |vote: i64| votes.iter().filter(|it| agree(**it, vote)).count();
     votes

@@ -32,7 +32,7 @@ impl Limits {
     }
 }
 
-/// A broker's defaults, and what its catalog has in force for each stream.
+/// A broker's default retention limits, and the limits that its catalog sets for each stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LimitTable {
     pub defaults: Limits,

@@ -86,8 +86,7 @@ impl Agreement {
 }
 
 impl Policy {
-    /// The most generous limits that any broker has in force for a stream; unlimited until a majority has been
-    /// heard.
+    /// The most generous limits that any broker has in force for a stream; unlimited until `is_informed` is set.
     pub(crate) fn limits(&self, stream: u64, own: Limits, defaults: Limits) -> Limits {
         let of_peers = self.peers.iter().map(|peer| peer.limits(stream, own));
         match self.is_informed {

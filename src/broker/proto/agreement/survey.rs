@@ -1,4 +1,4 @@
-//! Requests the peers' reports, and builds the agreement from the answers.
+//! Asks the peers for their clocks and retention limits (a *report*), and builds the agreement from the answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use super::{Agreement, LimitTable, Limits, Policy, Report, Time};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
-/// Just under the one-second housekeeping interval, so that every round sends a request.
+/// The least time between requests to a peer. It is just under the one-second housekeeping interval, so that every tick
+/// sends one.
 const PERIOD: Duration = Duration::from_millis(900);
 /// Lagging clocks are remembered at least this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
@@ -19,7 +20,7 @@ const LEAST_MEMORY_US: u64 = 3_600_000_000;
 pub(crate) enum Concern {
     /// A wall clock is this many seconds ahead of the steady clock. `None` stands for this broker.
     Clock(Option<NodeId>, i64),
-    /// A peer has other defaults than this broker.
+    /// A peer's default retention limits differ from this broker's.
     Defaults(NodeId, Limits),
 }
 
@@ -137,8 +138,7 @@ impl Survey {
         let mut settled = 1;
         for (node, peer) in &mut self.peers {
             let is_silent = now.since(peer.heard_at) >= self.grace.max(5 * PERIOD);
-            // Drop a silent peer's per-stream limits: its catalog never changes, and must not block lower
-            // limits for ever.
+            // Drop a silent peer's per-stream limits: they are never updated, and must not block lower limits for ever.
             if let Some(table) = peer.limits.as_mut() {
                 if is_silent && !table.streams.is_empty() {
                     *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));

@@ -1,11 +1,11 @@
-//! The owner's clock for times to live.
+//! The clock by which a cache shard's leader expires entries.
 
 use crate::proto::MonoTime;
 
 /// Wall time in milliseconds that never runs backwards within a process.
 ///
-/// While the wall clock is behind, time advances by the monotonic clock, so no expired entry returns and
-/// none lives longer. A step forward expires entries early, which the contract allows.
+/// While the wall clock is behind, time advances by the monotonic clock, so no expired entry returns and none lives
+/// longer. A step forward expires entries early, which a cache is allowed to do.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OwnerClock {
     latest_ms: u64,

@@ -186,7 +186,7 @@ impl CompactionLimits {
 pub enum CompactionStep<S> {
     /// Read records from offset `from` and pass them to [`Compaction::on_records`].
     Read { from: u64, max_bytes: usize },
-    /// Append these, each reported to [`Compaction::on_written`].
+    /// Append these copies, and pass the result of each to [`Compaction::on_written`].
     Append(Vec<S>),
     /// Poll again at this time, or after the next input.
     Wait { until: MonoTime },

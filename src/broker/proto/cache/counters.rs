@@ -53,8 +53,8 @@ struct StagedSum {
 #[derive(Debug, Clone, Copy)]
 struct Counter {
     sum: i64,
-    /// The offset of the first record that the sum depends on: the latest checkpoint, or the first
-    /// delta.
+    /// The offset of the first record that the sum depends on: the latest checkpoint (a record of the whole sum), or
+    /// the first delta.
     anchor: u64,
 }
 

@@ -42,7 +42,7 @@ pub enum Served {
     Absent,
     /// A record to append.
     Write(Staged),
-    /// A condition does not hold; this is the key's version.
+    /// The condition of a conditional write does not hold. Carries the key's current version, if it has a value.
     Unmet(Option<u64>),
     /// Where a watch starts.
     Watch(WatchOpened),
@@ -251,7 +251,7 @@ impl LogIndex {
         either!(self, index => index.end_compaction(raised))
     }
 
-    /// Stages a copy of a record below the cut, if the record is still live.
+    /// Stages compaction's copy of an old record, if the record still holds its key's current value.
     pub fn stage_copy(&mut self, offset: u64, record: &Bytes) -> Result<Copy<Staged>, RecordFault> {
         match self {
             Self::Values(index) => Ok(index.stage_copy(offset, record)?.map(Staged::Value)),

@@ -83,7 +83,7 @@ impl Borrow<[u8]> for Key {
 /// A hash map from string keys to `V`, divided into parts when it is large.
 #[derive(Debug)]
 pub(crate) struct KeyMap<V> {
-    /// None before the first key, then one, then [`PARTS`].
+    /// Empty before the first key, then one part, and [`PARTS`] parts once the map is divided.
     parts: Vec<HashMap<Key, V>>,
     len: usize,
     /// The total capacity of the parts.
@@ -109,7 +109,7 @@ impl<V> KeyMap<V> {
         self.len
     }
 
-    /// Memory it takes, free slots included.
+    /// The bytes of memory that the map takes, free slots included.
     pub(crate) fn bytes(&self) -> usize {
         // Each slot has one control byte, and the capacity is 7/8 of the slots.
         let slot = std::mem::size_of::<(Key, V)>() + 1;

@@ -9,7 +9,8 @@ use crate::proto::group::entry::{dead_key, of_dead_key};
 #[derive(Debug, Default)]
 pub(super) struct Letters {
     by_group: HashMap<Box<str>, BTreeSet<u64>>,
-    /// Keys that name no group. They are a fault of the log, which every group reports.
+    /// Keys that cannot be parsed. They are returned with every group's keys, so that restoring any group detects the
+    /// damage.
     unreadable: BTreeSet<Arc<str>>,
 }
 

@@ -14,8 +14,8 @@
 //!   adds were checked against stay true.
 //! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An entry past it is
 //!   a miss for get and delete, whether or not its delete has been written.
-//! * CACHE-5: compaction changes no value: a copied record holds the key's value as of its new offset, and
-//!   the log is not trimmed while a live record lies below the cut ([`LogUse`] counts them).
+//! * CACHE-5: compaction changes no value: a copied record holds the key's value as of its new offset, and the log is
+//!   not trimmed while a key's current record lies below the new base ([`LogUse`] counts them).
 //!
 //! Memory: about 75 bytes for a short key, and 90 plus its length for a longer one, without the value (see
 //! `key_map`). Values stay in memory up to a bound that the driver enforces; beyond it the oldest are read
@@ -109,9 +109,9 @@ pub enum Operation {
 /// The result of a versioned get or a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned {
-    /// False if its condition did not hold.
+    /// False if the write's condition did not hold.
     pub applied: bool,
-    /// The key's version after the operation; `None` if it has no live value.
+    /// The key's version after the operation; `None` if the key is missing or has expired.
     pub version: Option<u64>,
     /// What a get found.
     pub value: Option<Bytes>,
@@ -210,8 +210,8 @@ impl CacheRequest {
     /// The operation's class for forwarding, which decides whether it may be retried after a lost answer.
     pub fn forward_op(&self) -> ForwardOp {
         match self.operation {
-            // A conditional write is retried like a put, not a delete: a repeat would fail on its own
-            // effect.
+            // A conditional write is classed as a put, which is never resent: the first attempt's effect would make the
+            // repeat's condition fail.
             Operation::Put { .. } | Operation::PutIf { .. } | Operation::DeleteIf { .. } => {
                 ForwardOp::CachePut
             }

@@ -78,7 +78,7 @@ pub enum RecordFault {
     SumOutOfRange,
 }
 
-/// Writes a record; the key must be shorter than 4 GiB, which the callers' bound makes it.
+/// Encodes a record. The key must be shorter than 4 GiB, which the callers' key size limit ensures.
 fn encode(op: u8, number: u64, key: &str, value: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(HEAD_BYTES + key.len() + value.len());
     out.put_u8(VERSION);

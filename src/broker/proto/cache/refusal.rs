@@ -21,7 +21,7 @@ pub enum CacheFailure {
     IndexFull,
     /// The record does not fit a commit group.
     TooLarge,
-    /// A counter's sum would leave its range.
+    /// A counter's sum would overflow an `i64`.
     Overflow,
     /// A forwarded add whose delta is not eight bytes.
     BadDelta,
@@ -35,7 +35,7 @@ pub enum CacheFailure {
     LeadershipLost,
     /// The value cannot be read back. Nothing was changed, unless it was being deleted.
     ReadFailed,
-    /// A forwarded condition that its operation cannot have.
+    /// A forwarded request has a condition that its operation does not support.
     BadCondition,
     /// A watch's initial snapshot would have too many keys.
     SnapshotTooLarge,
@@ -70,7 +70,7 @@ impl CacheFailure {
         }
     }
 
-    /// The detail of the refusal that stands for [`Self::NeedsRoom`] between brokers.
+    /// The error detail that carries [`Self::NeedsRoom`] to a peer.
     pub(crate) fn room_detail(bytes: u32) -> String {
         format!("{NEEDS_ROOM}{bytes}")
     }
@@ -136,7 +136,8 @@ impl CacheFailure {
             Self::BadDelta => (PeerCode::Malformed, "the delta is not eight bytes"),
             Self::LogFailed => (PeerCode::StorageFailed, "the log is closed after a failure"),
             Self::StorageFailed => (PeerCode::StorageFailed, "the write or its flush failed"),
-            // The one code that is neither retried nor read as "nothing was written".
+            // `StorageFailed` is the only code that the forwarding broker neither retries nor reads as "nothing was
+            // written".
             Self::QuorumTimeout => (PeerCode::StorageFailed, QUORUM_TIMEOUT),
             Self::LeadershipLost => (PeerCode::StorageFailed, LEADERSHIP_LOST),
             Self::BadCondition => (PeerCode::Malformed, BAD_CONDITION),

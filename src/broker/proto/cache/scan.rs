@@ -22,7 +22,7 @@ pub(crate) type Scanned = (Arc<str>, Result<WatchOpened, CacheFailure>);
 #[derive(Debug)]
 struct Prefix {
     text: Arc<str>,
-    /// A heap, because sorting cannot be done in slices.
+    /// The entries collected so far. A heap yields them in order a few at a time, whereas a sort cannot be paused.
     found: BinaryHeap<Reverse<Held>>,
     sorted: Vec<Held>,
 }
@@ -81,7 +81,7 @@ impl Scan {
         }
     }
 
-    /// Collects a live entry, unless it was written after the pass began.
+    /// Collects an unexpired entry, unless it was written after the pass began.
     pub(super) fn offer(&mut self, key: &[u8], held @ (_, offset): Held) {
         if let Some(prefix) = self.prefixes.find(key).filter(|_| offset < self.end) {
             if prefix.found.len() <= MAX_SNAPSHOT_KEYS {

@@ -33,7 +33,7 @@ const EXPIRY_BYTES: usize = 64;
 #[derive(Debug, Clone)]
 struct Entry {
     offset: u64,
-    /// The offset of the put before compaction copied it.
+    /// The key's version: the offset of its put before compaction copied it.
     version: u64,
     /// The expiry time; 0 if the entry never expires.
     expires_at_ms: u64,
@@ -100,8 +100,8 @@ pub struct CacheIndex {
     /// The keys by consumer group; only for a dead-letter log.
     letters: Option<Letters>,
     copies_keep_versions: bool,
-    /// The total step of the clock since the index was created. Expiry times in memory are kept on the
-    /// clock from before.
+    /// The sum of the clock's jumps since the index was created. It is subtracted from a time before that is compared
+    /// with the expiry times in memory.
     clock_set_ms: i64,
 }
 
@@ -207,14 +207,14 @@ impl CacheIndex {
         self.staged.contains_key(key)
     }
 
-    /// The key's version, if it has a live value.
+    /// The key's version; `None` if the key is missing or has expired.
     pub(crate) fn version(&self, key: &str, now_ms: u64) -> Option<u64> {
         let entry = self.entries.get(key)?;
         (!entry.is_expired(self.own_time(now_ms))).then_some(entry.version)
     }
 
-    /// The live values that a watch follows, oldest first; `None` if there are more than `most`. For a
-    /// prefix it looks at every key.
+    /// The versions and offsets of the unexpired entries that match `filter`, oldest first; `None` if there are more
+    /// than `most`. For a prefix it looks at every key.
     pub(super) fn snapshot(
         &self,
         filter: &WatchFilter,
@@ -250,7 +250,7 @@ impl CacheIndex {
         self.scan.is_some()
     }
 
-    /// One slice of the scan, which may complete a prefix.
+    /// Runs one step of the key scan for prefix watches. Returns a prefix's snapshot if the step completed it.
     pub(crate) fn scan(&mut self) -> Option<Scanned> {
         let scan = self.scan.as_mut()?;
         if let Some(part) = self.entries.part(scan.next_part) {
@@ -336,8 +336,8 @@ impl CacheIndex {
         self.stage(key, record.encode(), Change::Put { expires_at_ms })
     }
 
-    /// Stages a delete. `None` if the key has no live value and no write in flight, so that nothing need
-    /// be written.
+    /// Stages a delete. `None` if the key is missing or expired and has no write in flight, so that nothing need be
+    /// written.
     pub fn stage_delete(&mut self, key: &Arc<str>, now_ms: u64) -> Option<StagedWrite> {
         if self.version(key, now_ms).is_none() && !self.staged.contains_key(key) {
             return None;

@@ -1,4 +1,4 @@
-//! What a watcher of a cache follows, where it starts, and what it is told of each record.
+//! The keys that a cache watch covers, its starting offset, and the event that it gets for each record.
 //!
 //! The offset of a change is the version that it gave its key. Records that compaction has copied
 //! are not changes.
@@ -23,7 +23,7 @@ pub enum WatchStart {
     At(u64),
 }
 
-/// A live value: its version, and the offset of the record that holds it.
+/// A key's current value, as its version and the offset of the record that holds it.
 pub(crate) type Held = (u64, u64);
 
 /// The starting point of a new watch.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub enum Lookup {
     Miss,
     Value(Bytes),
-    /// A live value that is not in memory: it is in the put at this offset.
+    /// An unexpired value that is not in memory: it is in the put at this offset.
     InLog {
         offset: u64,
     },

@@ -1,8 +1,9 @@
 //! Makes a client forget that a stopping broker owned a cache.
 //!
-//! The published clients keep a cache's owners until one refuses a request; a forwarded answer cannot name the new
-//! one. Left alone, they would dial the stopped broker until their handshake times out. After a retryable refusal
-//! from an owner they repeat the request at their entry broker and ask it for the owners again.
+//! The published client libraries remember a cache's owners until one refuses a request; the answer to a forwarded
+//! request cannot name the new owner. Left alone, they would dial the stopped broker until their handshake times out.
+//! After a retryable refusal from an owner they repeat the request at their entry broker and ask it for the owners
+//! again.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::wire::client::Refusal;
 #[derive(Debug, Default)]
 pub(crate) struct CacheRoutes {
     is_entry: bool,
-    /// Caches that the client no longer routes here, by their first shard.
+    /// Caches whose requests the client no longer routes to this broker, each identified by its first shard.
     corrected: BTreeSet<ShardId>,
 }
 
@@ -39,8 +40,8 @@ impl CacheRoutes {
         if !self.is_entry {
             return Err(client_code::draining());
         }
-        // Refuse only once, and not with `draining`: the client retries at this broker, and would pass either error on
-        // to its application.
+        // Refuse only once, and not with `draining`: the client retries at this broker, and would pass a second refusal
+        // or a `draining` error on to its application.
         match self.corrected.insert(cache.clone()) {
             true => Err(client_code::of_route_refusal(RouteRefusal::NotServing(
                 Serving::Fenced,

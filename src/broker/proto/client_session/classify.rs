@@ -38,7 +38,7 @@ pub enum Incoming {
     Request(Requested),
     /// Declares the shard count by which the client routes its keyed publishes. It gets no answer.
     Width,
-    /// Well formed, of a type this broker does not serve.
+    /// A well-formed request of a type that this broker does not serve.
     Unserved {
         request_type: String,
         extension: Option<String>,
@@ -53,7 +53,7 @@ pub enum Incoming {
     OversizePublish {
         request_id: u64,
     },
-    /// Something unreadable, with the frame boundary intact.
+    /// A frame that cannot be decoded, although its end is known.
     Unreadable {
         why: String,
     },

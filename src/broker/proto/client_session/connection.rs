@@ -54,7 +54,7 @@ impl ConnectionSession {
         }
     }
 
-    /// Whether a stream of it has authenticated and it is not draining.
+    /// Whether one of the connection's streams has authenticated, and its shutdown has not begun.
     pub fn is_authenticated(&self) -> bool {
         self.state == State::Authenticated
     }
@@ -72,7 +72,8 @@ impl ConnectionSession {
         }
     }
 
-    /// The broker is stopping. Streams must be told too.
+    /// The broker is stopping: the connection closes within `patience`. The caller must also notify each stream's
+    /// session.
     pub fn begin_drain(&mut self, now: MonoTime, patience: Duration) {
         if self.is_stranger() || self.is_authenticated() {
             let deadline = now + patience;

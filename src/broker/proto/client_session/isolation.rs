@@ -1,7 +1,7 @@
 //! Whether a broker is cut off from its cluster, and which shards it can then still serve.
 //!
-//! Such a broker cannot learn that its shards have failed over, so its clients would wait for as long as the
-//! partition lasts. It resigns nothing: its shards go on, even without etcd, when the peers return.
+//! Such a broker cannot learn that its shards have failed over, so its clients would wait for as long as the partition
+//! lasts. It keeps its leaderships, so its shards resume when the peers return, even without etcd.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
-/// How long etcd and the peers must both be lost. Longer than an election of etcd.
+/// How long both etcd and the peers must be unreachable before the broker counts as isolated. Longer than a leader
+/// election in etcd.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The brokers that an isolated one does not reach.

@@ -10,14 +10,15 @@ use bytes::{Buf, Bytes};
 use crate::limits::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{blob, Answer, Blob, EncodeError, HEADER_BYTES};
 
-/// A multiple of three, so that only the last step of a value is padded.
+/// The bytes encoded in one step. A multiple of three, so that base64 pads only the last step of a value.
 const STEP_BYTES: usize = 96 << 10;
 
 #[derive(Debug)]
 pub(crate) struct LargeAnswer {
     frame: String,
     header: [u8; HEADER_BYTES],
-    /// The uncopied part of the JSON with empty values. `field` is the text that precedes each value.
+    /// The JSON with empty values, as far as it has yet to be copied into the frame. `field` is the text that precedes
+    /// each value.
     rest: Bytes,
     field: &'static [u8],
     values: VecDeque<Bytes>,
@@ -25,7 +26,7 @@ pub(crate) struct LargeAnswer {
 }
 
 fn values_of(answer: &mut Answer) -> (&'static [u8], Vec<&mut Blob>) {
-    // Within a JSON string a quote is escaped, so no text of a client can look like these.
+    // Quotes are escaped within a JSON string, so no client-supplied text can match these patterns.
     let (value, payload) = (br#""value":""#, br#""payload":""#);
     match answer {
         Answer::CacheValue(it) => (value, it.value.iter_mut().collect()),
@@ -43,7 +44,7 @@ fn values_of(answer: &mut Answer) -> (&'static [u8], Vec<&mut Blob>) {
 }
 
 impl LargeAnswer {
-    /// Takes the data out of an answer that has more than one step of it.
+    /// Moves the values out of `answer` to encode them in steps; `None` if one step would hold them all.
     pub(crate) fn take_from(answer: &mut Answer) -> Option<Result<Self, EncodeError>> {
         if matches!(answer, Answer::CacheValue(it) if it.value.as_ref().is_none_or(|it| it.0.len() <= STEP_BYTES))
         {
@@ -89,7 +90,7 @@ impl LargeAnswer {
         })
     }
 
-    /// Returns the frame after the last step.
+    /// Encodes one step. Returns the complete frame after the last one.
     pub(crate) fn step(&mut self) -> Option<Bytes> {
         let until = self.frame.len() + STEP_BYTES;
         while let Some(mut value) = self.values.pop_front() {

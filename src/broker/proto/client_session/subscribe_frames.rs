@@ -1,4 +1,4 @@
-//! What a subscriber is told: that it began, that it could not, that it ended.
+//! The messages that tell a subscriber that its subscription began, was refused or ended.
 //!
 //! Maps a subscription's events to messages that the client offered to read. An end without such a message
 //! becomes an `error`, never a clean end of the stream, which would look like the end of the data.
@@ -20,11 +20,12 @@ pub enum EventStreamEnd {
     /// Leave the stream as it is: the connection is about to close, and the client resumes
     /// elsewhere.
     WithConnection,
-    /// Nobody reads it any more: reset it.
+    /// The client has stopped reading the stream: reset it.
     Reset,
 }
 
-/// The answer to a subscribe that began. The two offsets go to clients that read offsets.
+/// The answer to a successful subscribe. It has `start_offset` and `live_offset` only if the client supports event
+/// offsets.
 pub fn subscribed(subscription_id: u64, opened: Opened, offer: &ClientOffer) -> Answer {
     let reads_offsets = offer.may_send(Flags::EVENT_OFFSETS);
     Answer::Subscribed(Subscribed {
@@ -35,8 +36,8 @@ pub fn subscribed(subscription_id: u64, opened: Opened, offer: &ClientOffer) -> 
     })
 }
 
-/// The answer to a subscribe whose position the log does not have, which ends the request's stream. `None` when
-/// there is nothing wrong with the position and the client is to try again.
+/// The answer to a subscribe whose start offset is outside the log, which ends the request's stream. `None` if the
+/// offset is merely not readable yet, so that the client should retry.
 pub fn cursor_error(refusal: StartRefusal) -> Option<Answer> {
     let (reason, requested, available) = match refusal {
         StartRefusal::TooOld {

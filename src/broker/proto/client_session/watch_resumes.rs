@@ -1,8 +1,8 @@
 //! Tells a watcher that changes were compacted away while it followed its shard to a new leader.
 //!
 //! The published cluster client resumes such a watch by itself and drops the answer's `resnapshot`, so its application
-//! would keep deleted keys. That request cannot be told from the application's own. So the first one ends as lagged,
-//! which does reach the application, and the next gets the current values.
+//! would keep deleted keys. An automatic resume looks like a watch that the application requested. So the first request
+//! gets a lag error, which does reach the application, and the next gets the current values.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,8 +22,8 @@ pub(crate) struct WatchResumes {
 }
 
 impl WatchResumes {
-    /// For a watch from below the log start offset, requested on the connection's stream number `stream`.
-    /// Offset 0 always gets the current values: a watcher that starts there has nothing to forget.
+    /// Whether a watch from below the log start offset must get a lag error instead of the current values. `stream` is
+    /// the number of its QUIC stream. A watch from offset 0 never does: its client holds no outdated keys.
     pub(crate) fn must_lag(
         &mut self,
         stream: u64,

@@ -26,7 +26,7 @@ pub struct DeclaredWidths {
     count: usize,
 }
 
-/// There are [`MAX_DECLARED_WIDTHS`] already.
+/// The client has already declared [`MAX_DECLARED_WIDTHS`] widths on this QUIC stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("widths of more than {MAX_DECLARED_WIDTHS} streams were declared on one client stream")]
 pub struct TooManyWidths;

@@ -84,8 +84,8 @@ impl Group {
             SeekTo::Offset(offset) if (self.base..=self.tail).contains(&offset) => offset,
             SeekTo::Offset(_) => return self.answer(ticket, Err(GroupRefusal::OutOfRange)),
         };
-        // A seek ends all claims. Dead letters being written still complete, and redriven records
-        // stay owed.
+        // A seek ends all claims. Dead letters being written still complete, and redriven records stay due for
+        // redelivery.
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }

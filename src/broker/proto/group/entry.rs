@@ -8,8 +8,8 @@
 //!   group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that
 //!   the entry was discarded, or finished after a redrive.
 //!
-//! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are
-//! then refused. A value without a generation is read as being of the newest.
+//! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are then refused. A
+//! value without a generation is read as belonging to the newest generation.
 //!
 //! The generation matters after a failover of a stream with `leader` consistency. The new leader's log
 //! may end before records that the old one delivered, and other records then take those offsets.
@@ -29,7 +29,7 @@ use crate::ids::Generation;
 /// Digits of an offset in a key: as many as the largest needs, so that keys sort as offsets do.
 const OFFSET_DIGITS: usize = 20;
 const GENERATION_BYTES: usize = 8;
-/// A position and its generation.
+/// The encoded size of a position and its generation.
 pub(super) const POSITION_BYTES: usize = 16;
 const DEAD: u8 = 0;
 const REDRIVEN: u8 = 1;
@@ -43,7 +43,7 @@ pub enum DeadEntry {
     Redriven,
 }
 
-/// An entry that this version did not write.
+/// Why a stored key or value of a group cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EntryFault {
     #[error("the position is not eight bytes")]

@@ -31,26 +31,26 @@ pub(super) enum DeliveryState {
         until: MonoTime,
         member: Option<Member>,
     },
-    /// Taken by the poll that is being read; its claim begins with the answer.
+    /// Selected for the poll whose records are being read; the claim begins when that poll is answered.
     Taken,
     /// The record's dead-letter entry is being written or deleted.
     Writing,
 }
 
 impl Delivery {
-    /// How many deliveries reached a member, which excludes one whose poll is still being read.
+    /// How many deliveries reached a member. One whose poll has not been answered yet does not count.
     pub(super) fn told(&self) -> u32 {
         let is_taken = matches!(self.state, DeliveryState::Taken);
         self.attempts.saturating_sub(is_taken.into())
     }
 }
 
-/// The first record after skipped ones. Their count is stored until it is finished.
+/// The first record after a run of skipped offsets. The run's length is stored until this record is finished.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AfterGap {
     pub offset: u64,
     pub skipped: u64,
-    /// A member has been told the count since the group was restored.
+    /// A member has been told the number of skipped offsets since the group was restored.
     pub is_told: bool,
 }
 
@@ -73,7 +73,7 @@ pub struct Group {
     pub(super) after_gap: Option<AfterGap>,
     /// Unsettled records at or past the position. What lies below `next` and is not here is finished.
     pub(super) open: BTreeMap<u64, Delivery>,
-    /// Redriven records; they do not hold the position.
+    /// Dead letters that were put back for redelivery (*redriven*). The position may pass them.
     pub(super) redriven: BTreeMap<u64, Delivery>,
     pub(super) ready: BTreeSet<u64>,
     pub(super) due: BTreeSet<(MonoTime, u64)>,
@@ -252,8 +252,8 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether the group must hear at once that the log starts at `base`. Without a stored position,
-    /// the next leader could not tell what it has missed.
+    /// Whether the group must be told at once of a trim to `base`. It has no stored position yet, so the next leader
+    /// could not tell how many records the group lost to the trim.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
@@ -268,7 +268,7 @@ impl Group {
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
-        // A deletion in its last step is already among the cursor's waiters.
+        // In its last step, a group deletion waits for the write of the position, so its ticket was collected above.
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {
@@ -305,7 +305,7 @@ impl Group {
         }
     }
 
-    /// Takes a record out of the queues and puts it into the one of its new state.
+    /// Changes a record's delivery state, and moves it to the queue for that state.
     pub(super) fn set_state(&mut self, offset: u64, state: DeliveryState) {
         let Some(delivery) = self.delivery_mut(offset) else {
             return;
@@ -352,7 +352,7 @@ impl Group {
         }
     }
 
-    /// The record is finished; it must not come again as a new one.
+    /// Marks a record as finished, so that it is not delivered later as a new one.
     pub(super) fn note_finished(&mut self, offset: u64) {
         self.cursor.has_progress |= offset >= self.position;
         if offset >= self.next {
@@ -407,8 +407,8 @@ impl Group {
         self.advance();
     }
 
-    /// Moves what `skipped` has grown by since it was `before` to the lowest unsettled record, if there is one:
-    /// that record is the next after the gap, and comes before any new one.
+    /// Attaches the increase of `skipped` over `before` to the lowest unsettled record, if any, whose next delivery
+    /// reports it. That record is the first after the gap, and is delivered before any new one.
     fn tell_first_open_of_skips(&mut self, before: u64) {
         let first = self.open.keys().next().filter(|_| self.skipped > before);
         let Some(&offset) = first else {

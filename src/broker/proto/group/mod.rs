@@ -65,8 +65,8 @@ pub struct GroupLimits {
     pub waiting_polls: usize,
     /// How long a group without requests stays in memory.
     pub idle: Duration,
-    /// The delay before a failed background write is retried. Acks past the position are written
-    /// after a quarter of it.
+    /// The delay before a failed background write is retried. Out-of-order acks are stored after a quarter of this
+    /// time.
     pub write_retry: Duration,
 }
 
@@ -94,7 +94,7 @@ impl Default for GroupLimits {
 pub struct Member {
     /// Principal and consumer name.
     pub name: Arc<str>,
-    /// The member's connection. Its claims with another value were made on an older connection.
+    /// Identifies the member's connection. Its claims with another `session` were made on an older connection.
     pub session: u64,
 }
 

@@ -18,7 +18,7 @@ const RECORD_ROOM_BYTES: usize = 128;
 /// The bytes that one offset takes in a list of dead letters.
 const OFFSET_ROOM_BYTES: usize = 16;
 
-/// A poll that waits for work, or for its turn.
+/// A poll that waits for records, or for earlier polls to finish.
 #[derive(Debug)]
 pub(super) struct WaitingPoll {
     ticket: u64,
@@ -65,8 +65,8 @@ impl Group {
             .for_each(|it| it.room = room);
     }
 
-    /// `NeedsRoom` with the estimated size of a full answer, if the poll's first read does not fit its reserved
-    /// room. A poll that already reserved more than usual takes what fits.
+    /// `NeedsRoom` with the estimated size of a full answer, if the poll's first read exceeds the bytes reserved for
+    /// its answer. A poll that reserved more than `USUAL_ANSWER_BYTES` takes the records that fit, if the first does.
     fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
@@ -266,7 +266,8 @@ impl Group {
                 continue;
             }
             if offset == self.next && label.is_some_and(|it| it.is_copy()) {
-                // A copy record of the stream's state is not an event, so the poll reads on until it finds one.
+                // This record only preserves the stream's key-value or producer state. Readers never see it, so skip it
+                // and read on.
                 (self.next, self.skipped) = (offset + 1, self.skipped + 1);
                 if active.taken.is_empty() {
                     active.reads = 0;
@@ -307,7 +308,7 @@ impl Group {
         if self.active.is_none() {
             return self.on_bounds(now, base, self.tail);
         }
-        // The poll stays active meanwhile, so that the trim starts no other.
+        // The poll stays active during this call, so that the trim does not start another poll.
         self.on_bounds(now, base, self.tail.max(base));
         let Some(active) = self.active.take() else {
             return;
@@ -341,7 +342,7 @@ impl Group {
             is_cancelled,
             ..
         } = active;
-        // What was acked, trimmed or sought past meanwhile is not handed out after all.
+        // Drop the records that were acked, trimmed or skipped by a seek during the read.
         records.retain(|record| self.is_taken(record.offset));
         if is_cancelled {
             for record in records {
@@ -366,7 +367,7 @@ impl Group {
                     (record.skipped_before, gap.is_told) = (gap.skipped, true);
                 }
             }
-            // A redriven record may lie past new ones.
+            // A redelivered dead letter may have a higher offset than new records.
             records.sort_by_key(|record| record.offset);
             self.answer(poll.ticket, Ok(GroupReply::Records(records)));
         }

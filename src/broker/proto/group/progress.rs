@@ -4,9 +4,9 @@
 //! Progress is part of every write of the position, so a seek replaces it atomically. It is also written
 //! shortly after it changes. No request waits for it: losing it in a crash only causes redeliveries.
 //!
-//! The value is a row of 12-byte cells. A count is an offset and a number. The rest is a byte string, four
-//! bytes in each cell whose offset is [`NO_OFFSET`]. Releases that know only counts drop such cells when they
-//! read a group, so they neither act on them nor write outdated ones back.
+//! Progress is encoded as 12-byte cells. A failure count takes one cell: an offset and a number. All other progress is
+//! one byte string, four bytes in each cell whose offset is [`NO_OFFSET`]. Releases that know only counts drop such
+//! cells when they read a group, so they neither act on them nor write outdated ones back.
 
 #[cfg(test)]
 mod tests;
@@ -23,11 +23,12 @@ use crate::proto::MonoTime;
 
 pub(super) const CELL_BYTES: usize = 12;
 const NO_OFFSET: u64 = u64::MAX;
-/// The first number of the byte string. One that starts otherwise is ignored, which only costs deliveries.
+/// The format version at the start of the byte string. A string of another version is ignored, which only causes
+/// redeliveries.
 const LAYOUT: u64 = 1;
 /// The most failure counts stored. Those of the lowest offsets are kept, since they hold the position back.
 const MAX_COUNTS: usize = 256;
-/// A change waits this fraction of `write_retry` for others to share its write.
+/// Changed progress is written after `write_retry` divided by this, so that several changes share one write.
 const SAVES_PER_RETRY: u32 = 4;
 
 /// Failed deliveries by offset.
@@ -36,7 +37,7 @@ pub(crate) type Failures = BTreeMap<u64, u32>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub failures: Failures,
-    /// Finished records at or past the position. Each gap is an unsettled record, so their limit bounds the
+    /// Finished records at or past the position. Each gap holds an unsettled record, so the limit on those bounds the
     /// number of ranges.
     pub finished: Ranges,
     /// Records just below the position that were trimmed before the group came to them.
@@ -133,7 +134,7 @@ impl Group {
 
     /// Writes unsaved progress at once, because this broker is about to stop serving the group.
     pub(crate) fn save(&mut self) {
-        // A full disk is a reason for a hand-over, and must not keep it busy with failing writes.
+        // Do not repeat a failed write: a full disk can cause a hand-over, which failing writes must not delay.
         if !self.cursor.has_failed {
             self.write_progress();
         }

@@ -57,7 +57,7 @@ impl EntryWrite {
 /// A write of the position that is in flight, and the requests that wait for it.
 #[derive(Debug)]
 pub(super) struct CursorWrite {
-    /// `None` forgets the group.
+    /// The position being written; `None` deletes the stored one.
     position: Option<u64>,
     pub progress: Progress,
     pub waiters: Vec<(u64, AfterWrite)>,
@@ -79,9 +79,9 @@ pub(super) struct CursorWriter {
     pub is_dirty: bool,
     /// The progress stored with the position has changed since the last write began.
     pub has_progress: bool,
-    /// Who waits for the next write.
+    /// The requests that wait for the next write: their tickets, and the answers to send.
     pub waiting: Vec<(u64, AfterWrite)>,
-    /// When to try again after a failure, or to write that progress.
+    /// When to retry a failed write, or to write changed progress.
     pub retry_at: Option<MonoTime>,
 }
 
@@ -167,7 +167,7 @@ impl Group {
         attempts: u32,
         by: Duration,
     ) {
-        // An extension must name its delivery, so 0 is not a wildcard here.
+        // Extending a claim requires its exact delivery count, so 0 is not a wildcard here.
         if let Err(refusal) = self.check_claim(offset, attempts.max(1)) {
             return self.answer(ticket, Err(refusal));
         }
@@ -209,7 +209,7 @@ impl Group {
         }
     }
 
-    /// Releases the expired claims and delays for redelivery.
+    /// Makes the records whose claim or redelivery delay has expired available to polls.
     pub(super) fn lapse(&mut self, now: MonoTime) {
         while let Some(&(at, offset)) = self.due.first() {
             if at > now {

@@ -61,7 +61,7 @@ pub enum HandshakeFailure {
     WrongNode { dialled: NodeId, answered: Box<str> },
     /// The peer refused our Hello.
     Refused { code: PeerCode, detail: Box<str> },
-    /// An answer that no Hello can have.
+    /// The peer's answer is not a valid answer to a Hello.
     ProtocolViolation,
     /// No answer in time.
     TimedOut,
@@ -117,7 +117,7 @@ pub enum DiallerStep {
     Failed(HandshakeFailure),
 }
 
-/// The greeting of one dialled connection. The driver sends Hello when it makes this.
+/// The handshake of one dialled connection. The driver sends Hello when it creates this value.
 #[derive(Debug)]
 pub struct DiallerHandshake {
     dialled: NodeId,
@@ -150,8 +150,7 @@ impl DiallerHandshake {
         })
     }
 
-    /// Another answer arrived: an error in any shape refuses the greeting, anything else is a
-    /// protocol violation.
+    /// An answer other than HelloOk arrived: any error message is a refusal, and anything else a protocol violation.
     pub fn on_answer(
         &mut self,
         correlation: CorrelationId,

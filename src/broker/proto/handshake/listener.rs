@@ -36,7 +36,7 @@ impl PeerIdentity {
     }
 }
 
-/// Whether a frame came on the connection's first stream; only that one greets.
+/// Whether a frame came on the connection's first stream, the only one that may start the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StreamPlace {
     First,
@@ -140,7 +140,7 @@ impl ListenerHandshake {
         matches!(self.state, State::Greeted { .. })
     }
 
-    /// The name the peer greeted with; under authentication its certificate carries it.
+    /// The node id from the peer's Hello. If peers are authenticated, it was checked against the peer's certificate.
     pub fn peer(&self) -> Option<&str> {
         match &self.state {
             State::Greeted { peer } => Some(peer),

@@ -36,7 +36,7 @@ pub enum Serving {
     Ready,
     /// The log is being opened or recovered.
     Opening,
-    /// The shard is being handed over: its write fence is closed.
+    /// The shard is being handed over, and accepts no writes.
     Fenced,
     /// The lease has expired, so this broker cannot prove that it still leads.
     LeaseLapsed,

@@ -1,4 +1,4 @@
-//! Ownership over the full input space.
+//! Tests the ownership checks with every combination of inputs.
 
 use super::*;
 

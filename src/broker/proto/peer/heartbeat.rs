@@ -11,8 +11,8 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// `answers` counts the connection's acknowledgements; `None` without a connection.
-    /// Returns whether the peer has become silent or has ceased to be.
+    /// Counts one ping. `answers` is the connection's total of acknowledgements; `None` without a connection. Returns
+    /// whether `is_silent` has changed.
     pub(crate) fn on_ping(&mut self, answers: Option<u64>) -> bool {
         let was_silent = self.is_silent();
         let has_answered = answers.is_some() && answers != self.answers;

@@ -64,7 +64,7 @@ pub(super) struct InFlight<T> {
     pub(super) stream: StreamSlot,
 }
 
-/// One core's link to one peer. `T` names a request, `R` is what a success carries.
+/// One core's link to one peer. `T` is the caller's id for a request, and `R` the payload of a successful answer.
 #[derive(Debug)]
 pub struct PeerLink<T, R> {
     pub(super) peer: NodeId,
@@ -126,7 +126,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// Failures since the link last was up for long enough.
+    /// The number of failures since the link last stayed up for `stable_after`.
     pub fn failures(&self) -> u32 {
         self.backoff.failures()
     }
@@ -155,7 +155,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.counters
     }
 
-    /// The stream a request in flight travels on, for pinning what depends on it.
+    /// The stream of a request in flight, so that requests that must stay behind it can use the same one.
     pub fn stream_of(&self, correlation: CorrelationId) -> Option<StreamSlot> {
         self.in_flight.get(correlation).map(|sent| sent.stream)
     }

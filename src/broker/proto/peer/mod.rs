@@ -28,11 +28,11 @@ pub use streams::{StreamSlot, Streams, ALL_STREAMS, MAX_STREAMS, REPLICATION_SLO
 pub struct LinkLimits {
     /// Requests accepted and not yet answered, those waiting for the connection included.
     pub in_flight: usize,
-    /// Their bytes. One request may exceed it when it is alone.
+    /// The most bytes of unanswered requests. A single request may exceed it if there is no other.
     pub in_flight_bytes: u64,
     /// How long an answer may take.
     pub request_timeout: Duration,
-    /// How long connecting and greeting may take together.
+    /// How long connecting and the Hello handshake may take together.
     pub connect_timeout: Duration,
     /// How long a link may be unused before it is closed.
     pub idle_close: Duration,
@@ -40,7 +40,7 @@ pub struct LinkLimits {
     pub drain_timeout: Duration,
     /// Streams of a connection, 1 to [`MAX_STREAMS`].
     pub streams: u8,
-    /// Requests above this travel on the streams for large ones.
+    /// Requests of more bytes than this use the streams that are set aside for large requests.
     pub large_request_bytes: u32,
     pub backoff: BackoffLimits,
 }
@@ -96,7 +96,7 @@ pub enum Answer<R> {
 }
 
 impl<R> Answer<R> {
-    /// The answer's shape, to check against the request's family.
+    /// The answer's message type and error code, to check that its request allows such an answer.
     pub fn shape(&self) -> AnswerShape {
         match self {
             Self::HelloOk { .. } => AnswerShape::HelloOk,
@@ -145,7 +145,7 @@ named_enum! {
     pub enum LinkClose {
         Idle = "idle",
         GreetingFailed = "greeting failed",
-        /// The peer could not read a request: the two sides disagree about a layout.
+        /// The peer could not decode a request: the two brokers disagree about a message format.
         LayoutDispute = "peer could not read a request",
         ProtocolViolation = "protocol violation",
         ShuttingDown = "shutting down",
@@ -157,10 +157,10 @@ named_enum! {
 /// A change worth a log line and a counter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkReport {
-    /// The greeting is done.
+    /// The Hello handshake has succeeded.
     Up,
-    /// A dial or a greeting failed; [`HandshakeFailure::doubts_address`] says whether the catalog
-    /// should be read again.
+    /// A dial or a handshake failed; [`HandshakeFailure::doubts_address`] says whether the catalog should be read
+    /// again.
     NeverUp(HandshakeFailure),
     /// An established link was lost, which left the outcome of `unknown_requests` requests unknown.
     Lost {
@@ -192,7 +192,7 @@ pub struct LinkCounters {
     pub dials: u64,
     pub came_up: u64,
     pub never_up: u64,
-    /// Of `never_up`: our certificate or name was refused, or the peer's was.
+    /// How many of the `never_up` failures were a refused certificate or node id, on either side.
     pub identity_refused: u64,
     pub lost: u64,
     /// Requests refused because of the in-flight bounds.

@@ -17,10 +17,11 @@ const REPLICATION_STREAMS: usize = 8;
 
 /// Streams of a connection, with those kept for replication.
 pub const ALL_STREAMS: usize = MAX_STREAMS + REPLICATION_STREAMS;
-/// The first stream kept for replication. No forward is placed on those, so that neither waits behind the other.
+/// The first of the streams kept for replication. Forwarded requests never use them, so the two kinds of traffic do not
+/// block each other.
 pub const REPLICATION_SLOT: StreamSlot = StreamSlot(MAX_STREAMS as u8);
 
-/// One of a connection's streams; 0 is the one that greets.
+/// The index of one of a connection's streams; stream 0 carries the Hello handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamSlot(pub u8);
 
@@ -74,8 +75,8 @@ impl Streams {
         self.unanswered_bytes.iter().sum()
     }
 
-    /// A stream for a request that must be pinned before a connection can place it. Keys spread over the
-    /// streams of the request's size class.
+    /// Chooses a stream by `key`, for a request that needs a fixed stream before a connection exists. Keys spread over
+    /// the streams for requests of this size.
     pub(crate) fn by_key(&self, bytes: u32, key: u64) -> StreamSlot {
         let class = self.size_class(bytes);
         StreamSlot((class.start + key as usize % class.len()) as u8)

@@ -1,4 +1,5 @@
-//! A broker's account of what each tenant uses of its cores and of its peers.
+//! A broker's account of each tenant's usage on its own cores and on its peers. Both send it a usage *report* once a
+//! second (a *round*).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -11,7 +12,7 @@ use crate::catalog::Quotas;
 use crate::ids::{NodeId, TenantId};
 use crate::proto::MonoTime;
 
-/// How long the report of a peer counts.
+/// How long a peer's usage report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(4);
 /// How many rounds of reports, one a second, carry a change on one core to all cores of the cluster.
 const ROUNDS_TO_SPREAD: u32 = 2;
@@ -29,7 +30,7 @@ const MAX_LABELS: usize = 256;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub bytes: [u64; 2],
-    /// Times that a request or a subscription had to wait for the rate.
+    /// For each direction, how often the rate limit made a request or a subscription wait.
     pub throttled: [u64; 2],
     pub writes_refused: u64,
     pub connections_refused: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Allowance {
     pub bytes_per_s: [Option<u64>; 2],
     /// The quota of stored bytes, if it has been reached.
     pub full_at: Option<u64>,
-    /// What the other brokers leave of the quota of connections.
+    /// The tenant's connection quota, less its connections to other brokers.
     pub broker_connections: Option<u64>,
 }
 
@@ -72,7 +73,8 @@ struct Account {
     peers: BTreeMap<NodeId, (Use, MonoTime)>,
     totals: Totals,
     connections: Arc<AtomicU64>,
-    /// Bytes that the cluster has let pass beyond each rate, since its cores learn of each other late.
+    /// For each direction, the bytes that the cluster has let pass beyond the rate limit, because cores learn of each
+    /// other's usage late.
     excess: [u64; 2],
     /// Rounds in which reports may still show the use under earlier quotas.
     unsettled_rounds: u32,
@@ -84,7 +86,7 @@ struct Account {
 pub(crate) struct Ledger {
     accounts: BTreeMap<TenantId, Account>,
     labels: usize,
-    /// The totals of the tenants without a label that have been removed.
+    /// The summed totals of removed tenants that had no metric label of their own.
     removed: Totals,
     round_at: Option<MonoTime>,
 }
@@ -95,7 +97,8 @@ impl Ledger {
         Arc::clone(&self.account(tenant).connections)
     }
 
-    /// Takes a core's entry. `cluster_cores` is an estimate of the cores of all brokers.
+    /// Records a tenant's use of one core, and returns its allowance there. `cluster_cores` estimates the number of
+    /// cores of all brokers.
     pub(crate) fn enter(
         &mut self,
         (tenant, quotas): (&TenantId, Quotas),
@@ -131,7 +134,7 @@ impl Ledger {
         }
     }
 
-    /// The rows of a report to a peer.
+    /// The usage on this broker of each active tenant that has quotas, to send to a peer.
     pub(crate) fn report(&self) -> Vec<(TenantId, Use)> {
         let accounts = self.accounts.iter();
         let limited = accounts.filter(|(_, it)| !it.quotas.is_unlimited());
@@ -150,12 +153,13 @@ impl Ledger {
         }
     }
 
-    /// Call it about once a second, from one core.
+    /// Ends the round for every tenant, and drops the accounts of deleted tenants. Call it about once a second, from
+    /// one core.
     pub(crate) fn end_round(&mut self, now: MonoTime, exists: impl Fn(&TenantId) -> bool) {
         let span = now.since(self.round_at.replace(now).unwrap_or(now));
         self.accounts.retain(|tenant, account| {
             account.end_round(now, span);
-            // A core that still meters the tenant holds the count of its connections.
+            // Keep a deleted tenant's account while a core still holds its connection counter.
             let stays = exists(tenant) || Arc::strong_count(&account.connections) > 1;
             match (stays, account.is_labelled) {
                 (true, _) => {}
@@ -208,7 +212,7 @@ impl Account {
         self.peers.values().map(|(used, _)| *used).sum()
     }
 
-    /// The quota, less what is being repaid.
+    /// The tenant's rate quota, less the deduction for bytes by which it exceeded the quota earlier.
     fn rate(&self, direction: Direction) -> Option<u64> {
         let quota = direction.quota(&self.quotas)?;
         let owed =
@@ -244,7 +248,7 @@ impl Account {
             };
             let at = direction as usize;
             let beyond = (all.demand[at].bytes_per_s as f64 - quota as f64) * span.as_secs_f64();
-            // A tenant always keeps a part of its rate.
+            // Cap the excess, so that deducting it never takes a tenant's whole rate.
             let most = quota.saturating_mul(TOLERANCE_S + REPAYMENT_S - 1);
             self.excess[at] = self.excess[at]
                 .saturating_add_signed(beyond as i64)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Demand;
 use crate::proto::MonoTime;
 
-/// The bucket holds the bytes of this much time.
+/// The bucket's capacity is the rate times this duration.
 const BURST: Duration = Duration::from_millis(250);
 /// One waiter is released for each such amount of credit, since what it will use is not known yet.
 const RELEASE_BYTES: f64 = 65_536.0;
@@ -96,8 +96,8 @@ impl<W> Limiter<W> {
         self.waiting
     }
 
-    /// The traffic since the last call. An overdraft counts as it is paid off, which keeps large frames from
-    /// unsettling the division of a quota.
+    /// The traffic since the last call. Overdrawn bytes count only as the bucket refills, so that one large frame does
+    /// not skew the cores' shares of the quota.
     pub(crate) fn take_demand(&mut self, now: MonoTime) -> Demand {
         self.refill(now);
         let overdraft = (-self.credit).max(0.0);

@@ -45,7 +45,7 @@ pub(crate) struct Demand {
 /// What a tenant uses of a core or of a broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Use {
-    /// The bytes of the shards that it leads. Followers' replicas are not counted.
+    /// The tenant's bytes in the shards that the core or broker leads. Followers' replicas are not counted.
     pub stored_bytes: u64,
     pub connections: u64,
     pub demand: [Demand; 2],

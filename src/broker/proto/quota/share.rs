@@ -2,7 +2,7 @@
 
 use super::Demand;
 
-/// The part of `total` bytes a second that a party may use.
+/// The part of `total` bytes a second that one broker or core may use.
 ///
 /// While nobody is throttled, each gets what it uses and an equal part of the rest. Otherwise the division is
 /// max-min fair: those that use little keep it, and the others get equal parts.

@@ -1,4 +1,4 @@
-//! Three brokers of two cores on virtual time, each with a round of its own phase.
+//! Simulates three brokers of two cores on virtual time, with their once-a-second quota updates staggered.
 
 use std::time::Duration;
 
@@ -49,7 +49,8 @@ impl Cluster {
         }
     }
 
-    /// The clients of each core offer so many bytes a second. Returns the bytes a second that passed.
+    /// Runs for `seconds` while each core's clients try to send `offered` bytes a second. Returns the rate that each
+    /// core let pass.
     fn run(&mut self, seconds: u64, offered: [u64; CORES]) -> [u64; CORES] {
         let mut passed = [0; CORES];
         self.backlog = [0; CORES];

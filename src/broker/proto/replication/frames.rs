@@ -163,8 +163,8 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    /// The request's family. Extensions count as records, where a `Malformed` answer leaves the
-    /// link open: some peers give that answer to every kind they do not know.
+    /// The request's family, which decides how the link treats its answer. `Committed`, `Status` and `Trim` count as
+    /// records, so that `Malformed` leaves the link open: some peers give that answer to every kind they do not know.
     pub(crate) fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,
@@ -213,8 +213,7 @@ impl Answered {
                 expected: error.expected_offset.0,
             },
             SendResult::NotSent(_) => Self::NotSent,
-            // The link passes on only answers of the request's family, so these replies cannot
-            // occur.
+            // The link passes on only answers that fit a replication request, so these replies cannot occur.
             SendResult::Ok(
                 PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
             )

@@ -12,8 +12,8 @@ use super::history::History;
 
 pub use crate::wire::internal::{ReplicaLog, ReplicaStatus};
 
-/// The `expected_offset` of a `FencedEpoch` that is about another process of the same leader, not
-/// about a newer generation.
+/// The `expected_offset` of a `FencedEpoch` refusal which means that another process leads under the sender's node id,
+/// not that there is a newer generation.
 pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 
 /// One log of one shard: the key of every map of replicated logs. The shard carries its kind, because a
@@ -21,7 +21,7 @@ pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplicaLogKey {
     pub shard: Arc<ShardId>,
-    /// Which of its logs; always one its kind has.
+    /// Which log of the shard; always one that this kind of shard has.
     pub log: ReplicaLog,
 }
 
@@ -50,7 +50,7 @@ pub const fn kind_of(log: ReplicaLog) -> ShardKind {
 }
 
 /// The logs of a shard in shipping order. The main log is first, because clients wait for it. Dead letters precede
-/// group positions, so that no replica has a position without the dead letters it passed.
+/// group positions, so that no replica has a consumer group's position without the dead letters below it.
 pub const fn logs_of(kind: ShardKind) -> &'static [ReplicaLog] {
     match kind {
         ShardKind::Stream => &[
@@ -96,7 +96,7 @@ pub const fn log_word(log: ReplicaLog) -> &'static str {
 pub struct ReplicaView {
     /// The generation of the assignment.
     pub generation: Generation,
-    /// The node that leads at it.
+    /// The shard's leader in this generation.
     pub leader: NodeId,
     /// Every node that holds the shard, the leader included.
     pub replicas: Arc<[NodeId]>,
@@ -129,7 +129,7 @@ pub struct LogState {
     pub accepted: Generation,
     /// One past the last record known to be held by a majority; 0 when unknown.
     pub commit: u64,
-    /// Which leader wrote what.
+    /// The generation history: which leader wrote which part of the log.
     pub history: History,
 }
 
@@ -151,7 +151,7 @@ impl LogState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicateRequest {
     pub key: ReplicaLogKey,
-    /// The generation the sender leads at.
+    /// The generation in which the sender is the leader.
     pub generation: Generation,
     pub body: ReplicateBody,
 }
@@ -277,7 +277,7 @@ impl ReplicateBody {
 pub enum ReplicateAnswer {
     /// The log below `durable_offset` is on the follower's stable storage and equals the leader's.
     Ok {
-        /// One past the last such record: the next offset to send.
+        /// One past the last record that is durable and equals the leader's: the next offset to send.
         durable_offset: u64,
     },
     Refused {

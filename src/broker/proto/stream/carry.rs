@@ -1,9 +1,8 @@
 //! Carries a stream's state past retention: decides how far a shard may be trimmed, and what must first
 //! be copied to the tail of its log.
 //!
-//! The *hold* stops retention at the first record with a current value or a remembered producer. When
-//! retention is due beyond it, a round appends copy records of that state, and raises the hold once they
-//! are replicated.
+//! The *hold* stops retention at the first record with a current value or a remembered producer. When retention is due
+//! beyond it, a *round* appends *copy records*, which repeat that state, and raises the hold once they are replicated.
 //!
 //! Costs:
 //! * A log without commits and producers has no hold. Only the records that an earlier leader or process
@@ -32,12 +31,12 @@ const REPLICATION_PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CarryView {
     pub base: u64,
-    /// Without the hold, retention would trim below this offset.
+    /// Without the hold, retention would trim the records below this offset.
     pub due: u64,
     pub tail: u64,
-    /// Readers see the records below this.
+    /// Readers see the records below this offset.
     pub readable: u64,
-    /// Every possible next leader holds the records below this.
+    /// Every replica that could become the next leader holds the records below this offset.
     pub replicated: u64,
     pub now: MonoTime,
     pub wall_us: u64,
@@ -64,7 +63,7 @@ pub(crate) enum Obstacle {
 }
 
 impl Obstacle {
-    /// Cause and remedy.
+    /// A message that names the obstacle's cause and remedy.
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::OldFollower => "a follower is not known to store copies of state and producers: upgrade or start every broker of the shard",
@@ -102,7 +101,7 @@ pub(crate) struct Carry {
     /// The end offset of the latest copy records. The next ones wait until these are readable.
     copied_end: u64,
     waits_since: MonoTime,
-    /// Bytes copied that client writes and elapsed time have not offset yet.
+    /// The rate limiter's debt: bytes copied, less the allowance from client writes and elapsed time.
     debt: u64,
     ticked_at: MonoTime,
     may_begin: bool,
@@ -133,7 +132,7 @@ impl Carry {
         is_lower
     }
 
-    /// Lets one round begin. Clients have appended `written` bytes since the last call.
+    /// Allows the next round of copying to begin. Clients have appended `written` bytes since the last call.
     pub(crate) fn on_tick(&mut self, now: MonoTime, written: u64) {
         let passed = now.since(std::mem::replace(&mut self.ticked_at, now));
         let free = passed.as_millis() as u64 * FREE_BYTES_PER_S / 1000;
@@ -257,8 +256,8 @@ impl Carry {
         let Phase::Releasing { hold, end } = self.phase else {
             return;
         };
-        // Values wait for replication even on a `leader` stream: they may be far older than the newest
-        // records, which is all that a failover may lose.
+        // Copied values must be replicated before the trim even with `leader` consistency: a failover may lose only the
+        // newest writes, and these values may be far older.
         let safe = match index.has_commits() {
             true => log.replicated.min(log.readable),
             false => log.readable,

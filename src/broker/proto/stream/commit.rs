@@ -77,7 +77,7 @@ impl<'a> CommitRecord<'a> {
         Some(Self { event, changes })
     }
 
-    /// Whether the record has this layout to its last byte.
+    /// Whether `record` is a well-formed commit with no trailing bytes.
     pub(crate) fn is_valid(record: &'a [u8]) -> bool {
         Self::split(record).is_some_and(|mut it| {
             while it.next().is_some() {}

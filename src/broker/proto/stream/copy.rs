@@ -35,7 +35,7 @@ pub(super) struct CopyRecord<K> {
 }
 
 impl CopyRecord<&str> {
-    /// `values` belong to the keys, in their order.
+    /// Encodes the copy record. `values` holds the value of each of `keys`, in the same order.
     pub(super) fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
         let mut out = CommitRecord::encode(&[], &[]);
         for ((key, _), value) in self.keys.iter().zip(values) {
@@ -51,7 +51,7 @@ impl CopyRecord<&str> {
 }
 
 impl<'a, K: From<&'a str>> CopyRecord<K> {
-    /// `None` unless the record has this layout to its last byte.
+    /// Decodes a copy record; `None` if it is malformed or has trailing bytes.
     pub(super) fn decode(record: &'a [u8]) -> Option<Self> {
         let mut commit = CommitRecord::read(record);
         let puts = commit.by_ref().map(|(key, value)| value.map(|_| key));
@@ -82,8 +82,8 @@ pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
     }
 }
 
-/// For a log that keeps only the offsets `kept`: a later copy record, reduced to the values that were committed before
-/// those offsets. `None` if it has no such value.
+/// Reduces the copy record `record` to the values committed before `kept.start`, for a log that is cut down to the
+/// offsets `kept`. `None` if it has no such value.
 pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -> Option<Vec<u8>> {
     let copy = CopyRecord::<&str>::decode(record)?;
     let values = CommitRecord::read(record).filter_map(|(_, value)| value);

@@ -27,7 +27,7 @@ const PRODUCERS_PER_COPY: usize = 512;
 /// The approximate storage overhead of a copy record, beyond its payload.
 const COPY_OVERHEAD_BYTES: u64 = 128;
 
-/// Bounds of the indexes of one core.
+/// Limits for the stream indexes of one core.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IndexLimits {
     /// The most producers remembered; a producer counts once for each shard that it writes to.
@@ -60,7 +60,7 @@ impl Default for IndexLimits {
     }
 }
 
-/// Batches of one producer under consecutive sequences, none of them empty.
+/// Non-empty batches of one producer, with consecutive sequence numbers.
 #[derive(Debug)]
 pub struct Sequenced {
     pub producer: u64,
@@ -194,7 +194,7 @@ impl StreamIndex {
         self.lacks_keys
     }
 
-    /// Whether a new index of the same log may take much less memory.
+    /// Whether so many keys were deleted that rebuilding the index may save much memory.
     pub(crate) fn is_sparse(&self) -> bool {
         self.keys.is_sparse()
     }
@@ -336,8 +336,8 @@ impl StreamIndex {
         (self.scan.below > base).then(|| self.scan.next_read(base))
     }
 
-    /// Indexes the records read at [`Self::next_read`]. With `is_full` no further keys are added, now or
-    /// later.
+    /// Indexes the records read at [`Self::next_read`]. If `is_full` (no memory is left for keys), no further keys are
+    /// added, now or later.
     pub(crate) fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
         for found in self.scan.on_records(batch) {
             self.is_plain = false;
@@ -399,7 +399,7 @@ impl StreamIndex {
         (!left.is_empty()).then_some(left.start)
     }
 
-    /// Applies the next records of the forward replay. With `is_full` the replay fails.
+    /// Applies the next records of the forward replay. The replay fails if `is_full` (no memory is left for keys).
     pub(super) fn on_replayed(&mut self, batch: &ReadBatch, is_full: bool) {
         self.lacks_keys = is_full;
         let Some(left) = self.replay.as_mut().filter(|_| !is_full) else {
@@ -443,7 +443,7 @@ impl StreamIndex {
         self.producers.needs(since_us).map(|(_, at)| at).min()
     }
 
-    /// The unexpired producers that need a record below `end`, sorted so that runs are deterministic.
+    /// The unexpired producers that need a record below `end`, sorted to make the result deterministic.
     pub(super) fn producers_below(&self, end: u64, now_us: u64) -> Vec<u64> {
         let since_us = before(now_us, self.limits.producer_life);
         let needs = self.producers.needs(since_us).filter(|(_, at)| *at < end);
@@ -468,7 +468,7 @@ impl StreamIndex {
     }
 
     pub(super) fn on_trimmed(&mut self, base: u64) {
-        // Keep the last run, which `events_end` may still need.
+        // Keep the last run of copy records, which `events_end` may still need.
         while self.copies.len() > 1 {
             match self.copies.first_entry().filter(|it| it.get().end <= base) {
                 Some(run) => run.remove(),

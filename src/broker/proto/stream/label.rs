@@ -12,7 +12,7 @@ use super::commit::CommitRecord;
 use super::copy::COPY_MARK;
 use crate::wire::internal::{Mark, Marks, RecordRole};
 
-/// The largest size of a plain record's label.
+/// The largest label, in bytes, of a record that belongs to neither a commit nor an idempotent producer.
 pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 
 /// The decoded metadata and timestamp of stored records.
@@ -104,7 +104,7 @@ impl Labels {
         self.latest_time_us
     }
 
-    /// The labels in the form that storage takes: the index of a run's first record, and its label.
+    /// The labels in the form that storage takes: each label with the index of the first record that it applies to.
     pub(crate) fn runs(&self) -> Vec<(usize, &[u8])> {
         let runs = self.runs.iter();
         runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))

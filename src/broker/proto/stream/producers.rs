@@ -19,8 +19,8 @@ const REMEMBERED: u64 = 64;
 /// What to do with a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Append the batch except its first `skip` records, which are already stored: from `begun_at` on, if they
-    /// are consecutive.
+    /// Append the batch except its first `skip` records, which are already stored. If those are consecutive, `begun_at`
+    /// is their first offset.
     Append {
         skip: usize,
         begun_at: Option<u64>,
@@ -40,7 +40,7 @@ impl Verdict {
     };
 }
 
-/// What remains of the log for the backward scan.
+/// Which records the backward scan of the log has not read yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
@@ -62,7 +62,7 @@ struct Batch {
 
 #[derive(Debug, Default)]
 pub(super) struct Producer {
-    /// The sequence after that of the newest batch.
+    /// The sequence number expected for the producer's next batch.
     next: u64,
     /// Oldest first.
     batches: VecDeque<Batch>,
@@ -84,7 +84,7 @@ pub(super) struct Snapshot {
     next: u64,
     end: u64,
     time_us: u64,
-    /// Oldest first.
+    /// The producer's remembered batches, oldest first.
     batches: Vec<Batch>,
 }
 
@@ -295,7 +295,7 @@ impl Producers {
         for (sequence, batch) in (0..copy.next).rev().zip(copy.batches.iter().rev()) {
             producer.on_older(sequence, *batch, copy.end, 0);
         }
-        // The snapshot holds all that its leader knew, so older batches are not looked for.
+        // The snapshot holds every batch that the leader who wrote it remembered, so stop looking for older ones.
         (producer.oldest_bytes, producer.copied_at) = (None, producer.copied_at.max(at));
     }
 

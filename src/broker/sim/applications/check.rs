@@ -16,7 +16,8 @@ pub(super) fn stream(
     has_copies: bool,
 ) -> Result<u64, String> {
     let mut offsets = vec![Vec::new(); history.len()];
-    // The operation stored at each offset; `None` where retention has appended a copy of older state.
+    // The operation stored at each offset; `None` where the leader appended older key-value state again to save it from
+    // retention.
     let mut ids = Vec::new();
     for record in log {
         let (offset, next) = (record.offset, ids.len() as u64);
@@ -78,7 +79,7 @@ pub(super) fn stream(
         (has_copies || end <= ids.len() as u64)
             && last.is_none_or(|id| history[*id].began < of.ended)
     };
-    // Whether a write that expects one offset may land at `at`: only retention's copies lie between the two.
+    // Whether a write that expects one offset may land at `at`: only re-appended key-value state lies between the two.
     let meets = |expected: &Option<u64>, at: u64| {
         expected.is_none_or(|it| {
             let mut between = ids.iter().take(at as usize).skip(it as usize);
@@ -138,7 +139,8 @@ pub(super) fn stream(
 /// the previous event fulfils.
 pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), String> {
     let versions = versions(history)?;
-    // The lock's version as the watcher knows it; unknown after a resnapshot, whose values may repeat.
+    // The lock's version as the watcher knows it; unknown after the watch restarts with a snapshot, whose values may
+    // repeat.
     let (mut held, mut next) = (Some(None), 0);
     for item in watched {
         let Watched::Change(event) = item else {

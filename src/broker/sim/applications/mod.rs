@@ -25,7 +25,7 @@ const PIPELINE: usize = 3;
 pub enum Next {
     /// More answers are to come.
     Wait,
-    /// Every request is answered; the program may send more on this stream.
+    /// Every request is answered; the program may send more on the same QUIC stream.
     Ask,
     /// The program wants a new connection: to the named broker, or to any if `None`.
     Leave(Option<String>),
@@ -95,10 +95,11 @@ pub struct Applications {
     history: Vec<Operation>,
     watched: Vec<Watched>,
     clock: u64,
-    /// Bytes added to each cached value, so that its log is compacted.
+    /// Bytes added to each cached value, so that the cache's log grows enough to be compacted.
     padding: usize,
     is_ending: bool,
-    /// Retention is on, so some offsets hold copies of state, which readers do not see.
+    /// Retention is on, so the leader appends key-value state again before trimming it. Readers do not see those
+    /// offsets.
     pub(super) has_copies: bool,
     faults: Vec<String>,
 }

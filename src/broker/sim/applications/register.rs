@@ -1,4 +1,4 @@
-//! Checks that the lock's history is linearizable.
+//! Checks that the operations on the lock, a cache key that clients write conditionally, are linearizable.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,7 @@ impl Judge {
     ) {
         if matches!(change, Change::Accept { generation } if *generation <= journal.seen(key).accepted())
         {
-            // The generation is accepted already. The follower repeats it only to learn when earlier writes are
+            // The generation is accepted already. The follower accepts it again only to learn when earlier writes are
             // durable.
             return;
         }
@@ -52,7 +52,8 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
-                    // An empty log that restarts at a higher offset keeps its answers up to its old tail valid.
+                    // If an empty log restarts at a higher offset, the follower's confirmations up to its old tail stay
+                    // valid.
                     let moves_ahead = image.base() == image.tail() && image.tail() < *base;
                     let kept = moves_ahead.then_some(image.tail());
                     // Answers to earlier generations stay: they were true when sent, and may still arrive.
@@ -144,7 +145,7 @@ impl Judge {
         self.replication.marks.retain(|(of, _, _), _| *of != node);
     }
 
-    /// The log was replaced by an older image of it, through a restore or a lost disk.
+    /// The log was replaced by an older state of it, through a restore or a lost disk.
     pub(crate) fn on_log_replaced(&mut self, node: usize, key: LogKey, generation: u64) {
         self.replication.verified.remove(&(node, key));
         self.replication.accepted.remove(&(node, key));

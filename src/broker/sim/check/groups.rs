@@ -30,7 +30,7 @@ struct GroupWatch {
     /// records under the generation of the leader that sent them, however old they are.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
-    /// Number of deliveries, by core, load of the group, and offset.
+    /// Number of deliveries, by core, by how often that core had loaded the group, and by offset.
     told: BTreeMap<(CoreAt, u64, u64), u32>,
     /// The highest log start offset of the stream at any leader of the group. Records below it were
     /// trimmed.
@@ -237,7 +237,7 @@ impl Judge {
         let before = position_in(image, offset, group);
         if !is_own {
             self.count("group_positions", 1);
-            // On etcd a write that was not committed in time is repeated.
+            // With etcd, the leader writes a position again if it was not committed in time.
             let may_repeat = self.promises.is_on;
             // After a failover the position may go back, because the new leader's log can be
             // shorter.
@@ -362,8 +362,8 @@ impl Judge {
         finishing.retain(|ticket, _| asked.contains_key(ticket));
     }
 
-    /// Checks that every group request was answered, and that every record of a drained group was
-    /// delivered or is a dead letter.
+    /// Checks that every group request was answered. For a group that reached the end of its stream, checks that every
+    /// record was delivered or is a dead letter.
     pub(super) fn groups_at_the_end(
         &mut self,
         nodes: usize,

@@ -1,5 +1,5 @@
-//! I36: the successor in a planned move holds everything that the old leader held when the replica set was
-//! narrowed.
+//! I36: in a planned change of leader (a *move*), the successor holds everything that the old leader held when the
+//! replica set was reduced to those two.
 
 use std::collections::BTreeMap;
 

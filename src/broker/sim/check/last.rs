@@ -9,7 +9,7 @@ use crate::sim::core::Core;
 use crate::sim::disk::{LogImage, LogKey, SimLog};
 
 impl Judge {
-    /// Looks at every broker's disks and at every request once more.
+    /// Runs the final checks on every broker's disks and on every request.
     pub fn at_the_end(&mut self, nodes: &[Vec<Core>], catalog: &SimCatalog) {
         for (node, cores) in nodes.iter().enumerate() {
             for core in cores {

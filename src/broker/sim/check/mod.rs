@@ -46,7 +46,7 @@ pub struct Violation {
 /// How a request ended for its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
-    /// Stored on that broker at those offsets.
+    /// The records were stored on the broker `node` at the offsets `at`.
     Stored {
         node: Option<usize>,
         at: Appended,
@@ -88,10 +88,10 @@ struct Watched {
     /// The leaders that reported its records durable, and the offsets.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
-    /// How many requests and cache lookups there had been when it was sent.
+    /// How many requests, and in `first_lookup` how many cache lookups, preceded this request.
     sequence: usize,
     first_lookup: usize,
-    /// The generation it was appended at.
+    /// The generation at which the request was appended.
     generation: u64,
 }
 
@@ -110,8 +110,8 @@ pub struct Judge {
     pub acked_quorum: u64,
     /// Which brokers model an old release that does not check credentials.
     pub legacy_nodes: Vec<bool>,
-    /// Idempotent producers run. A resend has the same bytes as the uncommitted records that it replaces, so equal
-    /// bytes do not prove that a truncated record was committed.
+    /// Whether the run has idempotent producers. A resend has the same bytes as the uncommitted records that it
+    /// replaces, so equal bytes do not prove that a truncated record was committed.
     pub has_resends: bool,
     pub refused: u64,
     pub indeterminate: u64,
@@ -123,8 +123,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// Former end offsets of replicas that were rebuilt without a comparison, because retention had emptied them or
-    /// they run an old release.
+    /// Former end offsets of replicas that were rebuilt without comparing their records with the leader's, because
+    /// retention had emptied them or they run an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }

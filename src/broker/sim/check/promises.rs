@@ -16,7 +16,7 @@ pub(crate) struct Promises {
     /// Rises with each new acknowledgement and each removal from a disk, after which the replicas are checked
     /// again.
     pub changes: u64,
-    /// Shard, offset and request of the acknowledged additions.
+    /// Shard, offset and request id of each acknowledged counter add.
     additions: Vec<(usize, u64, u64)>,
     /// The offsets from which each broker has advanced a group's position since it loaded the group.
     pub(super) moved_from: BTreeMap<(usize, GroupAt), BTreeSet<u64>>,

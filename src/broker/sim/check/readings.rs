@@ -93,8 +93,8 @@ impl Judge {
         self.readings.whole.insert((key, generation), whole);
     }
 
-    /// Whether a companion log starts at a compaction point but lacks some of the values that were appended again,
-    /// because its rebuild is unfinished. The protocol allows a leader with such a companion log, but never with
+    /// Whether a companion log starts where a compaction trimmed it but lacks some of the values that were appended
+    /// again, because its rebuild is unfinished. The protocol allows a leader with such a companion log, but never with
     /// such a main log.
     pub(super) fn is_partial(&self, key: LogKey, image: &LogImage) -> bool {
         let held = self.readings.compaction_end(key, image.base);
@@ -210,7 +210,7 @@ impl Judge {
         self.check_same_state_from((node, key), image, base..durable);
     }
 
-    /// I44: a follower that trims to its leader's compaction point must hold the values that were appended again.
+    /// I44: a follower that trims as far as its leader's compaction did must hold the values that were appended again.
     pub fn on_shortened(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
         if base > journal.durable_tail(key) {
             self.fail(6, format!("n{node} trims unsynced records of {key:?}"));

@@ -1,4 +1,4 @@
-//! I15, I22: a request that is refused for its generation, membership or checksum changes nothing.
+//! I15, I22: a request that is refused for its generation, sender, recipient or checksum changes nothing.
 //!
 //! The checker applies the rules independently, and compares the follower's state machine with a clone from before
 //! the request. So it notices any check that the machine makes too late.

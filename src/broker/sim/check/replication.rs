@@ -75,11 +75,11 @@ pub struct ReplicationWatch {
     pub(super) opened: BTreeMap<(usize, u64), usize>,
     /// The commit offset by broker, log and generation. A restarted process has none.
     pub(super) marks: BTreeMap<(usize, LogKey, u64), u64>,
-    /// Highest offset each follower has answered, by log and generation.
+    /// Highest offset that each follower has confirmed as durable, by log and generation.
     pub(super) answered: BTreeMap<(LogKey, u64), BTreeMap<usize, u64>>,
     /// The highest offset that each follower has ever reported, by log and generation. A rebuild does not reset it.
     pub(super) said: BTreeMap<(LogKey, u64, usize), u64>,
-    /// Highest generation each broker has answered at.
+    /// Highest generation at which each broker has answered a leader, by log.
     pub(super) answered_at: BTreeMap<(usize, LogKey), u64>,
     /// For each replica, the generation and offset up to which it has been compared with the leader's log.
     pub(super) verified: BTreeMap<(usize, LogKey), (u64, u64)>,
@@ -87,7 +87,7 @@ pub struct ReplicationWatch {
     /// Leaders that have learnt of a newer generation, as (node, shard, generation).
     pub(super) fenced: BTreeSet<(usize, usize, u64)>,
     pub(super) halts: BTreeMap<(usize, LogKey, u64), HaltReason>,
-    /// Every generation that has been the last entry in a replica's history.
+    /// Every generation that has been the last entry in a replica's generation history.
     labels: BTreeSet<(usize, LogKey, u64)>,
     pub counts: ReplicationCounts,
 }

@@ -16,7 +16,7 @@ pub struct Subscribed {
     pub number: usize,
     pub node: usize,
     pub shard: usize,
-    /// The shard waits for a majority.
+    /// The shard's readers see only records below its commit offset.
     pub is_marked: bool,
 }
 
@@ -62,8 +62,8 @@ impl Judge {
         self.count("subscriptions_refused", 1);
     }
 
-    /// An open leader refuses to resume a subscription after the records that it has received. On a `Quorum` shard
-    /// the commit offset may still lag, but those records must exist.
+    /// Checks an open leader's refusal to resume a subscription after the records that the subscriber has received. On
+    /// a `Quorum` shard the commit offset may still lag, but those records must exist.
     pub fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
         match refusal {
             StartRefusal::NotShownYet { .. } => {
@@ -81,7 +81,7 @@ impl Judge {
         self.count("subscriber_deliveries", handed.records.len() as u64);
         self.subscribers.mix(who, handed);
         let next = self.subscribers.next.get(&who.number).copied();
-        // These runs have no gaps in their offsets.
+        // Streams in runs with subscribers have no gaps in their offsets, so nothing may be skipped.
         if next != Some(handed.first) || handed.skipped != 0 {
             let (first, skipped) = (handed.first, handed.skipped);
             let seen = format!("{who:?} gets {first} after {skipped} skipped, not {next:?}");
@@ -94,7 +94,7 @@ impl Judge {
             let image = journal.on_disk(key);
             let is_durable = offset < journal.durable_tail(key)
                 && image.and_then(|image| image.record(offset)) == Some(record);
-            // It may have been trimmed since it was read.
+            // The record may have been trimmed since it was read.
             if !is_durable && offset >= journal.seen(key).base() {
                 self.fail(48, format!("{who:?} gets {offset}, which is not on disk"));
             }

@@ -76,8 +76,9 @@ impl Judge {
         }
     }
 
-    /// Counts the records below `upto` as committed although no leader has said so: a majority of a small replica set
-    /// holds them, and one replica also holds a later record that its leader wrote.
+    /// Counts the records below `upto` as committed although no leader has said so. A follower that trims them has
+    /// inferred that a majority holds them: the replica set is small, and it also holds a later record that its leader
+    /// wrote.
     pub fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
         let mut leaders = self.replication.leaders.range((key, 0)..=(key, generation));
         let Some((_, leader)) = leaders.next_back() else {

@@ -6,8 +6,8 @@ use crate::sim::disk::LogKey;
 use crate::sim::reports::Draft;
 
 impl Judge {
-    /// I33, I34: checks a catalog version that a broker accepts after version `before`. Only files installed by
-    /// mistake are checked, since the operator's own versions are valid.
+    /// I33, I34: checks a catalog version that a broker accepts after version `before`. Only files installed by mistake
+    /// are checked, since all other versions are valid.
     pub fn on_view(
         &mut self,
         catalog: &SimCatalog,

@@ -1,8 +1,8 @@
 //! The clients of one core: encodes their requests as frames of the client protocol, and decodes
 //! the answers.
 //!
-//! Publishes share one stream, whose order must hold. Every other request has a stream to itself,
-//! because an error answer carries no request id. Each subscriber has its own connection.
+//! Publishes share one QUIC stream, whose order must hold. Every other request has a stream to itself, because an error
+//! answer carries no request id. Each subscriber has its own connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const PUBLISH_STREAM: usize = 0;
 #[derive(Default)]
 pub(super) struct Clients {
     streams: usize,
-    /// Authenticated streams without a request.
+    /// Authenticated QUIC streams without a pending request.
     idle: Vec<usize>,
     publishes: BTreeMap<u64, Arc<Request>>,
     pending: BTreeMap<usize, Pending>,
@@ -45,7 +45,7 @@ pub(super) struct Clients {
 
 enum Pending {
     Cache(Arc<Request>),
-    /// The group, the request's ticket, and the time of sending in microseconds.
+    /// The consumer group, the request's id, and the time of sending in microseconds.
     Group(GroupAt, u64, u64),
 }
 
@@ -289,7 +289,7 @@ impl Core {
                     .push((conn.index, untaken, frame))
             }
         };
-        // A refusal may end its stream.
+        // The broker may end a QUIC stream after a refusal, so do not reuse that stream.
         if !matches!(answer, Answer::ErrorAnswer(_) | Answer::NotLeader(_)) {
             self.clients.idle.push(stream);
         }
@@ -301,8 +301,7 @@ impl Core {
                 let is_served = result
                     .as_ref()
                     .is_ok_and(|it| !matches!(it, GroupReply::Records(all) if all.is_empty()));
-                // Only with one core is this core's catalog version sure to be that of the shard's
-                // core.
+                // With several cores, the core that owns the shard may have a different catalog version than this one.
                 if let Some(seen) =
                     seen.filter(|it| is_served && self.cores == 1 && it.leader == self.at.node)
                 {

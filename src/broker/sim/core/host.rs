@@ -31,7 +31,7 @@ pub(super) const DIALLED: u32 = 0;
 pub(super) const ACCEPTED: u32 = 1;
 pub(super) const CLIENT: u32 = 2;
 
-/// A deferred effect of a turn: a frame or message to send, or a decision to show to the checkers.
+/// A deferred effect of a turn: a frame or message to send, or a decision of the event loop to show to the checkers.
 pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
 
 /// What the event loop and the simulator exchange.
@@ -41,7 +41,7 @@ pub(super) struct Io {
     pub wall_us: u64,
     pub controls: VecDeque<MemberMsg>,
     pub messages: VecDeque<(usize, LaneMsg)>,
-    /// Free places in the queue to each core.
+    /// Free slots in the queue to each core.
     pub room: Vec<usize>,
     pub events: VecDeque<PumpEvent>,
     /// The number that the network gives to its next connection.
@@ -168,7 +168,7 @@ impl Host for SimHost {
         self.choices.number()
     }
 
-    /// Derived from the time, so that serials rise across all cores.
+    /// Derived from the time, so that connections' serial numbers rise across all cores.
     fn next_connection_serial(&mut self) -> u64 {
         let mut io = self.io.borrow_mut();
         io.serial = io.serial.max(io.now_us << 8) + 1;
@@ -316,7 +316,7 @@ impl Network for SimHost {
         Ok(())
     }
 
-    // There are no datagrams below the streams.
+    // The simulated network has no datagrams, so there is no socket to poll.
     fn poll_io(&mut self, _: Instant) -> bool {
         false
     }

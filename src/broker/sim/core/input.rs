@@ -159,9 +159,9 @@ pub enum Work {
 pub enum ServeRefusal {
     /// The write or its sync failed, so the records may or may not be on the disk.
     StorageFailed,
-    /// The log failed before; nothing was written.
+    /// The log's storage had already failed; nothing was written.
     LogFailed,
-    /// The shard's leader changed between admission and append.
+    /// The shard's leader changed after the request was accepted and before it was appended.
     Moved,
     /// A cache's index is being loaded, or the shard is not open for writes.
     Opening,

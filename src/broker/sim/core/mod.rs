@@ -36,7 +36,7 @@ pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 /// Capacity of a cross-core queue once faults have stopped.
 const HEALED_QUEUE_CAPACITY: usize = 256;
 
-/// One core for the life of a process; the journal outlives it.
+/// One core for the life of a process. Its disk, the `Journal`, survives restarts.
 pub struct Core {
     pub at: CoreAt,
     /// The catalog version in force.
@@ -47,7 +47,7 @@ pub struct Core {
     /// `None` until the process has read a catalog.
     running: Option<Running>,
     io: Rc<RefCell<Io>>,
-    /// The catalog version that the next turn takes over.
+    /// The catalog version that takes effect in the next turn.
     next_view: Option<usize>,
     clients: clients::Clients,
     seen: observe::Seen,
@@ -94,7 +94,7 @@ impl Core {
 
     /// Takes an input, and runs a turn unless the core is busy.
     pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
-        // Most races of the event loop are between a new catalog and something else.
+        // Most races in the event loop involve a new catalog, so let those inputs share a turn with others more often.
         let busy_per_mille = if matches!(input, CoreInput::View(_) | CoreInput::Member(_)) {
             500
         } else {
@@ -282,8 +282,7 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // If the storage refused the follower's disk work, no change follows, so forget
-                // that work.
+                // If the storage refused the follower's write, no change of its log follows, so stop expecting one.
                 self.seen.follower_work = None;
                 output(self, env);
             }

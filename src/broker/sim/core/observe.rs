@@ -1,4 +1,4 @@
-//! Reports a turn's decisions and disk changes to the checkers, in the order in which they happened.
+//! Reports the event loop's decisions and disk changes to the checkers, in the order in which they happened.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,8 @@ pub(super) struct Led {
 }
 
 impl SimHost {
-    /// Runs a check after the turn, unless names are reused: the checkers model only one use of each name.
+    /// Runs a check after the turn, unless this run removes and recreates streams or caches, which the checkers do not
+    /// model.
     fn check(&self, check: impl FnOnce(&mut Core, &mut Env) + 'static) {
         self.after_turn(|core, env| {
             if !env.etcd.reuses_names {
@@ -75,7 +76,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 followers: spec.followers.iter().map(node_index).collect(),
                 ..Led::default()
             };
-            // Not a check, so it is recorded even when names are reused.
+            // Not a check, so it runs even when streams or caches are recreated.
             host.after_turn(move |core, env| {
                 core.seen.led.insert(shard, led);
                 let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);
@@ -311,7 +312,8 @@ impl Core {
         }
     }
 
-    /// A request that must be refused is also given to a clone of the machine, which must not change.
+    /// Checks a leader's request to a follower. One that must be refused is also given to a clone of the follower's
+    /// state machine, which must not change.
     fn on_replica_request(
         &mut self,
         env: &mut Env,
@@ -389,7 +391,7 @@ impl Core {
         }
     }
 
-    /// Checks a change that the storage has queued and that the journal's model does not include yet.
+    /// Checks a change that the storage has queued and that the simulator's model of the log does not include yet.
     pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
         let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
         env.note(|| format!("n{node} {key:?}: queues {change:?}"));

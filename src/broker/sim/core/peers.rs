@@ -137,8 +137,8 @@ impl Core {
         }
     }
 
-    /// Applies the faults of a single forward to each publish of a shared frame, and sends the rest on in one
-    /// frame.
+    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone, and sends the remaining ones
+    /// in one frame.
     fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
         let [tenant, namespace, stream] = &shared.names;
         shared.publishes.retain(|it| {
@@ -198,7 +198,8 @@ impl Core {
             env.judge.on_transmit(id, wire.to, generation.0);
         }
         if wire.is_legacy() {
-            // An old broker refuses the kinds that carry a credential, and serves the others without a check.
+            // A broker of an old release refuses the message kinds that carry a credential, and serves the others
+            // without authorization.
             wire.send(
                 match std::mem::replace(credential, Credential::new(token(true)).ok()) {
                     Some(_) => of_unknown_kind(frame),

@@ -64,8 +64,8 @@ impl Core {
         self.journal.retention_bound(key)
     }
 
-    /// The retention bound of a follower, with its leader's generation. `None` on the leader, or if nothing may be
-    /// trimmed.
+    /// A follower's current generation, and the offset below which its retention may trim. `None` on the leader, or if
+    /// nothing may be trimmed.
     pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
         let (assignment, bound) = (
             env.catalog.assignment(self.view?, key.shard),

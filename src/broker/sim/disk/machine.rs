@@ -19,7 +19,7 @@ use crate::sim::catalog::node_index;
 /// Payload of the record in which a bit is flipped.
 const ROTTING: &[u8] = b"this record rots";
 
-/// A step of the machine that the journal still has to apply to its images.
+/// A step of the commit machine that the `Journal` has yet to apply to its models of the logs.
 pub(super) enum Observed {
     Queued(Operation),
     /// The oldest queued operation has ended.
@@ -36,7 +36,7 @@ impl SimStorage {
         self.disk().key(log)
     }
 
-    /// The number of queued changes that the journal has not applied to its images yet.
+    /// The number of queued changes that the `Journal` has not applied to its models of the logs yet.
     pub(crate) fn submitted_len(&self) -> usize {
         self.disk()
             .observed
@@ -66,10 +66,10 @@ pub(super) struct Disk {
     pub sim: Sim,
     pub shards: Vec<ShardId>,
     pub observed: VecDeque<Observed>,
-    /// Reads in flight: log, offset, byte limit, ticket.
+    /// Reads in flight: log, offset, byte limit, and the id of the read.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
-    /// The retention time that the event loop last set, minus the virtual time at that moment.
+    /// The clock reading that the event loop last set for retention, minus the virtual time at that moment.
     pub retention_origin_us: u64,
     /// How far retention was asked to trim each log since the start.
     pub due: BTreeMap<LogRef, u64>,
@@ -235,7 +235,8 @@ impl Disk {
                 self.sim.finish(newest);
             }
             self.collect();
-            // The images apply a batch atomically, so a batch that spans commit groups is written to its end.
+            // The models of the logs apply a batch atomically, so a batch that spans commit groups is written to its
+            // end.
             if self.sim.machine.stats().records == self.completed_records
                 || self.sim.machine.is_idle()
             {
@@ -287,7 +288,7 @@ impl Disk {
         self.completed_records = 0;
     }
 
-    /// Appends a record to a log and flips a bit in it. The log may have had no record to corrupt.
+    /// Corrupts a log by flipping a bit in a record that is appended for this purpose, since the log may be empty.
     pub(super) fn corrupt(&mut self, key: LogKey) {
         let record = Change::Append {
             generation: 0,

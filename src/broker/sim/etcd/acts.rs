@@ -82,14 +82,14 @@ impl Env {
         self.edit_spec(shard, |spec| spec.replicas = count as u16);
     }
 
-    /// Cuts a broker off from all others, but not from the store.
+    /// Cuts a broker off from all others, but not from etcd.
     pub(crate) fn cut_off(&mut self, node: usize, for_us: u64) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
             self.cut_both_ways(node, other, for_us);
         }
     }
 
-    /// Runs a second planner beside the elected one. Its writes land after the given delay.
+    /// Runs a second planner beside the elected one. Its writes reach etcd after the given delay.
     pub(crate) fn plan_beside(&mut self, lands_after_us: u64) {
         let (mut presence, view) = (Presence::default(), &self.etcd.view);
         presence.observe(view, MonoTime::ZERO);
@@ -114,7 +114,7 @@ impl Env {
 }
 
 impl World {
-    /// One fault or one command, mostly aimed at the shard's leader.
+    /// Injects one fault or runs one operator command, usually aimed at the shard's leader.
     pub(crate) fn act_on_etcd(&mut self, shard: usize) {
         use Fault::*;
         let (env, nodes) = (&mut self.env, self.nodes.len());

@@ -17,7 +17,7 @@ use crate::sim::core::{CoreInput, MemberMsg};
 use crate::sim::env::{Env, Event};
 use crate::sim::world::World;
 
-/// After this a broker that could not register starts from the catalog on its disk.
+/// How long a broker tries to register in etcd before it starts from the catalog on its disk.
 const START_PATIENCE_US: u64 = 1_000_000;
 const SHUTDOWN_DEADLINE_US: u64 = 3_000_000;
 

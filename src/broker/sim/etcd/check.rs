@@ -48,7 +48,7 @@ impl Env {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
-    /// The shard states that the task's writes in flight would store if etcd applied them now.
+    /// The shard states that etcd would store if it now applied the in-flight writes of the members' `task`.
     fn pending_states(&self, shard: usize, task: Task) -> Vec<ShardState> {
         let of_task = self
             .etcd
@@ -72,7 +72,7 @@ impl Env {
         changes.filter_map(state).collect()
     }
 
-    /// The stored state of that generation, and the reports that may replace it.
+    /// The shard state that etcd has stored for `generation`, and those of in-flight reports that may replace it.
     fn possible_states(&self, shard: usize, generation: u64) -> Vec<ShardState> {
         let mut states = self.pending_states(shard, Task::Propose);
         states.retain(|it| it.generation.0 == generation);
@@ -83,8 +83,8 @@ impl Env {
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
         if self.etcd.reuses_names {
-            // The checker does not track the replicas of reused names, so assume the worst and
-            // damage no further one.
+            // The checker does not track the replicas of recreated streams and caches. Assume that a disk is lost, so
+            // that no further one is damaged.
             return true;
         }
         let state = self.state(shard);
@@ -206,8 +206,7 @@ impl Env {
         }
     }
 
-    /// I52: a leader may ship, rebuild or append only after etcd has applied a write of its
-    /// process.
+    /// I52: a leader may ship, rebuild or append only after etcd has stored a shard state that this same process wrote.
     pub(crate) fn check_landed(&mut self, node: usize, shard: usize, generation: u64) {
         if let Some(process) = &self.etcd.brokers[node].process {
             let has_landed = self
@@ -346,7 +345,7 @@ impl World {
                 format!("shard {shard} is stuck: {:?}", env.state(shard)),
             ));
         }
-        // This includes a suspected broker, too few replicas and a bad placement.
+        // This includes a broker that its peers cannot reach, too few replicas, and badly placed replicas.
         if let Some(found) = env.etcd.view.attention().first() {
             return Some((61, format!("the cluster needs attention: {}", found.line())));
         }

@@ -1,7 +1,7 @@
 //! Runs whose catalog is on etcd: every broker has the real member, and nobody promotes by hand.
 //!
-//! `store` models etcd, `transport` the network to it, and `broker` a process with its catalog member. `acts` has
-//! the faults and operator commands, `reuse` the removal of names, and `check` the invariants.
+//! `store` models etcd, `transport` the network to it, and `broker` a process with its catalog member. `acts` has the
+//! faults and operator commands, `reuse` the removal and recreation of streams and caches, and `check` the invariants.
 
 mod acts;
 mod broker;
@@ -32,32 +32,32 @@ pub(super) use transport::Fate;
 /// Period of lease expiry and watch delivery.
 const TICK_US: u64 = 250_000;
 
-/// Something that happens at the store or to a member.
+/// Something that happens in etcd or to a broker's catalog member.
 #[derive(Debug)]
 pub struct EtcdEvent(Due);
 
 #[derive(Debug)]
 enum Due {
     Tick,
-    /// The request of that number reaches the store.
+    /// The request with this number reaches etcd.
     Request(u64),
     Member(usize, Id, Input),
-    /// The second planner's writes arrive.
+    /// The writes of a second planner, which a fault runs beside the elected one, reach etcd.
     Planned(Vec<Step>),
-    /// Every shard must have opened since healing.
+    /// The deadline by which every shard must have opened after faults have stopped.
     Deadline,
 }
 
-/// The store and the members; idle in a run with a catalog file.
+/// The simulated etcd and the brokers' catalog members; idle in a run with a catalog file.
 #[derive(Debug)]
 pub(super) struct Etcd {
     pub is_on: bool,
     /// Whether registration and leader leases are shortened, so that a seed sees more failovers.
     pub is_hurried: bool,
-    /// Whether names are removed and declared again; see [`reuse`].
+    /// Whether streams and caches are removed and declared again under the same name; see [`reuse`].
     pub reuses_names: bool,
     pub store: Store,
-    /// The store's content now.
+    /// The catalog as etcd holds it now.
     pub view: View,
     pub brokers: Vec<Broker>,
     pub transport: Transport,

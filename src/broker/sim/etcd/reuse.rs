@@ -1,4 +1,4 @@
-//! An operator who removes names and declares them again.
+//! An operator who removes streams and caches and declares them again under the same names.
 //!
 //! The checkers of logs and shard states model only one use of each name, so they are off from the first removal
 //! on.
@@ -12,7 +12,7 @@ impl Env {
         Name::of(&self.catalog.shards[shard].id)
     }
 
-    /// From now on, faults include requests to the store that are lost, late or repeated.
+    /// Marks the run as one that reuses names. From now on, requests to etcd may be lost, late or repeated.
     pub(crate) fn begin_reuse(&mut self) {
         self.etcd.reuses_names = true;
         self.etcd.transport.faults_per_mille = *self.etcd.choices.pick(&[0, 30, 120]);

@@ -8,7 +8,7 @@ use crate::catalog::engine::store::{
     Body, Change, Entry, Health, LeaseId, Request, Response, Revision, Step, StoreError,
 };
 
-/// Keys in a page. Small, so that every load of the catalog takes several pages.
+/// Keys in one page of a range read. Small, so that every load of the catalog takes several pages.
 const PAGE_KEYS: usize = 8;
 
 /// The state of etcd. A clone serves as a snapshot.

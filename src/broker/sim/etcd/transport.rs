@@ -17,7 +17,7 @@ pub(crate) enum Fate {
     Lost,
     Unheard,
     Late,
-    /// Stays in flight until a script delivers it.
+    /// Stays in flight until a scripted scenario delivers it.
     Held,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Sent {
 #[derive(Debug, Default)]
 pub(crate) struct Transport {
     pub in_flight: BTreeMap<u64, Sent>,
-    /// Fates that a script has fixed for all requests of a broker's task.
+    /// The fate that a scripted scenario has fixed for all requests of one `Task` of a broker's catalog member.
     pub fates: BTreeMap<(usize, Task), Fate>,
     pub(super) faults_per_mille: u64,
     sent: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Transport {
 pub(super) struct Watch {
     pub id: u64,
     pub next: Revision,
-    /// When its last event arrives.
+    /// When the last event sent on this watch reaches the broker.
     pub ready_us: u64,
 }
 
@@ -98,7 +98,7 @@ impl Env {
         sent.fate = self.draw_fate(&sent);
         if sent.fate != Fate::Answered {
             self.note(|| format!("etcd: {:?} of n{} is {:?}", sent.task, sent.node, sent.fate));
-            // A connection that breaks fails its requests early.
+            // Sometimes fail the request before its timeout, as a broken connection does.
             let is_early = self.may_inject && self.etcd.choices.chance(600);
             let after_us = if is_early {
                 1_000
@@ -125,7 +125,7 @@ impl Env {
         self.etcd_in(after_us, Due::Request(number));
     }
 
-    /// A request reaches the store. Returns whether it has changed anything.
+    /// Applies a request to etcd. Returns whether it changed anything.
     pub(crate) fn deliver(&mut self, number: u64) -> bool {
         let sent = self
             .etcd

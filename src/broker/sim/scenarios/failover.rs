@@ -1,5 +1,5 @@
-//! Failover on etcd, at the default times. Brokers 0 to 2 hold the shards, 0 leads and 3 is the planner.
-//! `b` is the stream's in-sync replica at first and `c` its other follower.
+//! Failover on etcd, with the default leases and timeouts. Brokers 0 to 2 hold the shards, 0 leads and 3 is the
+//! planner. `b` is the stream's in-sync replica at first and `c` its other follower.
 
 use super::script::{key, Setup, CACHE, STREAM};
 use crate::catalog::engine::member::{Task, Trouble};
@@ -109,8 +109,8 @@ impl World {
         self.env.etcd.transport.fates.clear();
     }
 
-    /// Holds back the task's writes to etcd until the fates are cleared. Returns the first write that `cause`
-    /// triggers.
+    /// Holds back the etcd writes of a broker's `task` until `transport.fates` is cleared. Returns the first write that
+    /// `cause` triggers.
     #[track_caller]
     fn hold(&mut self, node: usize, task: Task, cause: impl FnOnce(&mut Self)) -> u64 {
         let held = |it: &Self| {
@@ -360,7 +360,8 @@ fn a_leader_restarts_without_etcd(w: &mut World) {
     w.expect_leader(0, 0);
 }
 
-/// Covers the time up to `cluster recover`, which the simulator does not run.
+/// Covers the time from the restore of etcd until an operator would run `cluster recover`, which the simulator does not
+/// model.
 fn an_etcd_restored_from_a_backup_is_not_followed(w: &mut World) {
     let (b, c) = w.begin();
     let backup = (w.env.etcd.store.clone(), w.env.etcd.view.clone());
@@ -550,7 +551,7 @@ fn all_brokers_stop_at_once(w: &mut World) {
     assert!([(0, 0), (b, 1)].contains(&w.leadership()));
 }
 
-/// The old leader's suffix must not bring a deleted value back.
+/// The old leader's uncommitted records must not bring a deleted value back.
 fn a_cache_is_emptied_while_its_old_leader_is_away(w: &mut World) {
     w.begin();
     (1..3).for_each(|node| w.starve(node, Cache));

@@ -233,12 +233,14 @@ fn histories(w: &mut World, has_retention: bool) {
     };
     run.programs.has_copies = has_retention;
     for _ in 0..ROUNDS {
-        // Inject network faults only in some rounds: false refusals soon halt the followers, and end all progress.
+        // Inject network faults only in some rounds: injected refusals of valid batches soon halt the followers, and
+        // end all progress.
         run.w.env.may_inject = run.choices.chance(400);
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
         if has_retention && run.choices.chance(500) {
-            // Pause, so that retention trims every event and the next leader finds only copies of state.
+            // Pause the clients, so that retention trims every event and the next leader finds only re-appended
+            // key-value state.
             run.is_quiet = true;
             (0..8).for_each(|_| run.step(300));
             run.is_quiet = false;

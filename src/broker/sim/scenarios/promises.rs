@@ -47,7 +47,8 @@ fn quorum_waits_for_a_second_replica(w: &mut World) {
     assert_eq!(w.publish(0, 1), 1);
 }
 
-/// The leader grants locks alone, and its follower comes back on a slow link, so it is always a little behind.
+/// The leader grants locks (conditional puts) without an in-sync replica. Its follower returns on a slow link, so it
+/// always lags a little.
 fn a_follower_returns_while_locks_are_granted(w: &mut World) {
     begin(w, 1);
     let is_in_sync = |w: &World| !w.env.state(CACHE).in_sync.is_empty();

@@ -134,7 +134,7 @@ fn a_dead_letter_of_a_lost_record(w: &mut World) {
     );
 }
 
-/// The removed replica must answer its old batches before the added one accepts a newer generation.
+/// A follower that is removed and added again must answer its pending batches before it accepts the newer generation.
 fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_open();
     w.env.disk_factor[2] = 2_000;
@@ -150,8 +150,8 @@ fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_caught_up(2, Stream);
 }
 
-/// Broker 4 trims all its records, of which a failover then loses the last. It returns after `generations` that wrote one
-/// record each. After two, the leader probes below its base; after three, at its base.
+/// Broker 4 trims all its records, of which a failover then loses the last. It returns after `generations` that wrote
+/// one record each. After two, the leader starts comparing logs below broker 4's base; after three, at that base.
 fn trim_a_lost_record(w: &mut World, generations: usize) {
     w.until_open();
     w.publish(0, 1);
@@ -231,7 +231,8 @@ fn retention_under_a_new_leader(w: &mut World) {
     w.until(|w| bound(w) == 3);
 }
 
-/// The leader must not trim the counters yet: the full follower may be promoted as soon as it has space again.
+/// The leader must not trim the counters yet: the follower with the full disk may be promoted as soon as it has space
+/// again.
 fn compaction_with_a_full_follower(w: &mut World) {
     w.until_open();
     w.env.disk_is_full[2] = true;
@@ -287,8 +288,8 @@ fn a_trim_of_unsynced_records(w: &mut World) {
     assert_eq!(w.log(2, Cache).records.len() as u64, base_offset);
 }
 
-/// Positions are shipped only after their dead letters. So their rebuild must not take the only rebuild slot, which
-/// the dead letters may need first.
+/// Group positions are shipped only after their dead letters. Only one log is rebuilt at a time, so a rebuild of the
+/// positions must not block that of the dead letters.
 fn diverged_positions_behind_halted_dead_letters(w: &mut World) {
     w.tamper(
         2,
@@ -340,8 +341,8 @@ fn followers_trim_compacted_positions(w: &mut World) {
     assert_eq!(follower, leader, "I46: a follower keeps every position");
 }
 
-/// Compaction never trims above the commit offset, so the script does it unseen by the checkers. No follower may
-/// trim along.
+/// Compaction never trims above the commit offset, so this scenario trims the leader's log directly, unseen by the
+/// checkers. No follower may repeat that trim.
 fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
     w.until_open();
     (2..5).for_each(|node| w.starve(node, Cache));
@@ -355,8 +356,8 @@ fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
     assert_eq!(w.log(1, Cache).base, 0);
 }
 
-/// Damage destroys the entry of the accepted generation, so only a record still has it. The power is then cut right
-/// after the rebuild has emptied the log.
+/// Damage destroys the event that stored the accepted generation, so only a record still carries that generation. The
+/// power is then cut right after the rebuild has emptied the log.
 fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
     w.kill(2);
     let (journal, choices) = (&mut w.nodes[2][0].journal, &mut w.env.random.disk);

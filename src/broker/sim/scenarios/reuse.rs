@@ -20,17 +20,18 @@ use crate::wire::client::{Answer, ToClient};
 
 const USES: usize = 3;
 const STEP_MS: u64 = 250;
-/// How long faults go on after each strike. Under endless faults a lagging follower may never catch up.
+/// How long random faults go on after each call of `strike`. Under endless faults a lagging follower may never catch
+/// up.
 const FAULTS_LAST_US: u64 = 30_000_000;
 
 scenarios! {
     names_are_used_again: Setup::etcd(4),
 }
 
-/// What clients and the operator know of one name.
+/// What clients and the operator know of one stream or cache, across its removals.
 #[derive(Default)]
 struct Known {
-    /// The first offset of the name after its last finished removal.
+    /// The offset at which the stream or cache restarts after its last finished removal.
     floor: u64,
     /// The highest offset or version that was acknowledged.
     highest: Option<u64>,
@@ -39,7 +40,7 @@ struct Known {
 struct Write {
     at: CoreAt,
     shard: usize,
-    /// [`Known::floor`] when it was sent.
+    /// [`Known::floor`] when the write was sent.
     floor: u64,
 }
 
@@ -54,7 +55,7 @@ struct Run<'w> {
 }
 
 impl Run<'_> {
-    /// Sends a request on a new connection, because a refusal may end a stream.
+    /// Sends a request on a new connection, because a refusal may end a QUIC stream.
     fn send(&mut self, node: usize, shard: usize, mut request: Value) -> Option<(CoreAt, u32)> {
         let (at, conn) = self.w.connect(node)?;
         request["request_id"] = conn.into();

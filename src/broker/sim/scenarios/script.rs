@@ -24,7 +24,7 @@ pub(super) const CACHE: usize = 1;
 #[derive(Debug, Clone)]
 pub(crate) enum Tamper {
     Refuse(PeerCode),
-    /// Sends these requests right after it, as a leader that does not wait for answers would.
+    /// Sends these requests right after the leader's own, as a leader that does not wait for answers would.
     Append(Vec<ReplicateBody>),
 }
 
@@ -49,7 +49,8 @@ impl Wiretap {
     }
 }
 
-/// Brokers of one core, a stream and a cache. The first brokers hold both, and broker 0 leads.
+/// A cluster of single-core brokers with one stream and one cache. The first `replicas` brokers hold both, and broker 0
+/// leads.
 #[derive(Clone, Copy)]
 pub(super) struct Setup {
     pub nodes: usize,
@@ -271,7 +272,7 @@ impl World {
         self.pass(40);
     }
 
-    /// Returns how many records the group was given.
+    /// Polls the consumer group, and returns how many records it delivered.
     pub(super) fn poll(&mut self, max_records: usize) -> u64 {
         let before = self.counted("group_deliveries");
         self.group(GroupOp::Poll(Poll {

@@ -25,7 +25,7 @@ use crate::ids::ShardKind;
 
 /// The most events of one run. A run that needs more fails as one that never settles.
 const EVENT_BOUND: u64 = 400_000;
-/// Virtual time after healing in which everything must have settled.
+/// Virtual time after faults have stopped within which the cluster must come to rest.
 const SETTLE_BOUND_US: u64 = 900_000_000;
 
 /// One run.
@@ -38,14 +38,14 @@ pub struct World {
     pub paused: Vec<Option<VecDeque<Event>>>,
     /// The catalog version on each broker's disk.
     pub files: Vec<usize>,
-    /// The oldest catalog version that each broker may start with. A replaced leader never gets one from before
-    /// that.
+    /// The oldest catalog version that each broker may start with. A replaced leader never gets one from before its
+    /// replacement.
     pub file_floor: Vec<usize>,
     /// Brokers the operator keeps stopped.
     pub held: Vec<bool>,
     /// The shard the operator last dealt with.
     pub last_moved: Option<usize>,
-    /// Planned moves in progress, by shard.
+    /// Planned changes of leader (*moves*) in progress, by shard.
     pub moves: BTreeMap<usize, PlannedMove>,
     pub figure_eight: Option<FigureEight>,
     pub(super) subscribers: Subscribers,
@@ -53,7 +53,8 @@ pub struct World {
     /// The damaged or restored replica of each shard: its broker, its log, and the end offset that it must reach to
     /// hold again what it had confirmed.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
-    /// The operator promotes by the newest generation alone, a mistake that the checkers must notice.
+    /// The operator promotes the replica with the newest generation and ignores log lengths, a mistake that the
+    /// checkers must notice.
     pub unsafe_promotion: bool,
     /// Whether faults and moves are accompanied by bursts of extra requests.
     pub(super) has_bursts: bool,
@@ -61,7 +62,7 @@ pub struct World {
     /// Brokers whose disk has failed and who wait for a restart.
     pub(super) failed: Vec<bool>,
     requests_made: u64,
-    /// The number of requests beyond those of the plan; they have their own range of ids.
+    /// The number of requests sent in addition to the planned workload; they have their own range of ids.
     extra_requests_made: u64,
     group_requests_made: usize,
     strikes_made: usize,

@@ -7,7 +7,7 @@ use crate::sim::core::{Core, CoreInput};
 use crate::sim::env::{CoreAt, Event, Fault};
 use crate::sim::workload::Request;
 
-/// Number of the first request that is not in the plan.
+/// The first id for requests that are made in addition to the run's plan.
 const EXTRA_REQUESTS: u64 = 1_000;
 
 impl World {

@@ -19,7 +19,7 @@ fn change(item: Option<CacheWatchItem>) -> Result<CacheChange> {
     }
 }
 
-/// Leaves the key with the value "last".
+/// Tests the operations on cache values, and leaves the key with the value "last".
 macro_rules! values {
     ($client:ident, $c:ident, $k:ident) => {{
         call!($client.cache_put($c, $k, "a".into(), None));
@@ -41,7 +41,8 @@ macro_rules! values {
     }};
 }
 
-/// The watch brings what `values!` did, and nothing for a condition that failed. Gives the first offset.
+/// Checks that the watch delivers each change that `values!` made, and none for a failed conditional write. Returns the
+/// first change's offset.
 macro_rules! changes {
     ($watch:expr, $k:ident) => {{
         let (watch, mut offsets) = (&mut $watch, Vec::new());

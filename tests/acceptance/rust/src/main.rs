@@ -2,8 +2,8 @@
 //!
 //!     every-method CLUSTER.json
 //!
-//! CLUSTER.json is the first line of `cluster up --shards N --json`. Each broker is the only seed once. A
-//! `Client` of it sends all that a broker forwards; what only a leader serves goes to a `Client` of the leader.
+//! CLUSTER.json is the first line of `cluster up --shards N --json`. Each broker in turn is the only bootstrap address.
+//! A `Client` of it sends all that a broker forwards; what only a leader serves goes to a `Client` of the leader.
 
 /// `call!(client.method(a, b))` adds tenant and namespace, and awaits.
 macro_rules! call {

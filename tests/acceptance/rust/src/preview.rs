@@ -12,7 +12,7 @@ pub async fn run(site: &Site) -> Result<()> {
     watch_status(site).await
 }
 
-/// The refusal has its own type, removes nothing, appends nothing, and leaves both clients usable.
+/// Checks that a trim request is refused with its own error type, changes no record, and leaves both clients usable.
 async fn trim_is_refused(site: &Site) -> Result<()> {
     let (s, cluster) = (&site.stream[..], site.cluster().await?);
     let seed = cluster.client().await;

@@ -43,7 +43,7 @@ impl Expected {
     }
 }
 
-/// Each call is answered with the offset at which the stream ended before it.
+/// Asserts that each call returns the offset that was the stream's tail before the call.
 macro_rules! at_tail {
     ($log:ident: $($call:expr),* $(,)?) => {$({
         let tail = $log.tail();
@@ -51,7 +51,7 @@ macro_rules! at_tail {
     })*};
 }
 
-/// What `Client` and `ClusterClient` have in common.
+/// Tests the conditional writes that `Client` and `ClusterClient` both have.
 macro_rules! conditional_writes {
     ($client:ident, $s:ident, $log:ident) => {{
         let written = |it| match it {

@@ -1,4 +1,4 @@
-//! The engine's requests and their answers as messages of etcd's v3 API, without I/O.
+//! Encodes catalog requests as messages of etcd's v3 API and decodes the answers, without I/O.
 
 mod messages;
 
@@ -115,7 +115,7 @@ impl Keyspace<'_> {
         Call::new(RANGE, read)
     }
 
-    /// Reads the answer to [`Self::call`] with that request.
+    /// Decodes etcd's answer to the call that [`Self::call`] built for `request`.
     pub fn response(&self, request: &Request, answer: Bytes) -> Result<Response, AnswerError> {
         let unusable = |why: &str| AnswerError::Unusable(why.into());
         let (header, body) = match request {
@@ -177,7 +177,7 @@ impl Keyspace<'_> {
         Call::new("/etcdserverpb.Watch/Watch", request)
     }
 
-    /// `None` for the answer that only confirms the watch.
+    /// Decodes a message of a watch. `None` if it only confirms that the watch was created.
     pub fn watch_event(&self, answer: Bytes) -> Result<Option<WatchEvent>, AnswerError> {
         let response: pb::WatchResponse = decode(answer)?;
         if response.compact_revision != 0 {
@@ -307,7 +307,7 @@ impl Keyspace<'_> {
     /// The first key after all that begin with `relative`.
     fn end_of(&self, relative: &str) -> Vec<u8> {
         let mut key = self.key(relative);
-        // UTF-8 has no byte 0xff.
+        // The increment cannot overflow: UTF-8 has no byte 0xff.
         *key.last_mut().expect("the prefix ends with a slash") += 1;
         key
     }

@@ -1,6 +1,6 @@
 //! Withdrawing replicas whose logs were deleted by hand, before the broker registers.
 //!
-//! The catalog vouches for a replica by the storage id of its directory. A deleted log must neither lead nor be
+//! The catalog identifies a replica by the storage id of its directory. A deleted log must neither lead nor be
 //! promoted, so its shard state is made to name another id, as if that one shard had been on a replaced disk.
 
 use std::collections::BTreeSet;

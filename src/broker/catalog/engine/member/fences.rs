@@ -1,5 +1,5 @@
-//! Completes the removal of a stream or cache: takes each broker off the removal's fence when it confirms, until no
-//! broker is left that could serve the name.
+//! Completes the removal of a stream or cache. The removal's `Fence` lists the brokers that may still serve it; each is
+//! taken off that list when it confirms that it has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 

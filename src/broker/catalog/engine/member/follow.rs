@@ -1,5 +1,5 @@
-//! Keeping the view current: read all pages at one revision, watch from there, and after every
-//! interruption make sure that the store is still the one that was followed.
+//! Keeps the view current: reads all keys from the store (etcd) at one revision and watches from there. After every
+//! interruption it checks that the store holds the same cluster and has lost no writes.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::catalog::engine::view::View;
 use crate::time::MonoTime;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
-/// How often a store that must not be followed is checked again.
+/// How often etcd is checked again while its content cannot be trusted.
 const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
 /// A watch that lags this long is asked for its progress, and is reopened if it lags as long again.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ struct Lag {
 #[derive(Debug)]
 pub(super) struct Following {
     stage: Stage,
-    /// The highest revision of this epoch that is known to have existed.
+    /// The highest etcd revision seen in the cluster's current epoch (each cluster recovery starts a new epoch).
     pub highest: Revision,
     /// The store has lost writes. Only a new epoch clears this, since the store reuses the lost revisions for other
     /// writes.
@@ -141,7 +141,7 @@ impl Member {
             .calls
             .get(&Task::Read)
             .is_some_and(|call| call.in_flight.is_some());
-        // A running load is left alone: it ends with the same check, and its page in flight must not be mistaken
+        // Do not interrupt a read of all keys: it ends with the same check, and its page in flight must not be mistaken
         // for the check's answer.
         if self.is_current() || !is_reading {
             self.following.stage = Stage::Checking;
@@ -175,7 +175,7 @@ impl Member {
         self.pause(Task::Read, SUSPENDED_PERIOD);
     }
 
-    /// Whether the store may be followed, judged by the key `cluster` in `found`.
+    /// Whether the view may be updated from etcd, judged by the key `cluster` in `found`.
     fn may_follow(&mut self, found: &View, is_behind: bool) -> bool {
         let source = self.config.source.display();
         if let Some(why) = found.unreadable.get(&Key::Cluster) {
@@ -346,7 +346,8 @@ mod tests {
     use crate::catalog::engine::view::Snapshot;
     use crate::ids::NodeId;
 
-    /// Whether a broker that has seen revision 9 follows a store that answers with revision 5 for so long.
+    /// Whether a broker that has seen revision 9 trusts etcd again after it has answered with revision 5 for
+    /// `stale_ms`.
     fn follows_after(stale_ms: u64) -> bool {
         let entries = vec![Entry {
             key: Key::Cluster.to_string(),

@@ -1,6 +1,6 @@
-//! One broker's part in the cluster.
+//! The state machine that registers a broker in the store (etcd) and watches the catalog.
 //!
-//! The driver calls [`Member::poll`] until it returns nothing, after every input and at
+//! The driver, which does the I/O, calls [`Member::poll`] until it returns nothing, after every input and at
 //! [`Member::wake_at`]. It answers each request exactly once and never repeats a write.
 
 mod disown;
@@ -49,12 +49,12 @@ pub struct MemberConfig {
     pub process: Id,
     /// Addresses, rack, zone and weight; the member fills in the rest.
     pub node: Node,
-    /// Seconds since the epoch, for display only.
+    /// When the process started, in seconds since the Unix epoch; for display only.
     pub started_s: u64,
     pub lease: Duration,
     /// How long a suspected broker has to prove that it is alive, by rewriting its registration.
     pub confirm_after: Duration,
-    /// Names the catalog in messages.
+    /// How messages to operators refer to the catalog's location.
     pub source: PathBuf,
 }
 
@@ -82,14 +82,14 @@ pub enum Output {
     Progress,
     /// A catalog to send to every core. A newer one replaces it.
     Catalog(Arc<Catalog>),
-    /// Tells the shard's core that its proposal is stored. No earlier proposal of the shard can be applied any
-    /// more.
+    /// Tells the shard's core that the change it proposed to the shard state is stored. No earlier proposal of the
+    /// shard can be applied any more.
     Stored(ProposalId),
     /// The broker must stop. The text gives cause and remedy.
     Fatal(String),
 }
 
-/// Why the member cannot follow or write the catalog. The broker keeps serving.
+/// Why the member cannot watch or write the catalog. The broker keeps serving.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
     #[error(transparent)]
@@ -188,7 +188,7 @@ impl Member {
             .is_some_and(|holder| holder.process == self.config.process)
     }
 
-    /// Whether the view has a change that routes depend on and the last catalog lacks.
+    /// Whether the view has a routing change that has not been sent to the cores yet.
     #[doc(hidden)]
     pub fn has_news(&self) -> bool {
         self.routes_changed

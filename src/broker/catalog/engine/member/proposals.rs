@@ -1,4 +1,4 @@
-//! Writes the proposals of this broker's shard leaders to the store.
+//! Writes to etcd the changes of shard state that this broker's leaders propose.
 //!
 //! An unanswered write is resent with the same expected revision, so at most one of the two is applied. A refusal
 //! returns the shard state, whose `writer` identifies the stored proposal.
@@ -165,7 +165,8 @@ impl Member {
                     }
                 }
                 Some(Err(_)) => {}
-                // The watch brings the new assignment, in order with the keys it depends on.
+                // The proposal is obsolete. The view gets the new assignment from the watch, in order with the keys it
+                // depends on.
                 Some(Ok(_)) | None => {
                     self.proposals.remove(&id);
                     continue;

@@ -14,7 +14,7 @@ use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 
-/// A broker that has just registered may not have been dialled yet.
+/// How long a newly registered broker is not suspected, since it may not have been dialled yet.
 const START_GRACE: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) struct Registration {
     pub ttl: Duration,
     life: Life,
     has_registered: bool,
-    /// Whether this broker's `node` key has named this process in the current epoch.
+    /// Whether this broker's `node` key has named this process since the last cluster recovery.
     owns_node: bool,
     claimed_at: Option<MonoTime>,
     /// For each suspect that has not reacted, when this broker first saw its suspicion in the store.
@@ -71,7 +71,7 @@ impl Member {
         self.config.node = node;
     }
 
-    /// Asks the other brokers to take over; see [`is_drained`](Self::is_drained).
+    /// Asks the other brokers to take over this broker's leaderships; see [`is_drained`](Self::is_drained).
     pub fn stop(&mut self) {
         self.registration.life = Life::Stopping;
     }

@@ -1,8 +1,8 @@
 //! The planner: from a view to the next write of every shard that needs one.
 //!
-//! It remembers only how long it has waited. Two planners at once do no harm, since each write
-//! compares what it was decided on. It never promotes a follower that is not in sync and never
-//! lowers a number of replicas unasked.
+//! It remembers only how long it has waited. Two planners at once do no harm, since each write compares what it was
+//! decided on. It never promotes a follower that is not in sync and never lowers a replica count unless an operator
+//! asks.
 
 mod moves;
 mod presence;
@@ -21,14 +21,15 @@ use crate::time::MonoTime;
 use moves::{Moves, Timers};
 pub use presence::Presence;
 
-/// How long reports of a partition must stand before a registered leader is replaced.
+/// How long registrations, which list unreachable peers, must stay unchanged before a leader that is cut off from its
+/// followers is replaced.
 const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     timers: Timers,
-    /// When the grace period of each removal ends. A new planner begins the periods again, so no wrong clock can
-    /// shorten one.
+    /// When the grace period of each removed stream or cache ends. A new planner restarts the periods, so a wrong clock
+    /// cannot shorten one.
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
 }
 
@@ -76,7 +77,7 @@ impl Planner {
                     rest.push(facts.relying_on(step, &next.joining));
                 }
             }
-            // A name that is declared again gets no shards until its removal is complete.
+            // A removed stream or cache that is declared again gets no shards until its removal is complete.
             if existing < spec.shards && view.fence(name).is_none() {
                 rest.extend(facts.create(name, spec));
             }
@@ -149,7 +150,7 @@ impl Facts<'_> {
 
     fn promote(&self, id: &ShardId, state: &Versioned<ShardState>) -> Option<Step> {
         let has_stepped_down = |replica: &Replica| state.stepped_down.contains(&replica.node);
-        // Two full disks must not pass the shard back and forth.
+        // Two brokers with full disks must not pass the leadership back and forth.
         let needs_another = has_stepped_down(&state.leader) && self.view.is_present(&state.leader);
         let can_lead = |replica: &&Replica| {
             !(needs_another && has_stepped_down(replica))
@@ -183,7 +184,8 @@ impl Facts<'_> {
         )
     }
 
-    /// Makes `step` conditional on these brokers keeping their data directories and intents.
+    /// Makes `step` conditional on these brokers' `node` keys, so that it fails if one changes its data directory or
+    /// starts draining or leaving.
     fn relying_on<'a>(&self, step: Step, nodes: impl IntoIterator<Item = &'a NodeId>) -> Step {
         let keys = nodes.into_iter().map(|node| Key::Node(node.clone()));
         keys.fold(step, |step, key| {

@@ -1,5 +1,5 @@
-//! Plans a shard's move, one write at a time: set a goal, let the new replicas catch up, add them to the replica
-//! set, hand over the leadership, and drop the old replicas.
+//! Plans a shard's move, one write at a time: store the target replica set (the goal), let the new replicas catch up,
+//! add them to the replica set, hand over the leadership, and drop the old replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::time::MonoTime;
 
 /// No replicas are replaced for this long when more than a third of the brokers are lost.
 const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
-/// A hand-over that takes longer is cancelled so that others can run, and is not retried for the same time.
+/// A hand-over that takes longer is cancelled so that others can run. Its retry waits this long too.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least time between two returns of a shard to its preferred leader.
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
@@ -47,7 +47,7 @@ pub(super) struct Moves<'a> {
     handovers: BTreeMap<NodeId, usize>,
 }
 
-/// Whether a limit in seconds, of which 0 is none, has been reached.
+/// Whether `elapsed` has reached `limit_s` seconds. 0 means no limit.
 fn is_past(elapsed: Duration, limit_s: u64) -> bool {
     limit_s > 0 && elapsed.as_secs() >= limit_s
 }
@@ -220,7 +220,7 @@ impl<'a> Moves<'a> {
         {
             return None;
         }
-        // A full broker would hand the shard back.
+        // A broker with a full disk would hand the shard back.
         let is_ready = self.can_take_over(state, preferred) && (is_full || has_room(preferred));
         let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
@@ -271,7 +271,8 @@ impl<'a> Moves<'a> {
         })
     }
 
-    /// Aims at as many replicas as declared, none of them on an unwanted broker, and no majority in one failure domain.
+    /// Revises the target replica set: as many replicas as declared, none on an unwanted broker, and no majority in one
+    /// zone or rack.
     fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
         let is_unwanted =

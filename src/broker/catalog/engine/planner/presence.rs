@@ -24,7 +24,7 @@ pub struct Presence {
     pub silent: BTreeSet<NodeId>,
     /// When a registration was last written or deleted.
     pub changed_at: MonoTime,
-    /// Until this time a missing registration does not prove a failure, because the view was interrupted.
+    /// Until this time a missing registration does not prove a failure, because contact with etcd was interrupted.
     pub trusted_from: MonoTime,
 }
 

@@ -1,4 +1,5 @@
-//! Benchmarks of the bare transport: bulk, echo and handshakes over one pump, without a broker.
+//! Benchmarks of the bare transport: bulk, echo and handshakes over one `Pump` (the broker's QUIC driver), without a
+//! broker.
 //!
 //! The load tool runs a server and a client of this module in two processes, and compares them with the same
 //! four functions over another QUIC driver. The broker uses nothing here.
@@ -265,8 +266,8 @@ impl Client {
         stats
     }
 
-    /// Sends on one unidirectional stream as fast as it goes. Bytes count once flow control has taken
-    /// them; the span starts after `warm_up`.
+    /// Sends on one unidirectional stream as fast as possible. Bytes count once flow control has let them through;
+    /// measuring starts after `warm_up`.
     pub async fn bulk(
         &mut self,
         warm_up: Duration,

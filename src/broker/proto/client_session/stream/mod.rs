@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //! * SES-1: every acked publish gets exactly one answer, or the stream ends.
-//! * SES-2: an unacked publish gets none, and no bare `error` goes to a stream because of a
-//!   publish that could be told apart from the rest.
+//! * SES-2: an unacked publish gets none, and after `auth`, a frame that is recognisable as a publish never causes a
+//!   generic `error` message.
 //! * SES-3: nothing is sent that the client did not offer to read.
 //! * SES-4: this side finishes only after every answer owed is out, and always once the client
 //!   has finished and they are.
@@ -80,7 +80,7 @@ pub enum Verdict {
     Authenticate,
     /// Route the publish and settle it under this id.
     Publish(OwedId),
-    /// Serve it, then call [`StreamSession::answer`] or one of the refusals.
+    /// Serve the request, then call [`StreamSession::answer`], `refuse` or `redirect`.
     Serve,
     /// Record the shard count that the frame declares. The frame gets no answer.
     Declare,
@@ -120,7 +120,7 @@ pub enum Reply {
 #[derive(Debug, Clone, PartialEq)]
 pub enum StreamAction {
     Write(Reply),
-    /// From now on frames up to the authenticated limit are read.
+    /// From now on, apply the larger frame size limit for authenticated clients.
     RaiseFrameLimit,
     /// Finish the sending side of the QUIC stream.
     Finish,
@@ -131,9 +131,9 @@ pub enum StreamAction {
 /// A publish that is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Written {
-    /// The batch's first record; `None` when nothing was written.
+    /// The offset of the batch's first record; `None` when nothing was written.
     pub first_offset: Option<Offset>,
-    /// Named when another broker owns the shard.
+    /// The shard's owner, if that is another broker.
     pub owner: Option<ShardOwner>,
 }
 
@@ -153,7 +153,7 @@ pub struct StreamSession {
     limits: StreamLimits,
     state: State,
     offer: ClientOffer,
-    /// Unsettled publishes, each with its position in the publish window.
+    /// Publishes that await their outcome, each with its sequence number in the order of answers.
     owed: Slots<(PublishReply, u64)>,
     window: Option<Window>,
     serving: usize,
@@ -261,7 +261,8 @@ impl StreamSession {
         }
     }
 
-    /// A publish is durable, or failed. A publish that was answered meanwhile is left alone.
+    /// Takes a publish's outcome and queues its answer. Does nothing if the publish was already answered, as after a
+    /// timeout.
     pub fn settle(&mut self, id: OwedId, result: Result<Written, Refusal>) {
         if let Some(reply) = self.owed.take(id.0) {
             self.reply_to_publish(reply, result);
@@ -346,7 +347,7 @@ impl StreamSession {
         }
     }
 
-    /// The driver has written the answer of a request itself, if [`Self::can_answer`].
+    /// Ends a request whose answer the driver writes itself, which it may do only if [`Self::can_answer`].
     pub(crate) fn on_answered(&mut self) {
         if self.end_serving() {
             self.finish_if_done();
@@ -360,7 +361,7 @@ impl StreamSession {
         }
     }
 
-    /// The shard a request is bound to is led elsewhere.
+    /// Tells the client that `owner` leads the shard of its request.
     pub fn redirect(&mut self, class: Requested, owner: ShardOwner) {
         if !self.end_serving() {
             return;
@@ -454,7 +455,7 @@ impl StreamSession {
         self.write_at(place, reply);
     }
 
-    /// Reserves the window position for the answer to a new publish.
+    /// Gives a new publish its sequence number in the order of answers; 0 if its answer is not ordered.
     fn next_place(&mut self, reply: PublishReply) -> (PublishReply, u64) {
         let window = self
             .window

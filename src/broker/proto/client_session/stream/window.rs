@@ -1,4 +1,4 @@
-//! The order of a stream's answers to publishes, for a client that was granted a window.
+//! Keeps a stream's publish answers in request order, for a client whose `auth` was answered with a `publish_window`.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ const IDLE_PLACES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// The place of the oldest unanswered publish.
+    /// The sequence number (*place*) of the oldest unanswered publish.
     first: u64,
     /// One entry for each publish from `first` on, with its answer if that waits for earlier ones.
     held: VecDeque<Option<Box<Reply>>>,
@@ -26,7 +26,7 @@ impl Window {
         self.first + self.held.len() as u64 - 1
     }
 
-    /// Whether the answer at this place is the next. If so, it counts as written.
+    /// Whether the answer with sequence number `place` is the next to write. If so, it counts as written.
     pub(super) fn pass(&mut self, place: u64) -> bool {
         let is_next = place == self.first;
         if is_next {
@@ -39,7 +39,7 @@ impl Window {
         self.held[(place - self.first) as usize] = Some(Box::new(reply));
     }
 
-    /// The next answer, if it was held.
+    /// Removes the next answer to write, if it is ready and was waiting for earlier ones.
     pub(super) fn pop(&mut self) -> Option<Reply> {
         let reply = self.held.front_mut()?.take()?;
         self.advance();

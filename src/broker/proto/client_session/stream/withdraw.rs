@@ -1,5 +1,5 @@
-//! The end of a stream whose token is no longer valid: nothing more is read, what was taken is answered, and then
-//! the client is told why. So the error never stands for a publish that was written.
+//! Ends a stream whose token is no longer valid: reading stops, accepted requests are answered, and then the client
+//! gets the error. So that error is never the answer to a publish that was written.
 
 use super::{State, StreamSession};
 use crate::proto::client_code;
@@ -23,7 +23,7 @@ impl StreamSession {
         self.finish_if_done();
     }
 
-    /// Stops waiting for outcomes, and says that they are unknown.
+    /// Ends the stream now, answering each pending publish with an unknown outcome.
     pub(crate) fn end_withdrawn(&mut self) {
         let Some(why) = self.withdrawn.clone().filter(|_| self.state == State::Open) else {
             return;

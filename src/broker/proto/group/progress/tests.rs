@@ -217,7 +217,7 @@ fn sample() -> Progress {
     }
 }
 
-/// The value is a stored format: later releases must read it, and earlier ones must accept its cells.
+/// The encoded progress is a stored format: later releases must read it, and earlier ones must not reject it.
 #[test]
 fn the_value_is_as_documented() {
     let value = sample().encode(5, Generation(1));
@@ -251,7 +251,8 @@ fn records_that_replace_lost_ones_inherit_no_progress() {
     assert_eq!(kept(100), (2, Some(9..100), 3));
 }
 
-/// A replica that was catching up labels all it holds with its leader's generation.
+/// A follower stores the records that it catches up on under its leader's generation, so a valid dead letter can look
+/// stale.
 #[test]
 fn a_dead_letter_that_counts_as_finished_is_never_taken_for_stale() {
     let (value, letter) = (

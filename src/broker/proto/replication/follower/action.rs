@@ -95,7 +95,7 @@ pub enum DiskWork {
     },
     /// Drop every record and the history, and start at `base`. The accepted generation stays.
     Place {
-        /// The generation whose leader asks.
+        /// The generation of the leader that requested the bootstrap or rebuild.
         generation: Generation,
         /// The new base and tail.
         base: u64,
@@ -126,7 +126,7 @@ pub enum StoredReadError {
     Trimmed,
     /// Too many reads wait.
     Overloaded,
-    /// The device or the bytes are bad.
+    /// The disk read failed, or the stored data is damaged.
     Failed,
 }
 
@@ -135,9 +135,9 @@ pub enum StoredReadError {
 pub enum FollowerNote {
     /// A generation was accepted.
     Accepted { generation: Generation },
-    /// A dead leader's suffix was dropped.
+    /// Records from a former leader were truncated, because they differ from the current leader's.
     Truncated {
-        /// The generation whose leader disagreed.
+        /// The generation of the leader whose records differed from the stored ones.
         generation: Generation,
         /// The new tail.
         tail: u64,
@@ -146,7 +146,7 @@ pub enum FollowerNote {
     },
     /// A stored record differs from the leader's and may not be truncated.
     Conflict {
-        /// The generation whose leader disagrees.
+        /// The generation of the leader that sent the differing record.
         generation: Generation,
         /// The first offset that differs.
         at: u64,

@@ -76,7 +76,7 @@ impl FollowerLog {
         self.pending.retain(|p| p.ticket != ticket);
         let answer = failure_answer(error);
         for owed in &mut self.owed {
-            // A log whose sync failed acknowledges nothing more, not even what came before.
+            // After a failed sync the log acknowledges nothing more, not even work that was started before that sync.
             if is_poisoned || owed.after >= ticket {
                 owed.answer = OwedAnswer::Fixed(answer);
                 owed.after = 0;

@@ -168,7 +168,8 @@ pub struct FollowerLog {
     /// The log's state with all pending disk work applied; only `durable_tail` waits for completions.
     at: LogState,
     matched: Option<Matched>,
-    /// The generation and connection of the latest status request by which an open leader confirmed itself.
+    /// The generation and connection of the latest status request with `confirm` set. Requests of that generation on
+    /// earlier connections are refused.
     confirmed: Option<(Generation, u64)>,
     /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
@@ -243,8 +244,8 @@ impl FollowerLog {
     /// The match offset with the leader that the catalog names now. `None` if the log was compared only with a
     /// former leader's, or holds no record from the current leader's unbroken run of generations.
     ///
-    /// Without such a record, the next leader may lack the matched records: a dead leader's suffix has a higher
-    /// generation than records that were only inherited.
+    /// Without such a record, the next leader may lack the matched records: a former leader's uncommitted records may
+    /// have a higher generation than inherited ones, and replace them.
     pub fn matched_with_leader(&self) -> Option<u64> {
         let generation = self.view.as_ref()?.generation;
         let matched = self.matched.as_ref()?;

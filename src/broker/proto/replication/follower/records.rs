@@ -160,7 +160,8 @@ impl FollowerLog {
         }
     }
 
-    /// Truncates a dead leader's suffix and stores the rest of the batch. No disk work may be pending.
+    /// Truncates the log to `at`, where a former leader's records differ from the batch, and stores the rest of the
+    /// batch. No disk work may be pending.
     pub(super) fn drop_suffix(&mut self, request: &FollowerRequest, at: u64) {
         let generation = request.generation;
         let records = self.at.tail - at;

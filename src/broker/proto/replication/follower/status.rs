@@ -8,8 +8,8 @@ impl FollowerLog {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
             if self.match_mark() == Some(self.at.tail) {
-                // The history entry serves as Raft's no-op entry without using an offset: from now
-                // on this log outranks every suffix of an older leader.
+                // The generation history entry serves as Raft's no-op entry without using an offset: this log now
+                // counts as more up to date than any that ends in an older generation.
                 self.begin_if_first(request);
             }
         }
@@ -17,9 +17,9 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Whether the leader of this generation has confirmed itself on a later connection than the
-    /// request's. A leader redials only after abandoning its connection, so only a second process
-    /// can read the refusal.
+    /// Whether a status request with `confirm` set has come at this generation on a later connection than `request`,
+    /// which is then refused. A leader redials only after abandoning its connection, so only a second process can read
+    /// that refusal.
     pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
         self.confirmed.is_some_and(|(generation, connection)| {
             generation == request.generation && request.connection < connection

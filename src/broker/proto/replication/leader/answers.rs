@@ -1,4 +1,4 @@
-//! Applies a follower's answer to its cursor, with one function for each kind of answer.
+//! Applies a follower's answer to its `Cursor`, the leader's record of that follower's progress in one log.
 
 use super::cursor::{AskId, Cursor, Halt, LogView, Pause, PauseCause, Sent};
 use super::halt::HaltReason;
@@ -15,7 +15,8 @@ pub enum Answered {
     Ok { durable: u64 },
     Refused {
         code: PeerCode,
-        /// With `LogGap`, the offset to resend from; otherwise a hint.
+        /// With `LogGap`, the offset to resend from; with `LogConflict`, the first differing offset. With `FencedEpoch`
+        /// it may be `DUPLICATE_LEADER`.
         expected: u64,
     },
     /// No byte of the request was sent.
@@ -60,7 +61,8 @@ pub(super) enum RebuildStep {
     Refused,
     /// The rebuilt replica has caught up.
     Completed,
-    /// The follower became unreachable during its rebuild, which frees the rebuild slot.
+    /// The follower became unreachable during its rebuild, which then no longer counts towards the limit on concurrent
+    /// rebuilds.
     Interrupted,
 }
 
@@ -74,8 +76,8 @@ pub(super) struct Context<'a> {
 }
 
 impl Cursor {
-    /// Applies the answer to request `id`. Only fencing is honoured for a request that is no longer in the
-    /// window.
+    /// Applies the answer to request `id`. If that request has been abandoned, only a `FencedEpoch` answer has an
+    /// effect.
     pub(super) fn on_answer(
         &mut self,
         id: AskId,
@@ -157,7 +159,8 @@ impl Cursor {
             Sent::Probe { at: probed } => {
                 self.next = durable;
                 self.position = before.max(Some(durable));
-                // The probe was at the leader's base and the follower ends below it, so it needs a bootstrap.
+                // The probe (an empty batch) was at the leader's base and the follower's log ends below it, so it needs
+                // a bootstrap.
                 self.must_offer |= probed == at.log.base && durable < probed;
             }
             Sent::Records { end, .. } => {
@@ -170,7 +173,7 @@ impl Cursor {
                     self.pause_for(PauseCause::Behind, wait, at.now, effects);
                 }
             }
-            // These answers do not update the follower's position.
+            // These answers do not update the follower's acknowledged offset.
             Sent::Base { .. } | Sent::Status { .. } => {}
             Sent::Bootstrap | Sent::Trim => {
                 self.must_offer = false;
@@ -327,7 +330,8 @@ impl Cursor {
             self.position >= Some(at.log.base) && self.halted() == Some(HaltReason::NeedsBootstrap);
         let start = self.exchange.status().map_or(0, |it| it.base);
         match code {
-            // The follower refused, and its only fault is that its log starts too late: keep shipping to it.
+            // The follower refused the rebuild, which was requested only because its base is above the leader's: keep
+            // shipping to it.
             PeerCode::LogConflict if is_shippable && start > at.log.base => {
                 (self.halt, self.exchange.allowed_start) = (None, start);
                 self.start_over();
@@ -383,7 +387,7 @@ impl Cursor {
         effects.moved |= self.position.is_some();
         effects.halted = Some(reason);
         if self.holds_slot && effects.rebuild.is_none() {
-            // The replica was halted again during its rebuild: this attempt ends and frees its slot.
+            // The replica was halted again during its rebuild: this attempt ends, so that another rebuild can start.
             effects.rebuild = Some(RebuildStep::Refused);
         }
         let wait = match self.holds_slot {

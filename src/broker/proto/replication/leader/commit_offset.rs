@@ -18,11 +18,10 @@ pub struct QuorumMark {
 impl QuorumMark {
     /// The commit offset of `members` replicas, including the leader.
     ///
-    /// `own_run_start` is the first offset of this leader's unbroken run of generations. With
-    /// `Some`, nothing is committed until a majority holds a record of that run, as in Raft: an
-    /// inherited record may be on a majority and still be overwritten by a dead leader's suffix of
-    /// a higher generation. `Some(0)` means that nothing is inherited. Pass `None` if the catalog's
-    /// stored reports decide who may lead.
+    /// `own_run_start` is the first offset of this leader's unbroken run of generations. With `Some`, nothing is
+    /// committed until a majority holds a record of that run, as in Raft: an inherited record may be on a majority and
+    /// still be overwritten by a former leader's uncommitted records of a higher generation. `Some(0)` means that
+    /// nothing is inherited. Pass `None` if the catalog's stored reports decide who may lead.
     pub fn new(members: usize, own_run_start: Option<u64>) -> Self {
         Self {
             majority: members / 2 + 1,
@@ -42,8 +41,8 @@ impl QuorumMark {
         self.released
     }
 
-    /// The highest offset that a majority has reached, if it would advance the commit offset.
-    /// `answered` holds the positions of the followers that count.
+    /// The highest offset that a majority has reached, if it would advance the commit offset. `answered` holds the
+    /// acknowledged offsets of the followers that are not halted.
     pub fn candidate(
         &mut self,
         leader_synced: u64,
@@ -73,8 +72,8 @@ impl QuorumMark {
         self.floor.is_some() && self.released.is_none()
     }
 
-    /// Publishes a result of [`Self::candidate`] as the commit offset, once the gate has let it
-    /// pass.
+    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. Any report that it depends on must be
+    /// stored first.
     pub fn release(&mut self, mark: u64) {
         if self.released.is_none_or(|released| mark > released) {
             self.released = Some(mark);

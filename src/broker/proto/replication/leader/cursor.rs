@@ -70,8 +70,8 @@ pub struct LogView {
     /// The known commit offset, on the main log of a `Quorum` shard only. A replica must not be started above it:
     /// its answer would advance the commit offset over records that it does not hold.
     pub committed: Option<u64>,
-    /// The highest base accepted of a follower whose records have not been compared with this log. One that starts
-    /// higher may have trimmed records that this log never had.
+    /// The highest base that a follower may have before its records are compared with this log. With a higher base it
+    /// may have trimmed records that this log never had.
     pub heads_end: u64,
     /// The shard is not open yet, so failed requests are retried on the probe schedule.
     pub is_probing: bool,
@@ -146,7 +146,7 @@ pub(super) enum Sent {
     Status {
         confirm: bool,
     },
-    /// Sent instead of a bootstrap, to a follower that may hold the record at the leader's base.
+    /// A trim request, sent instead of a bootstrap to a follower that may hold the record at the leader's base.
     Trim,
 }
 
@@ -237,7 +237,8 @@ impl Cursor {
         }
     }
 
-    /// The position that counts towards the commit offset; `None` if the follower is halted or has not answered.
+    /// The acknowledged offset that counts towards the commit offset; `None` if the follower is halted or has not
+    /// answered.
     pub fn counted(&self) -> Option<u64> {
         self.position.filter(|_| self.halt.is_none())
     }
@@ -305,7 +306,8 @@ impl Cursor {
             .or(self.exchange.commit_due)
     }
 
-    /// Ends the pause and the commit offset's linger time if they have expired by `now`.
+    /// Ends the waits that have expired by `now`: a pause of shipping, and the commit offset's wait for a batch to
+    /// carry it.
     pub fn on_time(&mut self, now: MonoTime) {
         self.exchange.commit_due.take_if(|due| *due <= now);
         if self.pause.is_some_and(|pause| pause.until <= now) {
@@ -437,7 +439,8 @@ impl Cursor {
                 // The notice is repeated only if it may have been lost.
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                // Version 0.1.0 trims on a bootstrap; the protocol has other followers refuse it.
+                // Without trim requests, a bootstrap announces the base: a follower of version 0.1.0 then trims, and
+                // others harmlessly refuse it.
                 let ask = match trims {
                     true => Ask::Trim { base },
                     false => Ask::Bootstrap { base },
@@ -549,7 +552,7 @@ impl Cursor {
         self.restart_if(was_refused.is_some());
     }
 
-    /// Forgets the follower's position and the requests in flight.
+    /// Forgets the follower's acknowledged offset and the requests in flight.
     pub(super) fn start_over(&mut self) {
         self.discard();
         (self.next, self.position, self.told_base) = (self.start, None, 0);

@@ -1,4 +1,5 @@
-//! The gate between a majority's acknowledgement and the publication of the commit offset.
+//! The *gate*: a hook that can hold back a new commit offset until the catalog has stored a report of the followers'
+//! offsets.
 //!
 //! Brokers and the simulator use only [`MajorityAlone`], which holds nothing back; on etcd the in-sync replicas decide
 //! instead. The trait remains because it is public.
@@ -29,7 +30,7 @@ pub struct Report<'a> {
     pub mark: Option<u64>,
     /// The end of the leader's log when it began, or resumed, to lead.
     pub floor: u64,
-    /// In the order of the replica set without its leader.
+    /// One entry for each follower, in the order of the replica set.
     pub followers: &'a [FollowerPosition],
 }
 
@@ -51,11 +52,11 @@ impl Report<'_> {
 pub enum Submitted {
     /// The report is in effect, so its commit offset may be published.
     Stored,
-    /// [`ShardLeader::on_report`](super::ShardLeader::on_report) follows.
+    /// The report is being stored; the result is passed to [`ShardLeader::on_report`](super::ShardLeader::on_report).
     Pending(ReportId),
 }
 
-/// Stores reports, or stands for a catalog that does not.
+/// Stores a leader's reports in the catalog. For a catalog without reports, it accepts each one at once.
 pub trait ReportGate {
     /// Whether promotion is decided by comparing logs, as it is without reports. Then nothing is
     /// committed before a record that this leader wrote (see [`super::QuorumMark::new`]).

@@ -24,11 +24,12 @@ pub struct ShipLimits {
     /// First wait after a refused rebuild; doubles.
     pub failed_base: Duration,
     pub failed_max: Duration,
-    /// First wait between two probes of a shard that is not open yet; doubles.
+    /// The first wait before an empty batch (a *probe*) is resent to a follower while the shard is not open yet;
+    /// doubles.
     pub probe_base: Duration,
     /// The longest wait between probes, and the wait after `StorageFailed`.
     pub probe_max: Duration,
-    /// How often a halted follower looks for a free rebuild slot.
+    /// How often the leader retries a rebuild that the limit on concurrent rebuilds has put off.
     pub slot_poll: Duration,
     /// How many `LogGap` answers without progress cause a pause, and how many resends of a damaged
     /// batch cause a halt.

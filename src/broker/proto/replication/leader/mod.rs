@@ -12,7 +12,7 @@
 //! Invariants:
 //! * I23, I24: the commit offset never exceeds the leader's synced tail and never falls, and a
 //!   majority has acknowledged it at this generation.
-//! * I25: on etcd, only the in-sync replicas release a commit offset.
+//! * I25: on etcd, only the in-sync replicas' acknowledgements advance the commit offset.
 //! * I27, I31: neither a halted follower nor a cursor's initial offset counts towards it.
 //! * I28: after a `FencedEpoch` answer no request is sent and the commit offset stays.
 //! * I29: a follower is rebuilt only once no stored report lists it, and never for the halt reasons

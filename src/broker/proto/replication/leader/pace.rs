@@ -1,4 +1,4 @@
-//! Exponential backoff for a cursor's retries.
+//! Exponential backoff for a leader's retries to a follower.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ impl Doubling {
         base.saturating_mul(factor).min(max)
     }
 
-    /// The next wait, uniformly random below a doubling ceiling and at least a sixteenth of it. The
-    /// jitter keeps all cursors from retrying at once when a peer comes back.
+    /// The next wait, uniformly random below a doubling ceiling and at least a sixteenth of it. The jitter keeps all
+    /// shards from retrying at once when a peer comes back.
     pub(super) fn next_jittered(
         &mut self,
         base: Duration,

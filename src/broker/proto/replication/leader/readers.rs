@@ -8,8 +8,8 @@
 pub struct ShownMark(Option<u64>);
 
 impl ShownMark {
-    /// Takes a newly published commit offset and returns the one that readers see. The first ones of a new
-    /// generation may be lower than an earlier one, and do not lower it.
+    /// Takes a newly published commit offset and returns the highest so far, which readers see. A new generation's
+    /// first commit offsets may be lower than the previous generation's.
     pub fn raise(&mut self, mark: u64) -> u64 {
         let shown = self.0.map_or(mark, |shown| shown.max(mark));
         self.0 = Some(shown);

@@ -1,5 +1,5 @@
-//! A cursor's use of the protocol extensions beyond message kinds 1 to 24: status requests, the commit offset
-//! and record metadata. A follower that does not support them is replicated to without them.
+//! A leader's use of the protocol extensions beyond message kinds 1 to 24: status requests, the commit offset and
+//! record metadata. A follower that does not support them still gets the records.
 
 use std::time::Duration;
 
@@ -132,8 +132,8 @@ impl Cursor {
         self.exchange.must_ask && !self.exchange.has_answered
     }
 
-    /// The request for a follower of an open shard's main log: a confirmation of the generation, or a probe that
-    /// carries the commit offset, if one is due. Otherwise `other`.
+    /// The next main-log request to a follower of an open shard: a status request with `confirm` set, or an empty batch
+    /// that carries the commit offset, if one is due. Otherwise `other`.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;
         let is_free = self.pause.is_none() && self.fetching.is_none() && !exchange.must_ask;
@@ -242,8 +242,8 @@ impl Cursor {
             // The follower's log has shrunk, so its disk was replaced or restored.
             self.start_over();
         }
-        // The follower would acknowledge all its records of this generation without comparing them, but a
-        // restored leader may have written different records at the same offsets.
+        // The follower would acknowledge all its records of this generation without comparing them, but a leader that
+        // was restored from a backup may have written different records at the same offsets.
         let first = status.generation_start.max(status.base).max(log.base);
         let last = status.tail.checked_sub(1).filter(|last| *last >= first);
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);

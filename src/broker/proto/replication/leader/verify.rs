@@ -19,7 +19,7 @@ pub(super) struct OwnLog {
     /// This broker led `generation`, so no replica has more of its records unless this broker lost
     /// some.
     led_it: bool,
-    /// The generation at which an operator accepted a loss, and where the log ended then.
+    /// The generation at which an operator accepted the loss of committed records, and where the log ended then.
     loss: Option<(Generation, u64)>,
 }
 
@@ -30,8 +30,8 @@ pub(super) enum Standing {
     Blank,
     /// The follower cannot hold a committed record that the leader lacks.
     NotAhead,
-    /// The follower holds more records of the leader's newest generation, whose start the leader had
-    /// reached.
+    /// The follower's log is longer and ends in the same generation as the leader's, which begins there at or below the
+    /// leader's tail.
     Longer,
     /// The follower may hold committed records that the leader lacks.
     Ahead,
@@ -112,14 +112,14 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
         votes += count(Standing::Blank);
     }
     if members.is_multiple_of(2) {
-        // Half of an even set overlaps every majority, so records that only the other half holds are
-        // not committed.
+        // Half of an even number of replicas overlaps every majority, so records that only the other half holds are not
+        // committed.
         votes += count(Standing::Longer).min(1);
     }
     count(Standing::Proof) == 0 && votes > members / 2
 }
 
-/// Why a leader is closed although its catalog names it.
+/// Why a broker keeps a shard closed although its catalog names it as the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dispute {
     pub reason: HaltReason,

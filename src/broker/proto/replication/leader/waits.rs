@@ -1,4 +1,4 @@
-//! Writes that are durable here and wait for a majority.
+//! Writes that are durable on the leader and wait for a majority of the replicas.
 
 use std::collections::VecDeque;
 
@@ -31,8 +31,8 @@ impl<W> Default for QuorumWaits<W> {
 }
 
 impl<W> QuorumWaits<W> {
-    /// A write whose records end before `end` waits until `deadline`. Writes come in the order in
-    /// which they became durable, with deadlines that do not fall.
+    /// Queues a write whose records lie below `end`; it expires at `deadline`. Writes must be pushed in the order in
+    /// which they became durable, with deadlines that never decrease.
     pub fn push(&mut self, end: u64, deadline: MonoTime, who: W) {
         self.waiting.push_back(Wait { end, deadline, who });
     }

@@ -12,9 +12,9 @@ mod retention;
 
 const HOUR_US: u64 = 3_600_000_000;
 
-/// A log, and the index of whoever leads it now.
+/// A shard's log, and its current leader's index of it.
 struct Shard {
-    /// Payload and label.
+    /// The payload and label of each record.
     log: Vec<(Bytes, Bytes)>,
     base: u64,
     index: StreamIndex,
@@ -62,7 +62,7 @@ impl Shard {
         self.log.len() as u64
     }
 
-    /// The next leader lacks the last records.
+    /// Switches to a new leader, which lacks the last `lost` records and starts with an empty index.
     fn fail_over(&mut self, lost: usize) {
         self.log.truncate(self.log.len() - lost);
         self.index = StreamIndex::new(self.tail(), self.limits);

@@ -1,4 +1,4 @@
-//! The follower over a model of its log, against the tables, the worked examples and the scenarios.
+//! Tests of the follower's state machine on an in-memory log.
 
 mod scenarios;
 mod sequences;

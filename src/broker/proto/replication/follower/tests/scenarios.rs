@@ -119,7 +119,7 @@ fn a_replica_of_a_compacted_log_trims_as_far_as_its_leader() {
     assert_eq!(f.bootstrap(1, 30), ok(50), "it starts there");
     assert_eq!(f.records(1, 50, &["a50"]), ok(51));
     assert_eq!(f.synced.bytes(), names("a", 30..51));
-    // A delayed notice of an earlier base.
+    // A delayed trim request with an earlier base.
     assert_eq!(refusal(f.trim(1, 20)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 30);
 }
@@ -134,7 +134,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     let mut f = holding_a_state();
     assert_eq!(refusal(f.trim(1, 51)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
-    // Not compared with this leader yet, then compared up to 20.
+    // The log is first not compared with the new leader's at all, and then only up to offset 20.
     f.set_view(view(2, "b"));
     f.reconnect();
     assert_eq!(refusal(f.trim(2, 30)), refused(PeerCode::LogConflict));
@@ -144,7 +144,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 0);
     assert_eq!(f.trim(2, 20), ok(20));
     assert_eq!(f.applied.base, 20);
-    // A notice from a former leader.
+    // A trim request from a former leader.
     let late = f.send_from("a", 1, ReplicateBody::Trim { base_offset: 40 });
     let late = f.answer(late).expect("an answer");
     assert_eq!(refusal(late), refused(PeerCode::FencedEpoch));

@@ -1,9 +1,9 @@
-//! All short sequences of events, and long random ones, against leaders with honest logs.
+//! All short sequences of events, and long random ones, against leaders that follow the protocol.
 //!
-//! A leader's log is a prefix of an earlier leader's and its own records behind it; no two records have
-//! equal bytes. After every event: a positive answer claims no more than is equal to the log of the leader
-//! it went to and synced (I16), and a repeated delivery changes nothing (I18). At the end the newest leader
-//! makes the replica match its log, by a rebuild at most.
+//! A leader's log is a prefix of an earlier leader's followed by its own records; no two records have equal bytes.
+//! After every event: a positive answer claims no more than is equal to the log of the leader it went to and synced
+//! (I16), and a repeated delivery changes nothing (I18). At the end the newest leader makes the replica match its log,
+//! with a rebuild if necessary.
 //!
 //! `FELIX_FOLLOWER_DEPTH` (2) is the length of the exhaustive sequences, `FELIX_FOLLOWER_SEEDS` (300) the
 //! number of random ones of 60 events.
@@ -59,7 +59,7 @@ enum Event {
     Crash,
 }
 
-/// Every event with small numbers.
+/// Every kind of event, with each combination of small parameters.
 fn alphabet() -> Vec<Event> {
     let mut events = vec![Event::Sync, Event::DiskFull, Event::Crash];
     for generation in 1..=3 {

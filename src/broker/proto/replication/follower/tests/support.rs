@@ -1,7 +1,7 @@
 //! A follower over a log in memory, with what is applied and what is synced kept apart.
 //!
-//! Every action is checked where it is carried out: nothing is read that is not durable, nothing is stored
-//! anywhere but at the tail, and no answer leaves before what it rests on is synced.
+//! Every action is checked where it is carried out: nothing is read that is not durable, nothing is stored anywhere but
+//! at the tail, and no answer is sent before the writes that it depends on are synced.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(super) fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// The view in which `leader` leads `generation` of a set of three that `me` is in.
+/// An assignment of three replicas, including `me`, that `leader` leads at `generation`.
 pub(super) fn view(generation: u64, leader: &str) -> Option<ReplicaView> {
     Some(ReplicaView {
         generation: Generation(generation),
@@ -212,7 +212,7 @@ impl Replica {
         self.connection += 1;
     }
 
-    /// The process dies with everything that is not synced.
+    /// Simulates a crash, which loses everything that is not synced.
     pub(super) fn crash(&mut self) {
         self.queue.clear();
         self.applied = self.synced.clone();
@@ -315,7 +315,7 @@ impl Replica {
         self.queue.drain(..).map(|(ticket, _)| ticket).collect()
     }
 
-    /// As [`Self::pump`] over a log that storage calls damaged.
+    /// As [`Self::pump`], carries out the machine's actions, but reports the log as damaged when asked for its state.
     pub(super) fn pump_broken(&mut self, accepted: Generation) {
         while let Some(action) = self.machine.poll_action() {
             match action {
@@ -412,7 +412,7 @@ pub(super) fn ok(durable_offset: u64) -> ReplicateAnswer {
     ReplicateAnswer::Ok { durable_offset }
 }
 
-/// The code of a refusal, with the offset of a gap.
+/// The error code of a refusal and, for `LogGap`, the offset to resend from.
 pub(super) fn refusal(answer: ReplicateAnswer) -> (PeerCode, Option<u64>) {
     match answer {
         ReplicateAnswer::Ok { .. } | ReplicateAnswer::Status(_) => panic!("{answer:?}"),

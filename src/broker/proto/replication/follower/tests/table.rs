@@ -391,7 +391,7 @@ fn a_probe_acknowledges_no_uncompared_record() {
         "what was held below is asked about by what comes first"
     );
     assert_eq!(refusal(behind().records(3, 9, &[])), gap(10));
-    // Nothing is known of the records below 12: the leader is asked for the one before.
+    // No record has been compared yet, so the follower answers an empty batch at 12 by requesting record 11.
     let mut f = behind();
     assert_eq!(refusal(f.records(3, 12, &[])), gap(11));
     assert_eq!(f.synced.accepted, 3, "a probe persists the generation");
@@ -440,7 +440,7 @@ fn a_full_queue_refuses_with_overload() {
     let mut f = matched();
     f.syncs_at_once = false;
     let first = f.send_from("lead", 2, ReplicateBody::records(15, payloads(&["x"])));
-    // A comparison that waits for the disk holds up what comes behind it.
+    // A batch whose comparison waits for a sync delays the requests after it.
     let resend = || ReplicateBody::records(15, payloads(&["x"]));
     let waiting: Vec<u64> = (0..=FOLLOWER_WAITING_REQUESTS)
         .map(|_| f.send_from("lead", 2, resend()))

@@ -1,5 +1,5 @@
-//! How the commit offset advances with a catalog file: the majority's offset is computed, reported to the gate,
-//! and then published.
+//! How the commit offset advances with a catalog file: the offset that a majority holds is computed, submitted to the
+//! `ReportGate`, and then published.
 
 use super::{ReportGate, ShardEvent, ShardLeader};
 use crate::proto::replication::leader::cursor::Cursor;
@@ -58,8 +58,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Submits a report of the followers' positions. A follower that needs any of its logs rebuilt is reported
-    /// as halted, so that it is not promoted without that log.
+    /// Submits a report of the followers' acknowledged offsets. A follower that needs any of its logs rebuilt is
+    /// reported as halted, so that it is not promoted without that log.
     fn submit(&mut self, mark: Option<u64>) -> Submitted {
         self.positions.clear();
         for place in 0..self.spec.followers.len() {

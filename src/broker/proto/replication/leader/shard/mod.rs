@@ -35,7 +35,7 @@ struct ShippedLog {
     /// The offset at which this generation begins in the log.
     began: u64,
     own: OwnLog,
-    /// One cursor for each follower, in the order of `ShardSpec::followers`.
+    /// Each follower's progress in this log, in the order of `ShardSpec::followers`.
     cursors: Vec<Cursor>,
 }
 
@@ -78,8 +78,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if at == 0 {
                 (floor, run_start) = (own.generation_start, own.run_start);
             }
-            // A companion log is compared from its base, because other implementations keep no generation
-            // history for it.
+            // A companion log is compared from its base, because other implementations of the protocol keep no
+            // generation history for it.
             let from = match at {
                 0 => own.generation_start.saturating_sub(1).max(start.state.base),
                 _ => start.state.base,
@@ -426,7 +426,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.events.push_back(ShardEvent::Superseded);
     }
 
-    /// Stops leading at this generation and returns the rebuild slots in use.
+    /// Stops leading at this generation, and gives the slots of its unfinished rebuilds back to `slots`.
     pub fn retire(mut self, slots: &dyn RebuildSlots) {
         self.give_slots_back(slots);
     }

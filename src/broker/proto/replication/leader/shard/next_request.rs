@@ -48,7 +48,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 Want::Probe { .. } if self.in_sync.is_some() => !self.is_verifying(),
                 Want::Fetch { .. } if self.in_sync.is_some() && !self.is_open() => false,
                 Want::Bootstrap | Want::Rebuild if self.is_named(follower) => false,
-                // Until a majority has accepted this generation, only the main log's probes are sent.
+                // Until a majority has accepted this generation, only the main log's empty batches, which fence the
+                // followers, are sent.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } => true,
                 Want::Fetch { .. } => {
@@ -94,7 +95,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.is_in_turn(at, follower) && !is_halted
     }
 
-    /// The synced tail of the leader's dead-letter log, and the follower's cursor in that log.
+    /// The synced tail of the leader's dead-letter log, and the follower's progress in that log.
     fn letters_of(&self, follower: FollowerIdx) -> Option<(u64, &Cursor)> {
         let mut logs = self.logs.iter();
         let letters = logs.find(|shipped| shipped.log == ReplicaLog::GroupDeadLetters)?;

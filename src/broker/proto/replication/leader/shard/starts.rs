@@ -24,7 +24,7 @@ impl ShippedLog {
         (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
     }
 
-    /// The follower's base, if it is above the leader's and has not been approved yet.
+    /// The follower's base, if it is above the leader's and has not yet been checked against the retention limits.
     fn late_start(&self, cursor: &Cursor) -> Option<u64> {
         let exchange = &cursor.exchange;
         let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
@@ -130,7 +130,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let cursors = &self.logs[0].cursors;
         let position = cursors[place].position;
         let needed = position.min(self.mark.get());
-        // The leader takes the place of this follower in the count.
+        // The count includes the follower to be rebuilt but not the leader, so it equals the number of replicas that
+        // keep the records.
         let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
         let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
         needed.is_some() && (is_empty || holders >= self.mark.majority())

@@ -11,20 +11,21 @@ use crate::proto::replication::leader::status::Heard;
 use crate::proto::replication::leader::verify::{is_elected, Dispute, Standing};
 use crate::proto::MonoTime;
 
-/// How long a leader that has a majority of votes waits for the remaining followers. Its own vote is
-/// worthless if its disk was restored, and only a follower that holds more can reveal that.
+/// How long a leader waits for the remaining followers once a majority, itself included, has shown no records that it
+/// lacks. If its disk was restored from a backup, only a follower that holds more can reveal that.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
 /// The state of a leader that is still checking its logs, and has written and shipped nothing.
 #[derive(Debug)]
 pub(super) struct Verifying {
-    /// `Record` events, held back until the check passes. With the new generation in its history, a
-    /// rejected log would outrank the complete ones.
+    /// `Record` events, held back until the check passes. With the new generation in its history, an incomplete log
+    /// would look more up to date than the complete ones.
     records: Vec<ShardEvent>,
     pub until: Option<MonoTime>,
     /// How many followers' statuses the check waits for.
     expected: usize,
-    /// This broker has led at this generation before, so a clone of it may be running.
+    /// This broker has led at this generation before, so a process with a copy of its data directory may be leading
+    /// too.
     must_claim: bool,
 }
 
@@ -40,7 +41,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let followers = leader.spec.followers.len();
         if followers > 0 {
             let records: Vec<ShardEvent> = leader.events.drain(..).collect();
-            // The opening waits for the check's verdict as if it were one more log to record.
+            // The opening waits for the check's result as if one more log had to persist the generation.
             leader.opening = Opening::new(followers, records.len() + 1);
             leader.verifying = Some(Verifying {
                 must_claim: records.is_empty(),
@@ -72,8 +73,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// How a follower's logs compare with the leader's, and the index of the deciding log; `None` if
-    /// the follower has no vote yet.
+    /// How a follower's logs compare with the leader's, and the index of the deciding log; `None` if its statuses are
+    /// missing or unusable.
     fn standing(&self, place: usize) -> Option<(Standing, usize)> {
         let is_vouched_for = self.in_sync.is_some();
         let is_blank = !is_vouched_for && self.logs.iter().all(|shipped| shipped.own.is_blank());
@@ -82,8 +83,8 @@ impl<G: ReportGate> ShardLeader<G> {
             let standing = match shipped.cursors[place].exchange.heard? {
                 Heard::Status(status) if is_blank && status.tail > 0 => Standing::Proof,
                 Heard::Status(status) => shipped.own.judge(&status, self.spec.generation),
-                // The follower does not support status requests, so only its answer to the probe can
-                // tell.
+                // The follower does not support status requests, so only its answer to the first empty batch can show
+                // that it is ahead.
                 Heard::Unsupported => Standing::NotAhead,
                 Heard::Damaged if is_vouched_for => Standing::Blank,
                 Heard::Damaged => continue,
@@ -91,7 +92,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if standing == Standing::Proof {
                 return Some((standing, at));
             }
-            // Companion logs do not vote, because each log may be longest on a different replica.
+            // Only the main log decides whether a follower counts towards the majority, because each companion log may
+            // be longest on a different replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
         // On etcd the leader was an in-sync replica, whose log may rightly be shorter or older than

@@ -40,9 +40,9 @@ impl<G: ReportGate> ShardLeader<G> {
     /// The offset below which every possible next leader holds `log`. Compaction may trim old records
     /// once their rewritten copies lie below it.
     ///
-    /// For the main log, which decides who leads next, this is the commit offset. For a companion log
-    /// it is the lowest position of the followers that are not halted. That includes a follower with a
-    /// temporary disk failure, which may resume and be promoted.
+    /// For the main log, which decides who leads next, this is the commit offset. For a companion log it is the lowest
+    /// offset acknowledged by the followers that are not halted. That includes a follower with a temporary disk
+    /// failure, which may resume and be promoted.
     pub fn replicated_offset(&self, log: ReplicaLog) -> u64 {
         let Some(at) = self.logs.iter().position(|shipped| shipped.log == log) else {
             return 0;
@@ -79,14 +79,14 @@ impl<G: ReportGate> ShardLeader<G> {
         self.floor
     }
 
-    /// The leader's cursor for that follower and log, for status reports and tests.
+    /// That follower's progress in `log`, for `/status` and tests.
     pub fn cursor(&self, follower: FollowerIdx, log: ReplicaLog) -> Option<&Cursor> {
         let shipped = self.logs.iter().find(|shipped| shipped.log == log)?;
         shipped.cursors.get(usize::from(follower.0))
     }
 
-    /// How many records the slowest follower lacks, in whichever of the shard's logs that is most.
-    /// Halted followers are not counted.
+    /// The largest number of records that any follower lacks in any of the shard's logs. Halted followers are not
+    /// counted.
     pub fn lag(&self) -> u64 {
         let of_log = |shipped: &ShippedLog| {
             let cursors = shipped.cursors.iter();

@@ -293,8 +293,8 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
     assert_eq!(halted.len(), 1);
     assert_eq!(halted[0].reason, HaltReason::Unsupported);
     assert_eq!((halted[0].follower.as_str(), halted[0].log), ("b", log));
-    // The main log is still shipped. Group positions are only probed, because they must not overtake their dead
-    // letters.
+    // The main log is still shipped. The group-position log gets only an empty batch, because positions must not
+    // overtake their dead letters.
     let (next, asked) = lead.ask(B).unwrap();
     assert_eq!(next, ReplicaLog::GroupCursors);
     assert!(matches!(asked.ask, Ask::Probe { .. }));
@@ -330,7 +330,7 @@ fn storage_failed_is_asked_again_every_2_s() {
     assert_eq!(lead.leader.mark(), Some(20));
 }
 
-/// Random answers in random order never break the cursor's invariants.
+/// Random answers in random order never break the invariants of `Cursor`.
 #[test]
 fn any_answers_in_any_order_keep_the_rules() {
     for seed in 0..400u64 {
@@ -374,7 +374,7 @@ fn any_answers_in_any_order_keep_the_rules() {
                 _ => {
                     let (follower, id, _) = waiting.remove(draw(waiting.len() as u64) as usize);
                     let answer = match draw(14) {
-                        // All but `FencedEpoch`, which ends the run.
+                        // Any error code but `FencedEpoch`, which would stop the leader.
                         0 => refused(PeerCode::StaleRoute),
                         1 => refused(PeerCode::LogConflict),
                         2 => refused(PeerCode::Malformed),

@@ -22,7 +22,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// The leader holds 100 records, its followers `tails`.
+    /// The leader holds 100 records, and its followers' logs end at `tails`.
     fn with(tails: &[u64], is_quorum: bool, change: impl Fn(&mut InSyncSpec)) -> Self {
         let mut in_sync = InSyncSpec {
             patience: Duration::from_millis(100),
@@ -177,7 +177,7 @@ impl Rig {
         self.review();
     }
 
-    /// Confirms the latest proposal.
+    /// Tells the leader that etcd has stored its latest change of the shard state, and returns that change.
     fn store(&mut self) -> Proposed {
         let (number, change) = self.proposals.drain(..).next_back().expect("a proposal");
         self.lead.leader.on_stored(number);

@@ -115,7 +115,8 @@ impl Lead {
         lead
     }
 
-    /// Three replicas, one log, quorum, own records from `start` on, not probed yet.
+    /// A `quorum` shard of three replicas and one log, in which the leader's own records begin at `start`. No follower
+    /// has been contacted yet.
     pub(super) fn main(base: u64, start: u64, tail: u64) -> Self {
         Self::with(spec(2, true), &[main_log(base, start, tail)])
     }
@@ -212,7 +213,7 @@ impl Lead {
         Offset(self.answer_probe_of(follower, MAIN, answer))
     }
 
-    /// Answers the probe of one of the shard's logs, which must be what is asked next.
+    /// Answers the leader's next request, which must be a probe (an empty batch) for `log`.
     pub(super) fn answer_probe_of(
         &mut self,
         follower: FollowerIdx,
@@ -244,7 +245,7 @@ impl Lead {
         self.leader.cursor(follower, MAIN).unwrap()
     }
 
-    /// How long until the cursor may ask again.
+    /// How long until the leader may send that follower another request.
     pub(super) fn wait(&self, follower: FollowerIdx) -> Duration {
         self.cursor(follower)
             .next_deadline()

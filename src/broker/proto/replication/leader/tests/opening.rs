@@ -1,4 +1,4 @@
-//! From the assignment to the first write.
+//! Tests of how a leader opens a shard, from its assignment to the first write.
 
 use super::*;
 

@@ -179,7 +179,7 @@ fn a_quorum_shard_offers_no_base_above_what_is_committed() {
     let asked = lead.ask_main(B).unwrap();
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(50) });
 
-    // The same rule holds for a rebuild.
+    // A rebuild, like a bootstrap, waits until the commit offset has reached the leader's base.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 50, 100)]);
     lead.leader.on_log(MAIN, 50, 100);
     lead.answer_probe(B, refused(PeerCode::LogConflict));
@@ -287,7 +287,7 @@ fn a_new_replica_of_cursors_waits_while_their_dead_letters_are_halted_though_the
         lead.answer_probe_of(C, cursors, ok(3));
         lead.answer_probe_of(B, letters, refused(code));
         if code == PeerCode::LogConflict {
-            // The dead-letter log waits for a rebuild slot, which is in use elsewhere.
+            // The dead-letter log's rebuild waits, because the limit on concurrent rebuilds is reached.
             lead.slots.free.set(0);
             assert_eq!(lead.ask(B), None);
         }

@@ -1,4 +1,4 @@
-//! Stored reports: whom they name, and what has changed by the time they are stored.
+//! Tests of which followers a leader's reports list, and of changes that happen while a report is being stored.
 
 use std::cell::RefCell;
 use std::rc::Rc;

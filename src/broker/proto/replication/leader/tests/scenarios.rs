@@ -97,7 +97,7 @@ fn a_bootstrap_whose_answer_was_lost_is_offered_again() {
 
 #[test]
 fn gap_repair_goes_where_the_follower_says_not_to_its_tail() {
-    // Own records begin at 100; the follower holds a dead leader's 85..89.
+    // The leader's own records begin at 100; the follower holds offsets 85..89 from a former leader.
     let mut lead = Lead::main(0, 100, 110);
     assert_eq!(lead.answer_probe(B, gap(84)), Offset(99));
     let id = lead.send(B, 110);
@@ -153,7 +153,7 @@ fn a_halted_follower_counts_for_nothing_until_it_is_caught_up_again() {
     assert_eq!(lead.cursor(B).counted(), None);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
-    // Its replica is rebuilt from 0, which does not advance the commit offset.
+    // Follower b is rebuilt from offset 0, which does not advance the commit offset.
     lead.append(30);
     let id = lead.send(B, 15);
     lead.answer(B, id, ok(15));
@@ -225,7 +225,8 @@ struct StoredReports {
     named: Vec<usize>,
 }
 
-/// The leader's gate to that catalog. The test decides when a pending report is stored.
+/// The `ReportGate` that submits the leader's reports to `StoredReports`. The test decides when a pending report is
+/// stored.
 #[derive(Default)]
 struct ToCatalog {
     catalog: std::rc::Rc<std::cell::RefCell<StoredReports>>,
@@ -310,7 +311,7 @@ fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     let mut lead = Lead::caught_up(10);
     let mut waits = QuorumWaits::default();
     lead.pass(Duration::from_secs(60));
-    // Its record becomes durable here, and waits for a majority.
+    // The old leader's record becomes durable on its own disk, and waits for a majority.
     lead.append(11);
     waits.push(11, lead.now + Duration::from_secs(5), "the write");
     let id = lead.send(B, 11);

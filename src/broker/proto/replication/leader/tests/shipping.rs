@@ -1,4 +1,4 @@
-//! Batches, windows and the order of logs.
+//! Tests of batch sizes, the limits on batches in flight, and the order in which a shard's logs are shipped.
 
 use super::*;
 
@@ -73,7 +73,7 @@ fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
     let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     lead.answer(B, ids[0], ok(20));
     lead.answer(B, ids[1], gap(20));
-    // The third batch was abandoned with the window, so its answer is ignored.
+    // The third batch was abandoned with all others in flight, so its answer is ignored.
     lead.answer(B, ids[2], ok(40));
     assert_eq!(lead.cursor(B).position(), Some(20));
     assert_eq!(fetch_from(lead.ask_main(B)), 20);
@@ -169,7 +169,7 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
         bytes: 4,
     };
     assert!(lead.leader.on_fetched(B, log, asked.id, fetched, lead.now));
-    // A probe carries no group position, so it may be sent. Records wait for the dead letters.
+    // An empty batch carries no group position, so it may be sent. Batches with positions wait for the dead letters.
     let (log, cursors) = lead.ask(B).unwrap();
     assert_eq!((log, cursors.ask), (ReplicaLog::GroupCursors, probe(0)));
     lead.answer_log(B, log, cursors.id, ok(0));
@@ -178,7 +178,7 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
     let (log, asked) = lead.ask(B).unwrap();
     assert_eq!(log, ReplicaLog::GroupCursors);
     assert_eq!(fetch_from(Some(asked)), 0);
-    // Shipping to the other follower is independent of this.
+    // Shipping to follower C does not depend on B's progress.
     assert_eq!(lead.ask(C).unwrap().0, MAIN);
 }
 
@@ -197,7 +197,7 @@ fn a_slow_follower_delays_neither_the_commit_offset_nor_the_other() {
     assert_eq!(lead.leader.lag(), 189);
 }
 
-/// A gate that stores nothing until it is told.
+/// A `ReportGate` whose reports stay pending until the test completes them.
 #[derive(Default)]
 struct SlowGate {
     submitted: Vec<Option<u64>>,
@@ -272,7 +272,7 @@ fn a_follower_that_a_report_names_is_not_rebuilt() {
     assert!(matches!(asked.ask, Ask::Rebuild { .. }));
 }
 
-/// A shard of three with a slow gate, both followers answered `held`.
+/// The leader of three replicas with a `SlowGate`, after both followers have acknowledged offset `held`.
 fn reported(held: u64) -> ShardLeader<SlowGate> {
     let logs = [main_log(0, 0, held)];
     let mut leader = ShardLeader::begin(spec(2, true), SlowGate::default(), &logs).unwrap();
@@ -309,7 +309,7 @@ fn without_a_catalog_records_ship_and_commit_offsets_stay() {
         assert_eq!(leader.mark(), Some(10), "no report is stored");
     }
     assert_eq!(leader.cursor(B, MAIN).unwrap().position(), Some(39));
-    // The catalog is back: one report covers all of it.
+    // The pending report is stored at last, and one further report covers all batches acknowledged meanwhile.
     leader.on_report(ReportId(2), true);
     leader.on_report(ReportId(3), true);
     assert_eq!(leader.mark(), Some(39));

@@ -25,7 +25,7 @@ fn answer_status(lead: &mut Lead, follower: FollowerIdx, confirm: bool, answer: 
     lead.answer(follower, asked.id, answer);
 }
 
-/// Ten inherited records, B caught up and confirmed, C silent.
+/// A new leader with ten inherited records. B has caught up and recorded the new generation; C has not answered.
 fn promoted() -> Lead {
     let mut lead = unverified(10, 10);
     answer_status(&mut lead, B, false, holds(1, 10));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::{Follower, InSync};
 use crate::proto::MonoTime;
 
-/// For this long, a follower that was slow does not return to the in-sync set merely because its
-/// zone is better.
+/// For this long, a follower that was slow does not return to the in-sync set merely because that would spread the set
+/// over more zones.
 const PROBATION: Duration = Duration::from_secs(60);
 /// The longest pause of commits for a follower to catch up, and the least time between the starts
 /// of two pauses.

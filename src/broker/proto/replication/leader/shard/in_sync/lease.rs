@@ -30,7 +30,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether that follower could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // A release without status requests cannot read etcd either, so it is never promoted.
+        // A follower too old to support status requests cannot read etcd either, so it is never promoted.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)
     }

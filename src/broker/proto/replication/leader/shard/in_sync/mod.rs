@@ -1,7 +1,8 @@
 //! The in-sync replicas of a shard whose state is stored on etcd.
 //!
-//! The shard state lists the followers that may be promoted. The leader treats a follower as in sync from the
-//! moment a proposal lists it until a later proposal without it is known to be stored.
+//! The shard state lists the followers that may be promoted. The leader treats a follower as in sync from the moment a
+//! *proposal* (a change of the shard state that it sends to etcd) lists it until a later proposal without it is known
+//! to be stored.
 //!
 //! Invariants:
 //! * I50: no log's commit offset passes what an in-sync follower has acknowledged, or rises while the shard state
@@ -38,13 +39,13 @@ pub(crate) struct FollowerFacts {
     pub is_joining: bool,
     pub is_absent: bool,
     pub is_unreachable: bool,
-    /// Draining, stopping or not registered.
+    /// The follower's broker is draining, stopping or not registered.
     pub is_inactive: bool,
     /// Its disk is too full to accept publishes.
     pub is_full: bool,
     /// It has found damage in a log of the shard.
     pub is_damaged: bool,
-    /// A move is removing it from the replica set.
+    /// A reassignment of the shard is removing the follower from the replica set.
     pub is_leaving: bool,
     pub is_successor: bool,
     /// The stream is configured to keep every follower in sync.
@@ -194,7 +195,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
             }
         }
-        // A refusal to lead would replace a report that is still in flight.
+        // While leading, wait for the report in flight: a proposal to stop leading would replace it.
         if !set.has_refused && (set.pending.is_none() || !is_leading) {
             let dispute = self
                 .dispute()

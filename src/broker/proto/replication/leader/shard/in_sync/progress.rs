@@ -13,8 +13,8 @@ use crate::proto::MonoTime;
 
 /// A follower whose rounds are shorter than this is nearly caught up.
 const NEAR: Duration = Duration::from_millis(500);
-/// A follower whose broker still answers for other shards is busy, not stalled, and gets this many
-/// times the patience.
+/// A follower whose broker still answers for other shards is busy, not stalled, so `InSyncSpec::patience` is multiplied
+/// by this for it.
 const BUSY_FACTOR: u32 = 20;
 
 /// One offset for each log of a shard.
@@ -33,16 +33,16 @@ pub(super) struct Progress {
     /// The follower's acknowledged offsets; `None` unless it has answered for every log and none is
     /// halted or needs refilling.
     pub held: Option<Offsets>,
-    /// The follower holds all committed, promised and inherited records, so it may join the in-sync
-    /// set.
+    /// The follower holds all committed and inherited records and all acknowledged conditional writes, so it may join
+    /// the in-sync set.
     pub is_complete: bool,
     pub is_near: bool,
     /// Shipping to the follower is halted, or its disk is full.
     pub is_failing: bool,
-    /// Another follower has been ahead of this one for longer than the patience.
+    /// Another follower has been ahead of this one for longer than `InSyncSpec::patience`.
     pub is_slow: bool,
     round: Option<(MonoTime, Offsets)>,
-    /// When another follower was first seen to hold this round's target.
+    /// When another follower was first seen to hold the offsets that end this round.
     outrun_at: Option<MonoTime>,
     pub slow_at: Option<MonoTime>,
 }

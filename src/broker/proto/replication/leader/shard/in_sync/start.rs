@@ -1,8 +1,7 @@
 //! A leader's start on etcd, from its assignment to its first report.
 //!
-//! The shard state guarantees that the leader's logs are complete, so followers do not vote on
-//! them. Their statuses are requested only because one might prove that the leader's disk was
-//! restored.
+//! The shard state guarantees that the leader's logs are complete, so no majority has to confirm that. The followers'
+//! statuses are requested only because one might prove that the leader's disk was restored from a backup.
 
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
@@ -12,7 +11,7 @@ use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Starts leading a shard that has followers and whose state is on etcd. The gate is not used.
+    /// Starts leading a shard that has followers and whose state is on etcd. The `ReportGate` is not used.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
         gate: G,
@@ -20,8 +19,8 @@ impl<G: ReportGate> ShardLeader<G> {
         in_sync: InSyncSpec,
         facts_of: impl Fn(&NodeId) -> FollowerFacts,
     ) -> Result<Self, LeadRefusal> {
-        // On etcd, followers learn of a new generation moments after its leader, so probes are
-        // retried sooner.
+        // On etcd, followers learn of a new generation moments after its leader, so the empty batches that fence them
+        // (*probes*) are retried sooner.
         spec.limits.probe_base /= 8;
         let followers = spec.followers.iter().map(|_| Follower::default()).collect();
         let mut leader = Self::begin_unverified(spec, gate, logs)?;
