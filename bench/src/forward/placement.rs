@@ -15,8 +15,8 @@ pub(crate) struct Launch {
     /// Run the brokers from this felix-uring program, to measure another build
     #[arg(long, value_name = "FILE")]
     pub broker_program: Option<PathBuf>,
-    /// Alternate with brokers run from this felix-uring program, one pair of runs for each of --rounds, and report the
-    /// ratios
+    /// Alternate with brokers run from this felix-uring program, one pair of runs for each of --rounds, and report
+    /// throughput, p99 and CPU time divided by those of that program
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
     /// Replay up to eight shards from their start during every other round, and report the drop in publish rate; needs

@@ -32,7 +32,8 @@ pub enum Family {
     ReplicateControl,
     /// The handshake of a connection (message kind 5).
     Hello,
-    /// A forwarded cache operation without a value. Unlike with `Cache`, a client cannot provoke a `Malformed` answer.
+    /// A forwarded cache operation without a value. A peer that refuses it as malformed is faulty, whereas a
+    /// `Cache` request may be refused so for its client's value.
     CacheKey,
 }
 

@@ -72,8 +72,8 @@ impl ConnectionSession {
         }
     }
 
-    /// The broker is stopping: the connection closes within `patience`. The caller must also notify each stream's
-    /// session.
+    /// The broker is stopping: the connection closes within `patience`. The caller must also tell the state machine
+    /// of each of its QUIC streams.
     pub fn begin_drain(&mut self, now: MonoTime, patience: Duration) {
         if self.is_stranger() || self.is_authenticated() {
             let deadline = now + patience;

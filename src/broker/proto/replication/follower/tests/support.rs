@@ -69,7 +69,7 @@ impl Stored {
             .collect()
     }
 
-    /// Records written as `text@generation`, and a history of `(generation, start, leader)`.
+    /// A log of `(payload, generation)` records, with a generation history of `(generation, start, leader)`.
     pub(super) fn of(base: u64, records: &[(&str, u64)], history: &[(u64, u64, &str)]) -> Self {
         let entry = |&(generation, start, leader): &(u64, u64, &str)| HistoryEntry {
             generation: Generation(generation),
