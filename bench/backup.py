@@ -52,7 +52,7 @@ def measured(line: str) -> tuple[Any, float, float]:
 @contextmanager
 def cluster(name: str) -> Iterator[tuple[str, str]]:
     """Runs one broker. Yields the flags of a backup command, and a command that publishes."""
-    process = start(f"felix-uring cluster up --dir {name} --json")
+    process = start(f"felix-uring cluster up --dir {name} --json -- --retention-bytes 256MiB")
     try:
         assert process.stdout
         facts = json.loads(process.stdout.readline())
@@ -101,7 +101,7 @@ def fill(args: argparse.Namespace, access: str) -> None:
         log = Path("seed/data", digest(f"{STREAM}/{shard}/1".encode()))
         log.mkdir()
         os.link("blocks", log / name)
-    measured(f"restore seed --yes --wait --next-catalog source/catalog.toml {access}")
+    measured(f"restore seed --retention-bytes 0 --yes --wait --next-catalog source/catalog.toml {access}")
     os.remove("blocks")
     shutil.rmtree("seed")
 

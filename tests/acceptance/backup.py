@@ -146,7 +146,7 @@ class Acknowledged:
             self.position = record.offset + 1
         self.early_end, self.early_s = offset + 1, int(time.time()) + 1
         time.sleep(1.1)
-        # Enough that a backup at its default rate takes two seconds.
+        # Enough that a backup at its default rate takes four seconds.
         for _ in range(128):
             payload = os.urandom(256 << 10) + bytes(256 << 10)
             self.events[patiently(client.publish, *EVENTS, payload)] = payload
@@ -217,9 +217,10 @@ def drill(catalog):
 
     site.run("felix-uring cluster remove stream/t1/default/events --now --yes --wait")
     restore = same_name.splitlines()[-1]
-    site.run(f"""{restore} --rate 1MB &
+    interrupted = f"""{restore} --rate 1MB &
         until felix-uring cluster list | grep 'being restored'; do sleep 0.1; done
-        sleep 1; kill -9 $!""")
+        sleep 1; kill -9 $!"""
+    site.run(f"{interrupted}\nfelix-uring cluster remove stream/t1/default/events --yes --wait\n{interrupted}")
     with connect() as client, contextlib.suppress(felix.NotFoundError):
         client.publish(*EVENTS, b"too early")
         raise AssertionError("a client sees a part of a restore")

@@ -32,7 +32,7 @@ pub(super) struct CreateArgs {
     #[command(flatten)]
     common: Common,
     /// Bytes a second to read from all brokers together; 0 is no limit
-    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = crate::units::parse_size)]
+    #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = crate::units::parse_size)]
     rate: u64,
     #[command(flatten)]
     transfer: Transfer,
