@@ -60,7 +60,7 @@ def cluster(name: str) -> Iterator[tuple[str, str]]:
         client = f"--addr {facts['nodes'][0]['client']} --ca {name}/ca.pem --token {facts['token']}"
         yield (
             f"--node-id node-1 --catalog {name}/catalog.toml --internal-tls-ca {name}/ca.pem {peer}",
-            f"felix-bench forward {client} --direct --verify none --warmup 0s",
+            f"felix-bench forward {client} --direct --verify none --warmup 0s --rounds 1",
         )
     finally:
         process.terminate()
@@ -149,7 +149,7 @@ def measure(args: argparse.Namespace) -> Figures:
         shutil.rmtree("saved")
         for _ in range(3 * args.rounds):
             for name, shape in SHAPES.items():
-                kept = measure_publishers(access, f"{publish} --stream events --duration 700ms {shape}")
+                kept = measure_publishers(access, f"{publish} --stream events --duration 1s {shape}")
                 figures[f"publishers of {name} keep"].append(kept)
     return figures
 
