@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::link::Dialler;
 use super::{catalog_file, now_s, CommandError, Result};
+use crate::catalog::engine::values::ClusterState;
 use crate::catalog::engine::view::View;
 use crate::catalog::CatalogFile;
 use crate::cli::manage::restore::EtcdCatalog;
@@ -32,7 +33,15 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 impl Source {
     fn load(&self) -> Result<Arc<View>> {
         match self {
-            Self::Etcd(etcd) => locked(etcd).view(),
+            Self::Etcd(etcd) => locked(etcd).view().and_then(|view| {
+                match view.cluster.as_ref().map(|it| it.state) {
+                    // A name that has not been written back yet would pass for a removed one.
+                    Some(state @ ClusterState::Recovering) => {
+                        Err(CommandError::failed(state.objection()))
+                    }
+                    _ => Ok(view),
+                }
+            }),
             Self::File(path) => CatalogFile::load(path)
                 .map(|it| catalog_file::view_of(&it.catalog))
                 .map_err(CommandError::usage),
