@@ -117,7 +117,7 @@ async fn a_damaged_replica_does_not_count_and_is_rebuilt_from_its_leader() {
     for nth in 40..60 {
         stream.must_publish(SOUND, format!("whole-{nth:03}.")).await;
     }
-    assert!(brokers.log(DAMAGED).contains("the copy is damaged"));
+    assert!(brokers.log(DAMAGED).contains("the replica is damaged"));
 
     brokers.start_node(1);
     wait_open(&brokers, 0, RECORDS).await;

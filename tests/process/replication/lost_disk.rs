@@ -272,6 +272,7 @@ async fn of_a_leader_and_its_clone_only_one_acknowledges() {
             .collect()
     };
     let mut serve = felix(&words("cmdline")[1..]);
+    serve.arg("--if-copied=rejoin");
     serve.envs(
         words("environ")
             .iter()
