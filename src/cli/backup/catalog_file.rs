@@ -83,6 +83,19 @@ impl NextFile {
             .collect()
     }
 
+    /// Fails if `to` holds a catalog that has yet to be installed, such as that of another restore.
+    pub(super) fn check_destination(&self, to: &Path) -> Result<()> {
+        match std::fs::read_to_string(to) {
+            Ok(found) if found != self.before && found != self.text => {
+                Err(CommandError::usage(format!(
+                    "{} exists and is not the catalog in force; install or remove it first",
+                    to.display()
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Writes the file atomically, so that `to` may be the catalog in force.
     pub(super) fn write(&self, to: &Path) -> Result<()> {
         if CatalogFile::load(&self.path)

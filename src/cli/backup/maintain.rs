@@ -23,7 +23,7 @@ pub(super) struct ListArgs {
     /// List the streams and caches of this backup
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// Exit with 1 unless a backup began within this time
+    /// Exit with 1 unless a backup began within this time; if there are backups of everything, only those count
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     max_age: Option<u64>,
 }
@@ -109,9 +109,11 @@ fn for_each_manifest(
 pub(super) fn list(args: &ListArgs, out: &mut dyn Write) -> Result<()> {
     let directory = Directory::open(&args.common.dir, Mode::Read)?;
     let mut text = format!("{:20}  {:>6}  {:>10}  SELECTION", "BACKUP", "NAMES", "SIZE");
-    let (mut backups, mut is_fresh) = (Vec::new(), args.max_age.is_none());
+    let (mut backups, mut newest) = (Vec::new(), None);
     let faults = for_each_manifest(&directory, args.backup.as_deref(), |id, manifest| {
-        is_fresh |= Some(now_s().abs_diff(manifest.started_s)) <= args.max_age;
+        let is_fresh = Some(now_s().abs_diff(manifest.started_s)) <= args.max_age;
+        // A backup of some names must not hide that those of everything have stopped.
+        newest = newest.max(Some((manifest.selection.is_empty(), is_fresh)));
         let selection = Some(manifest.selection.join(" ")).filter(|it| !it.is_empty());
         let (count, bytes) = (manifest.names.len(), manifest.bytes());
         text += &format!(
@@ -141,7 +143,7 @@ pub(super) fn list(args: &ListArgs, out: &mut dyn Write) -> Result<()> {
         &faults,
         "replace these manifests from another copy, or delete them",
     )?;
-    is_fresh
+    (args.max_age.is_none() || newest.is_some_and(|(_, is_fresh)| is_fresh))
         .then_some(())
         .ok_or_else(|| CommandError::failed("no backup began within --max-age"))
 }

@@ -60,6 +60,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct Common {
     /// The directory of the backups
+    #[arg(value_parser = directory)]
     dir: PathBuf,
     /// Print one JSON object
     #[arg(long)]
@@ -142,6 +143,16 @@ impl Consent {
             true => Ok(!self.dry_run),
             false => super::manage::ask(&format!("this would {change}"), "yes"),
         }
+    }
+}
+
+/// Without this check a forgotten directory would back up everything into one that is named like a stream.
+fn directory(text: &str) -> std::result::Result<PathBuf, &'static str> {
+    match selector(text) {
+        Ok(_) => Err(
+            "the directory comes before the names; write ./ before a directory that looks like one",
+        ),
+        Err(_) => Ok(text.into()),
     }
 }
 

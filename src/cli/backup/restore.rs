@@ -142,6 +142,12 @@ pub(super) fn run(args: &RestoreArgs, out: &mut dyn Write) -> Result<()> {
         }
     }
     details.extend(items.iter().map(Item::describe));
+    if args.until > Some(manifest.started_s) {
+        details.insert(
+            0,
+            "the backup began before --until, and may lack records up to that time".into(),
+        );
+    }
     let (mut files, sources) = (
         files_of(&directory, &manifest),
         BTreeSet::from_iter(items.iter().map(|it| &it.source)),
@@ -399,15 +405,14 @@ impl Restore<'_> {
         .map(drop)
     }
 
-    /// Fails if retention had trimmed a shard past `--until`: its end and its state at that time are then unknown.
+    /// Fails if `--until` leaves no record, or if retention had trimmed a shard past it, so that the shard's end and
+    /// state at that time are unknown.
     fn check_time_limit(&self, item: &Item) -> Result<()> {
         let Some(until) = self.args.until else {
             return Ok(());
         };
-        for (number, logs) in (0..)
-            .zip(item.shards)
-            .filter(|(_, it)| it[0].base > item.spec.first_offset)
-        {
+        let mut is_empty = totals(item.shards).0 > 0;
+        for (number, logs) in (0..).zip(item.shards) {
             let (shard, mut limit) = (
                 item.source.shard(number),
                 TimeLimit::new(until * 1_000_000, logs[0].base),
@@ -417,9 +422,15 @@ impl Restore<'_> {
                 limit.apply(first, &block);
                 Ok(false)
             })?;
-            if limit.cut() == Some(logs[0].base) {
+            let is_all_later = limit.cut() == Some(logs[0].base);
+            is_empty &= is_all_later || logs[0].files.is_empty();
+            if is_all_later && logs[0].base > item.spec.first_offset {
                 return Err(CommandError::usage(format!("retention had trimmed {shard} past --until when this backup was made; choose an older --backup")));
             }
+        }
+        if is_empty {
+            let name = &item.source;
+            return Err(CommandError::usage(format!("every saved record of {name} is later than --until; check the time, or choose an older --backup")));
         }
         Ok(())
     }
@@ -433,6 +444,7 @@ impl Restore<'_> {
             return Err(CommandError::usage(format!("{name} exists, and a restore never overwrites; choose another name with --as, or take it out of the catalog")));
         }
         let next = NextFile::plan(path, added)?;
+        next.check_destination(&self.args.next_catalog)?;
         for item in items {
             let placement = next.placement(&item.target);
             self.each(

@@ -190,7 +190,7 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
         Some(_) => {
             refuse_restoring(view, name)?;
             return Err(CommandError::usage(format!(
-                "{name} exists, and a restore never overwrites; choose another name with --as, or first run `felix-uring cluster remove {name} --now`"
+                "{name} exists, and a restore never overwrites; choose another name with --as, or first delete it and its newer records with `felix-uring cluster remove {name} --now`"
             )));
         }
         None if view.is_kept(name) => {

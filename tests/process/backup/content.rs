@@ -82,6 +82,11 @@ async fn positions_survive_another_generation_and_go_back_with_a_time_limit() {
     }
     backups.run("create @first");
     brokers.edit_catalog(|catalog| catalog["generation"] = 9.into());
+    backups.is_refused(
+        "restore @first --as @none --until 1",
+        2,
+        "every saved record",
+    );
     backups.run("restore @first --as @whole");
     backups.run(&format!("restore @first --as @cut --until {until}"));
     for (name, end, value) in [("whole", 2, "late"), ("cut", 1, "early")] {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use felix_uring::ids::{CorrelationId, NodeId};
 use felix_uring::tls::PeerTls;
@@ -12,8 +13,9 @@ use quinn::crypto::rustls::QuicClientConfig;
 use super::{call, read, Backups};
 use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::command::{felix, run};
 use crate::support::dialler::{hello, shard, PeerStream};
-use crate::support::replica_set::client;
+use crate::support::replica_set::{client, LATER};
 
 const RECEIVED: &str = "felix_peer_received_bytes_total";
 
@@ -95,6 +97,26 @@ async fn killed_commands_leave_nothing_visible_and_go_on_when_repeated() {
     for (byte, (offset, payload)) in (0u8..).zip(events.take(24).await) {
         assert!(offset == u64::from(byte) && payload == vec![byte; 500_000]);
     }
+}
+
+#[test]
+fn slips_of_an_operator_are_noticed() {
+    let brokers = Brokers::start(1);
+    let mut backups = Backups::of(&brokers);
+    backups.run("create");
+    std::thread::sleep(Duration::from_secs(4));
+    backups.run("create @first");
+    backups.is_refused("list --max-age 3s", 1, "no backup began");
+
+    backups.catalog_file = backups.dir.path().join("catalog.next");
+    fs::write(&backups.catalog_file, "# not installed yet").unwrap();
+    backups.is_refused("restore @first --as @again", 2, "install or remove it");
+
+    let ran = run(
+        &mut felix(&["backup", "create", "stream/t1/default/first"]),
+        LATER,
+    );
+    assert!(ran.text().contains("the directory comes before"), "{ran:?}");
 }
 
 #[test]
