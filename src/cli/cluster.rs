@@ -38,8 +38,9 @@ enum ClusterCommand {
         felix-uring cluster up --nodes 3 --dir /tmp/felix --catalog etcd\n\n  \
         # For a script: the first line says where everything is\n  \
         felix-uring cluster up --nodes 2 --dir /tmp/felix --json\n\n\
-        The directory keeps the CA, the signing key, the catalog and every broker's data and log;\n\
-        starting again in it goes on with the same data on new ports. Not for production.")]
+        The directory keeps the CA, the signing key and every broker's data and log;\n\
+        starting again in it goes on with the same data on new ports. A catalog file is written\n\
+        again from the flags, without later edits. Not for production.")]
     Up(UpArgs),
     #[command(flatten)]
     Manage(Box<super::manage::Command>),
