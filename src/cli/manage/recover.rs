@@ -24,7 +24,7 @@ use crate::ids::{Generation, NodeId, ShardId};
 
 /// Generations skipped, in case a broker that does not answer was given some.
 const RECOVERY_MARGIN: u64 = 100;
-/// After this long a broker lists its logs anew instead of repeating its last answer.
+/// After this long a broker lists its logs again instead of repeating its last answer.
 const NEXT_LISTING: Duration = Duration::from_millis(600);
 const PROMOTE: &str = "needs `felix-uring cluster promote`";
 
