@@ -29,9 +29,10 @@ use kinds::{Data, Kind, KINDS};
 use noise::Achieved;
 use scene::{BROKERS, LEADER};
 
-/// The noisy tenant starts this long before the measurement, and the brokers get as long afterwards to finish its
-/// requests.
-const LEAD: Duration = Duration::from_millis(300);
+/// The quiet tenant publishes for this long before each measurement.
+const WARMUP: Duration = Duration::from_millis(300);
+/// The time that the brokers get after a round to finish the noisy tenant's requests.
+const SETTLE: Duration = Duration::from_millis(100);
 /// The longest wait for the noisy tenant's first answer. Until then it may only be filling its send buffers.
 const FIRST_ANSWER: Duration = Duration::from_secs(10);
 
@@ -201,7 +202,7 @@ impl Run<'_> {
             pace: Pace::Open {
                 batches_per_s: self.args.rate,
             },
-            warmup: LEAD / 3,
+            warmup: WARMUP,
             duration: self.args.duration,
             cpu: None,
             share: CpuShare::ComesSoon,
@@ -232,7 +233,6 @@ impl Run<'_> {
                     scope.spawn(|| noise::make(&plan, kind, data, first, &is_over, answered));
                 // Ignore a timeout: the report shows that this kind of request got no answer.
                 let _ = first_answer.recv_timeout(FIRST_ANSWER);
-                std::thread::sleep(LEAD);
                 let p99 = self.publish(&mut tally);
                 is_over.store(true, Ordering::Relaxed);
                 (p99, noise.join())
@@ -240,7 +240,7 @@ impl Run<'_> {
             self.quiet.check_alive()?;
             beside.push(p99?);
             achieved.absorb(noise.map_err(|_| anyhow!("the noisy client panicked"))??);
-            std::thread::sleep(LEAD / 3);
+            std::thread::sleep(SETTLE);
         }
         let now = scene::leaders(self.quiet.cluster()?)?;
         let (alone, beside) = (Spread::of(alone), Spread::of(beside));
