@@ -253,6 +253,7 @@ impl Broker {
         };
         origin.store(&config.data_dir);
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
+        (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);
         let server_tls = match config.client.require_alpn {

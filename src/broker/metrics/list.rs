@@ -179,6 +179,7 @@ metrics! {
         counter strays_dropped "stray_datagrams_dropped_total" "Stray datagrams dropped because the lane was full.";
         counter_per_core loop_turns "loop_turns_total" "Turns of the event loop.";
         counter stalls "stalls_total" "Times an event loop did not turn for longer than the stall limit.";
+        counter tenant_pauses "pacing_pauses_total" "Times that a busy tenant was paused to keep the latency of other tenants low.";
         gauge_max longest_turn_us "longest_turn_us" "Longest turn of an event loop.";
 
         counter storage_commits "storage_commits_total" "Group commits made durable.";

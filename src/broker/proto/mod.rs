@@ -31,6 +31,7 @@ pub mod group;
 pub mod handshake;
 pub mod outcome;
 pub mod ownership;
+pub(crate) mod pacing;
 pub mod peer;
 pub(crate) mod quota;
 pub(crate) mod replay_budget;

@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::pacing::Pacer;
+
 const HELD_TO_FREE: usize = 3;
 
 /// A tenant's time for one [`Activity`] in a turn, while other tenants use the core.
@@ -43,7 +45,7 @@ impl Cap {
     }
 }
 
-fn entry<T: Default>(by_tenant: &mut Vec<T>, Tenant(index): Tenant) -> &mut T {
+pub(super) fn entry<T: Default>(by_tenant: &mut Vec<T>, Tenant(index): Tenant) -> &mut T {
     if index >= by_tenant.len() {
         by_tenant.resize_with(index + 1, T::default);
     }
@@ -226,7 +228,7 @@ struct Account {
 }
 
 /// Deficit round robin over a core's time. A tenant that overruns its slice sits out turns until it has made up for
-/// that. Turns without other work take microseconds, so no time is left unused.
+/// that. Turns without other work take microseconds, so only the [`Pacer`] leaves time unused.
 #[derive(Debug, Default)]
 pub(crate) struct Slices {
     accounts: Vec<Account>,
@@ -234,6 +236,7 @@ pub(crate) struct Slices {
     running: Option<(Tenant, Activity, Instant)>,
     last_active: Option<(Tenant, Instant)>,
     contended_until: Option<Instant>,
+    pub pacer: Pacer,
 }
 
 impl Slices {
@@ -267,6 +270,9 @@ impl Slices {
     pub(crate) fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
         self.stop(now);
         self.note_active(tenant, now);
+        if matches!(activity, Activity::Receiving) {
+            self.pacer.on_request(tenant, now);
+        }
         let slice = match self.is_contended() {
             true => CONTENDED_SLICE,
             false => SOLE_SLICE,
@@ -277,7 +283,7 @@ impl Slices {
             let credit = slice.saturating_mul(u32::try_from(turns).unwrap_or(u32::MAX));
             account.spent = account.spent.map(|it| it.saturating_sub(credit));
         }
-        let has_time = account.spent[activity as usize] < slice;
+        let has_time = account.spent[activity as usize] < slice && !self.pacer.is_paused(tenant);
         self.running = has_time.then_some((tenant, activity, now));
         has_time
     }
@@ -287,6 +293,7 @@ impl Slices {
             let spent = &mut self.accounts[tenant.0].spent[activity as usize];
             if now > since {
                 *spent = MAX_DEBT.min(*spent + (now - since));
+                self.pacer.charge(tenant, now - since, now);
             }
         }
     }

@@ -17,6 +17,8 @@ pub struct SharedAgreement {
     pub grace: OnceLock<Duration>,
     /// The setting `streams-outlive-tokens`.
     pub streams_outlive_tokens: OnceLock<bool>,
+    /// The setting `busy-tenant-percent`.
+    pub busy_tenant_percent: OnceLock<u32>,
     /// When the first core started, and its wall clock then.
     pub(crate) start: OnceLock<(Instant, u64)>,
     pub(crate) version: AtomicU64,

@@ -73,10 +73,10 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn has_deferred(&self) -> bool {
-        self.clients.has_deferred()
+        self.clients.has_deferred(&self.cx)
             || self.cx.has_requests_to_resume()
             || self.cx.has_finished_reads()
-            || self.caches.has_chores()
+            || self.caches.has_chores(&self.cx)
     }
 
     /// Work on a shard of this core, from any core.

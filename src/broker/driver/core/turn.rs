@@ -99,7 +99,7 @@ impl<H: Host> EventLoop<H> {
         }
         is_busy
             || !self.cx.read_again.is_empty()
-            || self.clients.subscriptions().has_work()
+            || self.clients.subscriptions().has_work(&self.cx)
             || self.clients.has_access_work(&self.cx)
             || self.cx.has_backlog()
             || self.caches.is_compaction_due()
@@ -132,10 +132,9 @@ impl<H: Host> EventLoop<H> {
     pub(crate) fn next_deadline(&self) -> Instant {
         let replay = self.clients.subscriptions().next_deadline();
         let due = self.cx.timers.next().into_iter().chain(replay).min();
-        due.map_or(self.report_at, |at| {
-            self.report_at
-                .min(self.cx.started + Duration::from_micros(at.as_micros()))
-        })
+        let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
+        let deadlines = due.into_iter().chain(self.cx.next_resume());
+        deadlines.fold(self.report_at, Instant::min)
     }
 
     fn take_messages(&mut self) -> bool {

@@ -60,12 +60,18 @@ fn connect() -> (Pump, Pump, ConnId, Instant) {
 
 #[test]
 fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
-    for is_contended in [true, false] {
+    for (is_contended, is_pacing, backlog_bytes, is_slowed) in [
+        (true, false, 1 << 20, true),
+        (false, false, 1 << 20, false),
+        (true, true, 32 << 10, true),
+        (true, false, 32 << 10, false),
+    ] {
         let (mut client, mut broker, conn, mut now) = connect();
         broker.client_endpoint = Some(EndpointId(0));
         broker.has_short_turns = is_contended;
+        broker.is_pacing = is_pacing;
         // Fake a backlog, because the host's default socket buffers may be too small for a real one.
-        broker.endpoints[0].backlog_bytes = 1 << 20;
+        broker.endpoints[0].backlog_bytes = backlog_bytes;
         let stream = client.open_bi(conn).unwrap();
         client.send(conn, stream, vec![7; 8000].into()).unwrap();
         for _ in 0..100 {
@@ -76,7 +82,7 @@ fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
             }
         }
         let stats = client.conn_stats(conn).unwrap();
-        assert_eq!(stats.congestion_events > 0, is_contended);
+        assert_eq!(stats.congestion_events > 0, is_slowed);
         assert_eq!(stats.lost_packets, 0);
         assert_eq!(broker.endpoints[0].backlog_bytes, 0);
     }

@@ -125,6 +125,8 @@ pub struct Pump {
     pub(super) queued_bytes: usize,
     /// Limits each connection to one send call a turn. Set while several tenants are using the core.
     pub(crate) has_short_turns: bool,
+    /// Keeps the queue in the clients' socket very short. Set while the core slows a busy tenant for a light one.
+    pub(crate) is_pacing: bool,
     /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
     pub(crate) client_endpoint: Option<EndpointId>,
     send_buffer: Vec<u8>,
@@ -151,6 +153,7 @@ impl Pump {
             crowded_line: Throttle::default(),
             queued_bytes: 0,
             has_short_turns: false,
+            is_pacing: false,
             client_endpoint: None,
             send_buffer: Vec::new(),
             response: Vec::new(),

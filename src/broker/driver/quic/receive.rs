@@ -24,6 +24,8 @@ const BULK_BATCHES_PER_TURN: usize = 4;
 const BULK_BYTES: usize = 32 << 10;
 /// A socket that yields this much without becoming empty has a standing queue.
 const STANDING_QUEUE_BYTES: usize = 128 << 10;
+/// Replaces `STANDING_QUEUE_BYTES` while the core slows a busy tenant. A receive call of this size is the turn's last.
+const PACED_QUEUE_BYTES: usize = 16_000;
 /// Packets of this size come from a sender that has more to send: every path carries at least 1,200 bytes.
 const FULL_PACKET_BYTES: usize = 1200;
 
@@ -62,7 +64,8 @@ impl Pump {
             let bytes: usize = meta[..batches].iter().map(|it| it.len).sum();
             let is_bulk = bytes >= batches * BULK_BYTES;
             self.endpoints[index].is_bulk = is_bulk;
-            if !full || is_bulk && slots >= BULK_BATCHES_PER_TURN {
+            let is_enough = self.is_pacing && bytes >= PACED_QUEUE_BYTES;
+            if !full || is_enough || is_bulk && slots >= BULK_BATCHES_PER_TURN {
                 break;
             }
             self.buffers.grow();
@@ -81,8 +84,12 @@ impl Pump {
         if !self.has_short_turns || self.client_endpoint != Some(EndpointId(index as u8)) {
             return;
         }
+        let limit = match self.is_pacing {
+            true => PACED_QUEUE_BYTES,
+            false => STANDING_QUEUE_BYTES,
+        };
         let backlog = &mut self.endpoints[index].backlog_bytes;
-        if *backlog >= STANDING_QUEUE_BYTES && meta.stride >= FULL_PACKET_BYTES {
+        if *backlog >= limit && meta.stride >= FULL_PACKET_BYTES {
             meta.ecn = meta.ecn.and(Some(quinn_udp::EcnCodepoint::Ce));
         }
         *backlog += meta.len;

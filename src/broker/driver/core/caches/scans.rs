@@ -71,8 +71,8 @@ impl Cache {
 }
 
 impl Caches {
-    pub(crate) fn has_chores(&self) -> bool {
-        !self.with_chores.is_empty()
+    pub(crate) fn has_chores(&self, cx: &Context<impl Host>) -> bool {
+        cx.has_runnable(&self.with_chores)
     }
 
     /// Once a turn: gives each tenant with such work its slice.

@@ -258,6 +258,10 @@ impl Clients {
         cx.end_slice();
     }
 
+    pub(super) fn has_answers_to_send(&self, cx: &Context<impl Host>) -> bool {
+        cx.has_runnable(&self.shared.answers.unsent)
+    }
+
     pub(crate) fn unsent_answers(&self) -> usize {
         self.shared.answers.unsent.len()
     }

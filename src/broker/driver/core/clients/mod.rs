@@ -309,6 +309,7 @@ impl Clients {
         stream.run_actions();
         let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
         stream.charge(Direction::Out, sent);
+        stream.cx.pace_bytes(stream.conn.usage.tenant, sent);
         if stream.state.session.is_ended() {
             stream.drop_held();
             stream.count_buffered(0);

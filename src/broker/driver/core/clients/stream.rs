@@ -107,6 +107,7 @@ impl<H: Host> Stream<'_, H> {
                 .cx
                 .read_stream_up_to(self.id, quantum, |it| reader.push(it));
             self.cx.metrics.client_bytes_in.add(bytes);
+            self.cx.pace_bytes(self.conn.usage.tenant, bytes);
             match end {
                 ReadEnd::Blocked | ReadEnd::Limit => {}
                 ReadEnd::Finished => self.state.end_seen = true,

@@ -194,8 +194,8 @@ impl Subscriptions {
             .fits(tenant, keys, cx.cap(SNAPSHOT_KEYS_PER_CORE))
     }
 
-    pub(crate) fn has_work(&self) -> bool {
-        !self.reads.is_empty()
+    pub(crate) fn has_work(&self, cx: &Context<impl Host>) -> bool {
+        cx.has_runnable(&self.reads)
             || self.unchecked > 0
             || self.may_have_room && !self.waiting.is_empty()
             || self.budget.has_credit() && !self.replays.is_empty()

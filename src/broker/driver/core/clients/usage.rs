@@ -178,8 +178,8 @@ impl Clients {
     }
 
     /// Whether something waits for nothing but a slice.
-    pub(crate) fn has_deferred(&self) -> bool {
-        !self.shared.usage.deferred.is_empty() || self.unsent_answers() > 0
+    pub(crate) fn has_deferred(&self, cx: &Context<impl Host>) -> bool {
+        cx.has_runnable(&self.shared.usage.deferred) || self.has_answers_to_send(cx)
     }
 
     /// Call after the flush: streams whose answers have left are read again.

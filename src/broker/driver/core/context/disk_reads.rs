@@ -111,7 +111,7 @@ impl<H: Host> Context<H> {
     }
 
     pub(crate) fn has_finished_reads(&self) -> bool {
-        !self.disk_reads.finished.is_empty()
+        self.has_runnable(&self.disk_reads.finished)
     }
 
     fn poll_finished_read(&mut self) -> Option<(DiskRead, ReadResult)> {

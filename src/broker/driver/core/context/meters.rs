@@ -189,6 +189,7 @@ impl<H: Host> Context<H> {
     }
 
     pub(crate) fn charge_events(&mut self, shard: &ShardId, connection: u64, bytes: u64) {
+        self.pace_bytes(self.tenant(&shard.tenant), bytes);
         if let Some(meter) = self.meters.by_tenant.get(&shard.tenant) {
             meter.charge(Direction::Out, bytes, self.mono);
         }

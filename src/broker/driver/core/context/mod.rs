@@ -95,6 +95,7 @@ impl<H: Host> Context<H> {
     ) -> Self {
         let (settings, now) = (setup.settings, host.now());
         let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
+        let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
         let routes = RouteTable::build(&setup.catalog, &settings.node_id, settings.cores);
         Self {
             index: setup.index,
@@ -117,7 +118,7 @@ impl<H: Host> Context<H> {
             read_again: Vec::new(),
             answers: answers::Answers::default(),
             disk_reads: disk_reads::DiskReads::default(),
-            tenants: tenants::Tenants::of(&setup.catalog),
+            tenants: tenants::Tenants::of(&setup.catalog, busy_percent),
             exchange: exchange::Exchange::new(settings.cores),
             held: held::Held::default(),
             io: storage::LogIo::default(),

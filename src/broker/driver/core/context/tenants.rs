@@ -8,7 +8,11 @@ use super::{Context, Request, StreamOp, Ticket, Work};
 use crate::catalog::{Catalog, NameMap};
 use crate::driver::core::host::Host;
 use crate::ids::TenantId;
+use crate::proto::pacing::cost_of_bytes;
 use crate::proto::shares::{Activity, Cap, Queues, Slices, Tenant};
+
+/// The share of a paced tenant on a shared CPU, unless `busy-tenant-percent` is set.
+const SHARED_CPU_PERCENT: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Tenants {
@@ -20,13 +24,19 @@ pub(super) struct Tenants {
     last: Cell<usize>,
     are_several: bool,
     slices: Slices,
+    /// The setting `busy-tenant-percent`, unless it is 0.
+    busy_percent: Option<u32>,
+    is_cpu_shared: bool,
     /// Bound: each is one of the requests that a client or peer may have unanswered.
     deferred: Queues<(Ticket, Request)>,
 }
 
 impl Tenants {
-    pub(super) fn of(catalog: &Catalog) -> Self {
-        let mut tenants = Self::default();
+    pub(super) fn of(catalog: &Catalog, busy_percent: Option<u32>) -> Self {
+        let mut tenants = Self {
+            busy_percent: busy_percent.filter(|it| *it > 0),
+            ..Self::default()
+        };
         tenants.add(catalog);
         tenants
     }
@@ -87,8 +97,46 @@ impl<H: Host> Context<H> {
         self.tenants.slices.is_contended()
     }
 
+    /// Whether the queues hold work of a tenant that pacing has not paused.
+    pub(crate) fn has_runnable<T>(&self, queues: &Queues<T>) -> bool {
+        queues
+            .tenants()
+            .any(|it| !self.tenants.slices.pacer.is_paused(it))
+    }
+
+    /// When the first pause of a paced tenant ends.
+    pub(crate) fn next_resume(&self) -> Option<Instant> {
+        self.tenants.slices.pacer.next_resume()
+    }
+
+    #[cfg(feature = "runtime")]
+    pub(crate) fn is_pacing(&self) -> bool {
+        self.tenants.slices.pacer.is_pacing()
+    }
+
+    #[cfg(feature = "runtime")]
+    pub(crate) fn set_cpu_shared(&mut self, is_shared: bool) {
+        self.tenants.is_cpu_shared = is_shared;
+    }
+
+    /// Charges bytes from or to a client to its tenant's pace.
+    #[inline]
+    pub(crate) fn pace_bytes(&mut self, tenant: Tenant, bytes: u64) {
+        if self.is_contended() && bytes > 0 {
+            let pacer = &mut self.tenants.slices.pacer;
+            pacer.charge(tenant, cost_of_bytes(bytes), self.now);
+        }
+    }
+
     pub(crate) fn renew_slices(&mut self) {
         self.tenants.slices.on_turn(self.now);
+        let default = self.tenants.is_cpu_shared.then_some(SHARED_CPU_PERCENT);
+        let percent = self.tenants.busy_percent.or(default);
+        let percent = percent.filter(|_| self.is_contended());
+        let pauses = self.tenants.slices.pacer.on_turn(percent, self.now);
+        if pauses > 0 {
+            self.metrics.tenant_pauses.add(pauses);
+        }
     }
 
     /// Whether the tenant has time left in this turn. If so, what follows is charged to it.
@@ -108,6 +156,21 @@ impl<H: Host> Context<H> {
     pub(crate) fn has_turn(&mut self, request: &Request) -> bool {
         let tenant = self.tenant(&request.shard.tenant);
         self.tenants.slices.note_active(tenant, self.now);
+        // Replication says nothing about a tenant's load: a few batches may carry all that its leader can take.
+        if self.is_contended()
+            && !matches!(
+                request.work,
+                Work::Replicate { .. } | Work::Fence | Work::Backup(_)
+            )
+        {
+            let pacer = &mut self.tenants.slices.pacer;
+            if let Work::Append(payloads, _) = &request.work {
+                // The core that received these bytes has paced them.
+                let bytes = payloads.as_wire().len() as u64;
+                pacer.observe(tenant, cost_of_bytes(bytes), self.now);
+            }
+            pacer.on_request(tenant, self.now);
+        }
         let is_first = !self.tenants.deferred.holds(tenant);
         let is_held = waits_for_disk(&self.tenants.slices, &self.io, tenant);
         match &request.work {
@@ -146,7 +209,10 @@ impl<H: Host> Context<H> {
     /// Whether a deferred request waits for nothing but a slice.
     pub(crate) fn has_requests_to_resume(&self) -> bool {
         let mut waiting = self.tenants.deferred.tenants();
-        waiting.any(|it| !waits_for_disk(&self.tenants.slices, &self.io, it))
+        waiting.any(|it| {
+            !self.tenants.slices.pacer.is_paused(it)
+                && !waits_for_disk(&self.tenants.slices, &self.io, it)
+        })
     }
 
     pub(crate) fn deferred_requests(&self) -> usize {

@@ -147,6 +147,11 @@ impl Core {
             }
             let is_contended = self.inner.cx.is_contended();
             self.inner.cx.pump.pump.has_short_turns = is_contended;
+            self.inner.cx.pump.pump.is_pacing = self.inner.cx.is_pacing();
+            if is_contended {
+                let is_shared = cpu.was_shared_lately(self.inner.cx.now);
+                self.inner.cx.set_cpu_shared(is_shared);
+            }
             if is_busy {
                 if is_contended {
                     // Where the CPU is shared, what the other tenant waits for may need it: a follower, or the disk's worker.
